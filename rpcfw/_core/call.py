@@ -1,8 +1,8 @@
 """The `Call` object, and the handler and middleware types.
 
-A client is a stack of handlers that ends in a connection, and a server is a stack that ends in a skeleton. Middleware
-wraps one handler in another. This module does no I/O. Modelled on go-kratos' ``middleware.Handler`` and tower's
-``Service``.
+On a client, the innermost handler sends the call over a connection. On a server, it calls the service's method.
+Middleware wraps one handler in another. This module does no I/O. Modelled on go-kratos' ``middleware.Handler`` and
+tower's ``Service``.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class CallContext(Protocol):
         ...
 
     def set_reply_metadata(self, metadata: Metadata) -> None:
-        """Set metadata to send with the reply. Repeated calls are merged, and later values win."""
+        """Set metadata to send with the reply. New values are merged with, and override, those set earlier."""
 
 
 class Traffic(Protocol):
@@ -156,7 +156,10 @@ class Call(msgspec.Struct, frozen=True, eq=False):
 
     @property
     def is_over(self) -> bool:
-        """Whether the server's handler has finished. The deadline no longer applies to tasks that it left running."""
+        """Whether the server's handler has finished.
+
+        After that, the call's deadline no longer applies to background tasks that the handler started.
+        """
         return self.server_context is not None and self.server_context.ended
 
     def argument(self, name: str) -> Any:
@@ -223,9 +226,9 @@ def retryable(handler: Handler) -> RetryableHandler:
 
 
 class Direct:
-    """The innermost handler of a server: calls the service's method, `function`, with the arguments.
+    """A server's innermost handler, which calls the service method `function` with the call's arguments.
 
-    Without middleware around it, a server skips this handler and calls `function` directly.
+    If there is no middleware, the server skips this handler and calls `function` directly.
     """
 
     __slots__ = ("function",)
@@ -258,15 +261,15 @@ def chain(middleware: Sequence[Middleware], handler: Handler) -> Handler:
             )
         if returns_nothing(handler):
             if not inspect.iscoroutinefunction(handler):
-                raise TypeError(f"{_no_result(name)}: write `return handler(call)`")
+                raise TypeError(f"{_no_result(name)}; use `return handler(call)`")
             handler = _with_result_check(wrap, below, name)
     return handler
 
 
 def _with_result_check(wrap: Middleware, handler: Handler, name: str) -> Handler:
-    """Wrap a middleware that has no `return` with a value, to raise an error if it drops a call's result.
+    """Wrap a middleware that never returns a value, and raise TypeError if it discards a call's result.
 
-    Returning nothing is correct for methods that return None. Other calls fail with a TypeError that suggests a fix.
+    Calls whose result is None are not affected.
     """
     results: ContextVar[list[Any]] = ContextVar("rpcfw_results")
 
@@ -282,7 +285,7 @@ def _with_result_check(wrap: Middleware, handler: Handler, name: str) -> Handler
         results.set(given)
         await wrapped(call)
         if any(result is not None for result in given):
-            raise TypeError(f"{call.method.path}: {_no_result(name)}: write `return await handler(call)`")
+            raise TypeError(f"{call.method.path}: {_no_result(name)}; use `return await handler(call)`")
 
     return watch
 
@@ -303,7 +306,7 @@ def current_call() -> Call:
     call = serving()
     if call is None:
         raise LookupError(
-            "no call is being served here: current_call() works inside a handler and the tasks it starts"
+            "current_call() can only be called inside a handler, or in a task started by a handler"
         )
     return call
 
@@ -318,7 +321,7 @@ if choice.calls is not None:
     choice.calls.set_up(call=Call, unary=CallKind.UNARY, current_call=_current, serving=serving)
 
 enter_call: Callable[[Call], object] = _current.set
-"""Set the call that is being served, for the current task and those that it starts from now on. For servers only."""
+"""Set the value of `current_call()` for the current task and any tasks that it starts later. Server only."""
 
 
 @contextlib.contextmanager

@@ -58,7 +58,9 @@ class CallRoute:
             pinned = Endpoint.parse(pinned)
         if pinned is not None and not isinstance(pinned, str):
             if not isinstance(pinned, Endpoint):
-                raise TypeError(f'pinned={pinned!r} is not an address: write "tcp://10.0.0.1:7000"')
+                raise TypeError(
+                    f'pinned must be an Endpoint or a URL such as "tcp://10.0.0.1:7000", got {pinned!r}'
+                )
             pinned = pinned.address
         self.tried: list[str] = []
         self.pinned: str | None = pinned
@@ -73,7 +75,7 @@ class CallRoute:
             self.notes.append(Note(at, who, what))
 
     def __str__(self) -> str:
-        """Format one line per decision, with the milliseconds since the first one."""
+        """Return the routing decisions, one per line, each with its time in milliseconds since the first decision."""
         start = self.notes[0].at if self.notes else 0.0
         width = max((len(note.who) for note in self.notes), default=0)
         return "\n".join(

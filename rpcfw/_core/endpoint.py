@@ -53,29 +53,40 @@ class Endpoint:
         if isinstance(url, Endpoint):
             return url
         if not isinstance(url, str):
-            raise ValueError(f"{url!r} is not an endpoint: pass each URL as a separate argument")
+            raise ValueError(
+                f"invalid endpoint {url!r}: expected a URL string; pass each URL as a separate argument"
+            )
         parts = urlsplit(plain_url(url))
         if parts.scheme not in SCHEMES:
             raise ValueError(
-                f"{url!r} is not an endpoint: start it with one of {', '.join(f'{s}://' for s in SCHEMES)}"
+                f"invalid endpoint {url!r}: the URL must start with one of {', '.join(f'{s}://' for s in SCHEMES)}"
             )
         try:
             port = parts.port
         except ValueError as error:
             hint = "; for several addresses, use static://HOST:PORT,HOST:PORT" if "," in parts.netloc else ""
-            raise ValueError(f"{url!r}: {error}; a port is a number from 0 to 65535{hint}") from None
+            raise ValueError(
+                f"invalid endpoint {url!r}: {error}; the port must be a number from 0 to 65535{hint}"
+            ) from None
         if parts.scheme in NETWORK_SCHEMES and (not parts.hostname or port is None):
-            raise ValueError(f"{url!r} lacks a host or a port: write {parts.scheme}://127.0.0.1:7000")
+            raise ValueError(
+                f"invalid endpoint {url!r}: missing host or port; "
+                f"expected a URL such as {parts.scheme}://127.0.0.1:7000"
+            )
         if parts.scheme == "unix" and (parts.netloc or not parts.path):
             raise ValueError(
-                f"{url!r}: a Unix socket is an absolute path with three slashes: unix:///run/shop.sock"
+                f"invalid endpoint {url!r}: expected an absolute socket path, as in unix:///run/shop.sock"
             )
         if parts.scheme == "mem" and not parts.netloc:
-            raise ValueError(f"{url!r}: an in-memory endpoint needs a name: mem://shop")
+            raise ValueError(
+                f"invalid endpoint {url!r}: an in-memory endpoint requires a name, as in mem://shop"
+            )
         labels = dict(parse_qsl(parts.query, keep_blank_values=True))
         weight = labels.pop("weight", "100")
         if not weight.isascii() or not weight.isdigit():
-            raise ValueError(f"{url!r}: weight={weight!r} must be a whole number, 0 or more")
+            raise ValueError(
+                f"invalid endpoint {url!r}: weight must be a non-negative integer, got {weight!r}"
+            )
         host = parts.netloc if parts.scheme == "mem" else parts.hostname or ""
         path = parts.path if parts.scheme == "unix" else ""
         return cls(parts.scheme, host, port or 0, path, int(weight), MappingProxyType(labels))

@@ -83,7 +83,7 @@ class Items(AsyncGenerator[Any, None]):
         """Handle the cancellation of a pending read. The stream can still be read afterwards."""
 
     async def aclose(self) -> None:
-        """End the stream. Items that were not read are lost."""
+        """Close the stream and discard any unread items."""
         self._over = True
         self._buffered.clear()
         await self._batches.aclose()
@@ -134,7 +134,10 @@ class _Resumed:
 
 
 class _Singles:
-    """Yields each item as a single-item batch. This is a class because a generator would need to be closed."""
+    """An async iterator that wraps each item of another iterator in a one-element tuple.
+
+    Unlike an async generator, it does not need to be closed.
+    """
 
     __slots__ = ("_items",)
 
@@ -155,7 +158,7 @@ class _Singles:
 class WatchedItems:
     """Wraps an iterator of items or batches, and runs a callback once when it ends.
 
-    An async generator cannot do this, because its code never runs if it is closed before the first item.
+    Unlike the `finally` block of an async generator, the callback also runs if iteration never started.
 
     Args:
         items: An async iterable.
@@ -231,7 +234,7 @@ class WatchedItems:
 
 
 def batches_of(items: Any) -> AsyncIterator[Batch]:
-    """Iterate over an async iterable in batches. If the iterable does not support batches, each has one item.
+    """Iterate over an async iterable in batches. If the iterable does not support batching, each batch has one item.
 
     Close the original iterable, not the returned iterator.
     """
@@ -239,7 +242,7 @@ def batches_of(items: Any) -> AsyncIterator[Batch]:
 
 
 def through(items: Any, layer: Callable[[Any], Any]) -> Any:
-    """Wrap a stream in another async iterator, such as `WatchedItems`, passing it whole batches if possible.
+    """Wrap a stream in another async iterator. If the stream supports batching, the wrapper iterates over batches.
 
     Args:
         items: An async iterable.

@@ -50,5 +50,5 @@ def checked_size(name: str, value: Any) -> int:
     """Return the value of a limit. Raises ValueError if it is out of range."""
     least = MIN_FRAME_BYTES if name == "max_frame_bytes" else 1
     if type(value) is not int or not least <= value <= MAX_SIZE:
-        raise ValueError(f"{name}={value!r} is not a size from {least:,} to {MAX_SIZE:,}")
+        raise ValueError(f"{name} must be an integer between {least:,} and {MAX_SIZE:,}, got {value!r}")
     return value

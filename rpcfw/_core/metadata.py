@@ -29,7 +29,10 @@ def pack_metadata(metadata: Metadata) -> bytes:
                 Code.INVALID_ARGUMENT, f"metadata name {name!r} must be a non-empty lower-case string"
             )
         if not isinstance(value, str | bytes):
-            raise RpcError(Code.INVALID_ARGUMENT, f"metadata {name!r} is {value!r}: expected str or bytes")
+            raise RpcError(
+                Code.INVALID_ARGUMENT,
+                f"the value of metadata key {name!r} must be str or bytes, got {value!r}",
+            )
     return bytes(msgpack.packb(dict(metadata))) if metadata else b""
 
 
@@ -49,7 +52,7 @@ def unpack_metadata(data: bytes | memoryview) -> dict[str, str | bytes]:
             raise ValueError(f"expected a map, got {type(metadata).__name__}")
         for name, value in metadata.items():
             if not isinstance(name, str) or not isinstance(value, str | bytes):
-                raise ValueError(f"{name!r}: {value!r} must have a str key and a str or bytes value")
+                raise ValueError(f"expected a str key and a str or bytes value, got {name!r}: {value!r}")
     except (ValueError, RecursionError, msgpack.UnpackException) as error:
-        raise RpcError(Code.INVALID_ARGUMENT, f"the metadata cannot be read: {error}") from None
+        raise RpcError(Code.INVALID_ARGUMENT, f"failed to decode the metadata: {error}") from None
     return metadata

@@ -1,4 +1,4 @@
-"""The codec of a method: for its arguments, its result, the items of its streams, and its declared errors.
+"""Serialization of a remote method's arguments, result, stream items and declared errors.
 
 It combines the plans of `rpcfw._core.codec`, each of which encodes and decodes one type. Frames and metadata are not
 handled here, but in `rpcfw._protocols.native.wire` and `rpcfw._protocols.native`.
@@ -89,7 +89,7 @@ class MethodCodec:
         return encoded if isinstance(encoded, bytes) else b"".join(encoded)
 
     def unsendable(self, arguments: tuple[Any, ...], error: Exception) -> RpcError:
-        """Return the error to raise after `encode_call` has failed. It names the field and the value."""
+        """Convert an exception from `encode_call` to an RpcError that identifies the invalid field and its value."""
         problem = self.arguments.encoding_error(error, self._without_stream(arguments))
         return RpcError(Code.INVALID_ARGUMENT, f"{self.path}: {problem}", executed=False)
 

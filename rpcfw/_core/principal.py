@@ -1,4 +1,4 @@
-"""`Principal`, the authenticated caller of a call."""
+"""The `Principal` class, which represents an authenticated user or service."""
 
 from __future__ import annotations
 
@@ -36,7 +36,9 @@ class Principal:
     def __post_init__(self) -> None:
         roles: Any = self.roles
         if isinstance(roles, str):
-            raise TypeError(f"roles={roles!r} is a string, not a set: write roles={{{roles!r}}}")
+            raise TypeError(
+                f"roles must be a set of strings, got the string {roles!r}; use roles={{{roles!r}}} instead"
+            )
         object.__setattr__(self, "roles", frozenset(roles))
 
     def __bool__(self) -> bool:

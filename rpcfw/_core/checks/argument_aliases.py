@@ -11,12 +11,12 @@ from typing import Any
 
 
 def alias_field() -> Any:
-    """Return a dataclass field that supports a renamed option's old name. It is left out of `repr` and `==`."""
+    """Return a dataclass field for the deprecated name of an option. The field is excluded from `repr` and `==`."""
     return dataclasses.field(default=None, repr=False, compare=False, kw_only=True)
 
 
 def resolve_aliases(options: Any, **names: str) -> None:
-    """Give each renamed dataclass field and its deprecated name the same value.
+    """Synchronize the values of renamed dataclass fields and their deprecated aliases.
 
     For example, call ``resolve_aliases(self, misses="max_missed_heartbeats")``.
 
@@ -30,8 +30,8 @@ def resolve_aliases(options: Any, **names: str) -> None:
         if older_value not in (None, was):
             if value not in (fields[name].default if was is None else was, older_value):
                 raise TypeError(
-                    f"{type(options).__name__}() got {name} and {older}={older_value!r}, which is its older name: "
-                    f"leave {older} out"
+                    f"{type(options).__name__}() got both {name} and its deprecated alias "
+                    f"{older}={older_value!r}; pass only {name}"
                 )
             value = older_value
         object.__setattr__(options, name, value)

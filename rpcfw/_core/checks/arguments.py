@@ -27,9 +27,9 @@ def check_object(value: object, name: str, method: str, example: str) -> None:
     """Raise TypeError if `value` lacks the required method, or is a class instead of an instance."""
     if isinstance(value, type):
         fix = _as_code(value) if callable(getattr(value, method, None)) else example
-        raise TypeError(f"{name}={shown(value)} is a class: write {fix}")
+        raise TypeError(f"{name}={shown(value)} is a class, not an instance; use {fix} instead")
     if not callable(getattr(value, method, None)):
-        raise TypeError(f"{name}={shown(value)} has no method {method}(): write {example}")
+        raise TypeError(f"{name}={shown(value)} has no method {method}(); use an object such as {example}")
 
 
 def check_objects(values: object, name: str, method: str, example: str) -> None:
@@ -47,13 +47,13 @@ def check_middleware(values: object, name: str = "middleware") -> None:
         which = f"{name}[{index}]={shown(value)}"
         if isinstance(value, type):
             if not inspect.iscoroutinefunction(inspect.getattr_static(value, "__call__", None)):
-                raise TypeError(f"{which} is a class: write {_as_code(value)}")
+                raise TypeError(f"{which} is a class, not an instance; use {_as_code(value)} instead")
         elif not callable(value):
-            raise TypeError(f"{which} is not a function that takes a handler and returns one: write Retry()")
+            raise TypeError(f"{which} is not callable; expected middleware such as Retry()")
         elif inspect.iscoroutinefunction(value) or inspect.iscoroutinefunction(type(value).__call__):
             raise TypeError(
-                f"{which} is a coroutine function: use a regular function that takes a handler and returns an "
-                "async handler"
+                f"{which} is a coroutine function; "
+                "use a regular function that takes a handler and returns an async handler"
             )
 
 
@@ -65,13 +65,13 @@ def check_maker(value: object, name: str, method: str, example: str) -> None:
     if not callable(value):
         if callable(getattr(value, method, None)):
             raise TypeError(
-                f"{name}={shown(value)} is an instance, but each node needs its own: "
-                f"write {name}=lambda: {_as_code(value)}"
+                f"{name}={shown(value)} must be a factory, because each node needs its own instance; "
+                f"use {name}=lambda: {_as_code(value)}"
             )
-        raise TypeError(f"{name}={shown(value)} is not a factory function: write {name}={example}")
+        raise TypeError(f"{name}={shown(value)} is not a factory function; use {name}={example}")
     if isinstance(value, type) and not callable(getattr(value, method, None)):
         raise TypeError(
-            f"{name}={shown(value)} creates objects without a method {method}(): write {name}={example}"
+            f"{name}={shown(value)} has no method {method}(); use a factory such as {name}={example}"
         )
     try:
         signature = signature_of(value)
@@ -82,7 +82,7 @@ def check_maker(value: object, name: str, method: str, example: str) -> None:
     except TypeError as error:
         fix = _as_code(value) if isinstance(value, type) else "..."
         raise TypeError(
-            f"{name}={shown(value)} is called without arguments ({error}): write {name}=lambda: {fix}"
+            f"{name}={shown(value)} must be callable without arguments ({error}); use {name}=lambda: {fix}"
         ) from None
 
 
@@ -95,11 +95,11 @@ def check_instance(value: object, name: str, kind: type, example: str) -> None:
         return
     if isinstance(value, Mapping) and value and all(isinstance(key, str) for key in value):
         example = f"{kind.__name__}({', '.join(f'{key}={shown(item)}' for key, item in value.items())})"
-    raise TypeError(f"{name}={shown(value)} is not an instance of {kind.__name__}: write {example}")
+    raise TypeError(f"{name}={shown(value)} is not an instance of {kind.__name__}; use {example}")
 
 
 def explains_names(function: Callable[P, T]) -> Callable[P, T]:
-    """Decorate a function so that its TypeError for an unknown keyword argument suggests the right one."""
+    """Decorate a function so that the TypeError for an unknown keyword argument suggests the closest valid name."""
     known = [name for name, p in signature_of(function).parameters.items() if p.kind is p.KEYWORD_ONLY]
 
     @functools.wraps(function)
@@ -110,8 +110,14 @@ def explains_names(function: Callable[P, T]) -> Callable[P, T]:
             for name, value in kwargs.items():
                 if name not in known:
                     near = difflib.get_close_matches(name, known, 1, 0.6)
-                    fix = f"write {near[0]}={shown(value)}" if near else f"it has {', '.join(known)}"
-                    raise TypeError(f"{function.__name__}() has no argument {name}=: {fix}") from None
+                    fix = (
+                        f"did you mean {near[0]}={shown(value)}?"
+                        if near
+                        else f"valid arguments are {', '.join(known)}"
+                    )
+                    raise TypeError(
+                        f"{function.__name__}() got an unexpected keyword argument {name!r}; {fix}"
+                    ) from None
             raise
 
     return call
@@ -144,23 +150,23 @@ def _returns_nothing(code: CodeType) -> bool:
 def check_function(value: object, name: str, what: str, example: str) -> None:
     """Raise TypeError unless `value` is callable. `what` describes the function's argument in the message."""
     if not callable(value):
-        raise TypeError(f"{name}={shown(value)} is not a function of {what}: write {example}")
+        raise TypeError(f"{name}={shown(value)} must be a function that takes {what}; use {example}")
 
 
 def check_mapping(value: object, name: str, example: str) -> None:
     """Raise TypeError unless `value` is a mapping with string keys."""
     if not isinstance(value, Mapping):
-        raise TypeError(f"{name}={shown(value)} is not a dict: write {example}")
+        raise TypeError(f"{name}={shown(value)} is not a dict; use {example}")
     for key in value:
         if not isinstance(key, str):
-            raise TypeError(f"{name}: the key {shown(key)} is not a string: write {example}")
+            raise TypeError(f"{name}: the key {shown(key)} is not a string; use {example}")
 
 
 def check_text(value: object, name: str, example: str) -> None:
     """Raise TypeError unless `value` is a string."""
     if not isinstance(value, str):
         fix = f'"{value}"' if isinstance(value, int | float) and not isinstance(value, bool) else example
-        raise TypeError(f"{name}={shown(value)} is not a string: write {fix}")
+        raise TypeError(f"{name}={shown(value)} is not a string; use {fix}")
 
 
 def check_number(value: object, name: str) -> None:
@@ -169,14 +175,14 @@ def check_number(value: object, name: str) -> None:
         number = value.strip().removesuffix("%").removesuffix("s").strip()
         try:
             percent = value.strip().endswith("%")
-            fix = f": write {float(number) / 100:g}" if percent else f": write {float(number):g}"
+            fix = f"; use {float(number) / 100:g} instead" if percent else f"; use {float(number):g} instead"
         except ValueError:
-            fix = ": pass a number"
-        raise TypeError(f"{name}={shown(value)} is a string{fix}")
+            fix = "; pass an int or a float"
+        raise TypeError(f"{name}={shown(value)} is a string, not a number{fix}")
     if not isinstance(value, Real) or isinstance(value, bool):
         seconds: Callable[[], float] | None = getattr(value, "total_seconds", None)
-        fix = f"write {seconds():g}" if seconds is not None else "pass a number"
-        raise TypeError(f"{name}={shown(value)} is not a number: {fix}")
+        fix = f"use {seconds():g} instead" if seconds is not None else "pass an int or a float"
+        raise TypeError(f"{name}={shown(value)} is not a number; {fix}")
 
 
 def shown(value: object) -> str:
@@ -195,7 +201,7 @@ def _sequence_of(values: object, name: str, method: str, example: str) -> Sequen
     if isinstance(values, Sequence) and not isinstance(values, str | bytes):
         return values
     fix = _as_code(values) if callable(getattr(values, method, None)) else example
-    raise TypeError(f"{name}={shown(values)} is not a list: write {name}=[{fix}]")
+    raise TypeError(f"{name}={shown(values)} is not a list; use {name}=[{fix}]")
 
 
 def _as_code(value: object) -> str:

@@ -36,7 +36,10 @@ def check_numbers(options: Any, cls: Any, *, most: int = sys.maxsize, **for_none
 
 
 def _checked(name: str, value: Any, most: int | None) -> Any:
-    """Validate a numeric option. Return a count (if `most` is given) as an int, and a duration unchanged."""
+    """Validate that an option is a non-negative number, and return its value.
+
+    If `most` is given, the value is converted to an int, and infinity is replaced with `most`.
+    """
     if not isinstance(value, bool):
         check_number(value, name)
     if not value >= 0:

@@ -1,4 +1,4 @@
-"""Encodes and decodes typed values, using one plan per declared type."""
+"""Serialization of values to and from msgpack, based on their type annotations."""
 
 from rpcfw._core.codec.containers import GUARDED_BYTES
 from rpcfw._core.codec.encoders import Buffer, Encoded, encode_revealing, encode_value

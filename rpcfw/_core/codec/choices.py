@@ -1,4 +1,4 @@
-"""Finds the type declared at a path in a message, for errors about enums, Literals and classes."""
+"""Helpers that look up the declared type of a nested field, for use in validation error messages."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def choices_at(declared: Any, path: Sequence[str | int]) -> str:
 
 
 def class_at(declared: Any, path: Sequence[str | int]) -> str:
-    """Return the name of the class declared at a field path, or an empty string if there are none or several."""
+    """Return the name of the class declared at a field path, or an empty string if there is not exactly one."""
     names = {part.__name__ for part in types_at(bare(declared), path) if _is_class_of_user(part)}
     return names.pop() if len(names) == 1 else ""
 

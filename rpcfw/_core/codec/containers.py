@@ -1,8 +1,9 @@
 """A guard against messages that are small on the wire but huge in memory.
 
 Four megabytes of empty lists take 300 MB as Python objects, and pydantic keeps an error of a kilobyte for each invalid
-value. Only types that can hold many containers are guarded, and only messages larger than `GUARDED_BYTES`. A fast count
-of suspicious bytes comes first; the message is parsed only if that count is too high.
+value. Only types that can hold many containers are guarded, and only messages larger than `GUARDED_BYTES`. The bytes
+that could start a container are counted first, which is fast. The message is parsed only if that count exceeds the
+limit.
 """
 
 from __future__ import annotations
@@ -70,8 +71,8 @@ def check_values(data: bytes | bytearray | memoryview, limit: int = MAX_MODEL_VA
     """Raise ContainersError if a msgpack message has more than `limit` values."""
     if len(data) > limit and _more_than(bytes(data), len(data), limit):
         raise ContainersError(
-            f"the message of {len(data):,} bytes holds more than {limit:,} values, too many for pydantic models; "
-            "use dataclasses, or send it as a stream"
+            f"the message ({len(data):,} bytes) exceeds the limit of {limit:,} values for pydantic models; "
+            "use dataclasses, or send the data as a stream"
         )
 
 
@@ -81,7 +82,8 @@ def check_containers(data: bytes | bytearray | memoryview, limit: int = MAX_CONT
     suspects = len(flat) - len(flat.translate(None, _CONTAINER_BYTES))
     if suspects > limit and _more_than(flat, limit, len(flat)):
         raise ContainersError(
-            f"the message of {len(flat):,} bytes holds more than {limit:,} lists and maps; send it as a stream"
+            f"the message ({len(flat):,} bytes) exceeds the limit of {limit:,} lists and maps; "
+            "send the data as a stream"
         )
 
 
@@ -89,7 +91,7 @@ def check_containers(data: bytes | bytearray | memoryview, limit: int = MAX_CONT
 def _runs() -> re.Pattern[bytes]:
     """Return a regex that matches a run of non-container msgpack values, so that they can be skipped quickly.
 
-    It does not match strings or binary values longer than 15 bytes (31 for fixstr). The caller skips those.
+    The regex does not match strings or binary values longer than 15 bytes (31 for fixstr). The caller must skip them.
     """
     one_of = "[{}]".format
     kinds = [one_of(r"\x00-\x7f\xe0-\xff\xc0\xc2\xc3") + "++"]
@@ -118,7 +120,7 @@ _SIZES = {head: sizes for heads, sizes in _COUNTED.items() for head in heads}
 
 
 def _more_than(data: bytes, max_containers: int, max_values: int) -> bool:
-    """Return whether a msgpack message exceeds a limit on its number of lists and maps, or of values.
+    """Return whether a msgpack message has more than `max_containers` lists and maps, or more than `max_values` values.
 
     Malformed messages are left for the decoder to reject.
     """

@@ -2,7 +2,7 @@
 
 Usually every object has exactly its declared class, which is quick to check. Otherwise the value is reduced to the
 declared fields. If it is not an instance of the declared class, the result is also decoded as the receiver would decode
-it, so that any error is raised in the sender, where the bug is.
+it, so that an invalid value raises an error on the sending side.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ LARGE_BYTES = 64 * 1024
 ENCODER = msgspec.msgpack.Encoder(enc_hook=pack_foreign)
 encode_value: Callable[[Any], bytes] = ENCODER.encode
 encode_revealing: Callable[[Any], bytes] = msgspec.msgpack.Encoder(enc_hook=pack_revealing).encode
-"""Encodes arguments. Unlike `encode_value`, it sends the values of secrets."""
+"""Encodes call arguments. Unlike `encode_value`, this function does not mask pydantic secrets such as `SecretStr`."""
 _UNKNOWN = object()
 
 
@@ -44,9 +44,9 @@ def encoder_of(
     projection = projection_of(declared)
     if projection.is_open:
         return encode_value
-    looks, classes = projection.looks, tuple(projection.looks)
+    predicates, classes = projection.predicates, tuple(projection.predicates)
     only = classes[0] if len(classes) == 1 else None
-    look = looks[only] if only is not None else None
+    predicate = predicates[only] if only is not None else None
 
     def encode_reduced(value: Any) -> bytes:
         data = encode_value(reduced(projection, value))
@@ -54,7 +54,7 @@ def encoder_of(
             check(data)
         return data
 
-    if only is not None and look is None:
+    if only is not None and predicate is None:
 
         def encode_flat(value: Any) -> bytes:
             return encode_value(value) if type(value) is only else encode_reduced(value)
@@ -82,15 +82,15 @@ def encoder_of(
             return encode_with_rows
         return functools.partial(records.encode_rows, only, get, row, encode_value, encode_reduced)
 
-    if only is not None and look is not None:
+    if only is not None and predicate is not None:
 
         def encode_nested(value: Any) -> bytes:
-            return encode_value(value) if type(value) is only and look(value) else encode_reduced(value)
+            return encode_value(value) if type(value) is only and predicate(value) else encode_reduced(value)
 
         return encode_nested
 
     def encode(value: Any) -> bytes:
-        inner = looks.get(type(value), _UNKNOWN)
+        inner = predicates.get(type(value), _UNKNOWN)
         if inner is None or (inner is not _UNKNOWN and inner(value)):  # type: ignore[operator]
             return encode_value(value)
         return encode_reduced(value)
@@ -110,9 +110,10 @@ def bytes_encoder(encode: Callable[[Any], bytes]) -> Callable[[Any], Encoded]:
 
 
 def reducer_of(fields: Sequence[tuple[str, Any]]) -> Callable[[tuple[Any, ...]], tuple[Any, ...]] | None:
-    """Return a function that strips the fields that a call's argument types do not declare, or None if not needed.
+    """Return a function that removes undeclared fields from a call's arguments before they are sent.
 
-    Only message classes can have undeclared fields. All other errors are left for the receiver to reject.
+    Return None if no argument type contains a class with fields, such as a dataclass. The function does not otherwise
+    validate the arguments; the receiver does.
     """
     parts = [
         (place, name, projection_of(declared))
@@ -134,7 +135,7 @@ def reducer_of(fields: Sequence[tuple[str, Any]]) -> Callable[[tuple[Any, ...]],
 def vectored(
     names: Sequence[str], encode: Callable[[tuple[Any, ...]], Encoded], encode_value: Callable[[Any], bytes]
 ) -> Callable[[tuple[Any, ...]], Encoded]:
-    """Encode large `bytes` arguments without copying them.
+    """Return an encoder for call arguments that does not copy large `bytes` values.
 
     These arguments are placed at the end of the map, so the receiver can also avoid copying the last argument.
     """

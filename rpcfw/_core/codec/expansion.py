@@ -134,7 +134,7 @@ def decoder_of(declared: Any, hook: Hook) -> msgspec.msgpack.Decoder[Any]:
     if not any(map(holds_foreign, parts)):
         with contextlib.suppress(
             TypeError, RecursionError
-        ):  # msgspec does not know an alias, or it is recursive
+        ):  # the type contains an unsupported or recursive alias
             return msgspec.msgpack.Decoder(declared, dec_hook=hook)
     with _without_aliases(declared):
         return msgspec.msgpack.Decoder(expanded(declared), dec_hook=hook)
@@ -145,7 +145,7 @@ _replacing = threading.Lock()
 
 @contextlib.contextmanager
 def _without_aliases(declared: Any) -> Iterator[None]:
-    """Temporarily expand the aliases in message class annotations. msgspec reads them only once."""
+    """Temporarily expand the type aliases in class annotations while msgspec builds a decoder."""
     with _replacing:
         spelled_out: dict[Any, dict[str, Any]] = {}
         for part in parts_of(declared, inside=_READ_BY_MSGSPEC):

@@ -39,7 +39,7 @@ _TEXT_LIKE = (
 
 
 def _pydantic_names(cls: Any) -> set[str]:
-    """Return the names of the pydantic classes in a class's inheritance chain."""
+    """Return the names of the pydantic classes in a class's MRO."""
     bases = cls.__mro__ if isinstance(cls, type) else ()
     return {base.__name__ for base in bases if base.__module__.startswith("pydantic.")}
 
@@ -56,7 +56,7 @@ def mask_of(secret: Any) -> str:
 
 
 def nested_types(declared: Any, inside: tuple[Sort, ...] = _ALL_SORTS) -> Iterator[Any]:
-    """Yield a type and all types in it, including their `Annotated` wrappers."""
+    """Yield a type and every type nested in it, keeping any `Annotated` wrappers."""
     seen: set[Any] = set()
     pending = [declared]
     while pending:
@@ -94,7 +94,7 @@ def _is_encoding(part: Any) -> bool:
 
 
 def is_encoded(declared: Any) -> bool:
-    """Return whether pydantic applies its own encoding to a type or a member of a union, as for `Base64Bytes`."""
+    """Return whether a type is a pydantic encoded type, such as `Base64Bytes`, or a union that includes one."""
     return _is_encoding(declared) or any(map(is_encoded, _alternatives(declared)))
 
 
@@ -125,17 +125,23 @@ def holds_encoded(declared: Any) -> bool:
 
 @remembered
 def holds_foreign(declared: Any) -> bool:
-    """Return whether a type uses one that only pydantic can decode, such as `HttpUrl`, outside a pydantic model."""
+    """Return whether an annotation contains a pydantic-only type, such as `HttpUrl`, outside a pydantic model."""
     return "pydantic" in sys.modules and any(map(is_foreign, nested_types(declared, _OUTSIDE_MODELS)))
 
 
 @remembered
 def holds_secrets(declared: Any) -> bool:
-    """Return whether a type contains a secret at any depth. Raises TypeError if one is inside `Json[...]`."""
+    """Return whether a type contains a pydantic secret type, such as `SecretStr`, at any depth.
+
+    Raises TypeError if the secret type is nested in `Json[...]`.
+    """
     parts = list(nested_types(declared)) if "pydantic" in sys.modules else []
     for part in parts:
         if get_origin(part) is Annotated and _is_encoding(part) and holds_secrets(bare(part)):
-            raise TypeError(f"pydantic masks the secrets in {part}; declare the type without Json[...]")
+            raise TypeError(
+                f"cannot send {part} because pydantic would mask its secret values; "
+                "declare the type without Json[...]"
+            )
     return any(is_secret(get_origin(part) or part) for part in parts)
 
 
@@ -148,12 +154,12 @@ def adapter_of(declared: Any) -> Any:
         return TypeAdapter(declared)
     except PydanticUserError as error:
         raise TypeError(
-            f"{declared} contains a pydantic type, so pydantic must decode the whole type, but cannot: "
-            f"{str(error).splitlines()[0]}; make that part a dataclass or a model"
+            f"{declared} contains a pydantic type, but pydantic failed to build a validator for it: "
+            f"{str(error).splitlines()[0]}; replace the unsupported type with a dataclass or a pydantic model"
         ) from error
 
 
 @functools.lru_cache(maxsize=4096)
 def writer_of(cls: type) -> Callable[[Any], Any] | None:
-    """Return the function that converts a URL, path, address or similar object to text; None for other classes."""
+    """Return `str` for classes that are sent as strings, such as URLs, paths and IP addresses, or None otherwise."""
     return str if _pydantic_names(cls) & _WRITTEN_AS_TEXT or issubclass(cls, _TEXT_LIKE) else None

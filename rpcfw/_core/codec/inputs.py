@@ -25,7 +25,7 @@ _ANY: Schema = {"type": "any"}
 
 
 def nested_schemas(schema: Any) -> Iterator[Schema]:
-    """Yield a core schema and all schemas in it."""
+    """Yield a pydantic core schema and every schema nested in it."""
     if isinstance(schema, Mapping):
         is_schema = isinstance(schema.get("type"), str)  # otherwise it maps names of fields to schemas
         if is_schema:
@@ -70,7 +70,7 @@ class _Walker:
         return self._other(value)
 
     def _resolve(self, schema: Schema) -> tuple[Schema, Schema]:
-        """Unwrap a pydantic core schema. Return the schema of the items or fields, and that of the enclosing class."""
+        """Unwrap a pydantic core schema, and return the innermost schema and the schema of its enclosing class."""
         if id(schema) not in self._resolved:
             self._resolved[id(schema)] = self._unwrap(schema)
         return self._resolved[id(schema)]
@@ -124,7 +124,7 @@ def _items_in(schema: Schema) -> list[Schema]:
 
 
 def _tags_of(field: Schema) -> list[Any] | None:
-    """Return the values of a Literal field; None for any other field."""
+    """Return the allowed values of a `Literal` field, or None if the field has another type."""
     while field["type"] != "literal":
         if field["type"] == "nullable" or "schema" not in field:
             return None
@@ -143,8 +143,9 @@ def _has_tags(schema: Schema, value: dict[Any, Any]) -> bool:
 class UnsetFields(_Walker):
     """Validates a received pydantic model, preserving which fields the sender did not set explicitly.
 
-    An unset field that has the receiver's default is left out, so pydantic does not validate it. Any other, such as an
-    id from a default factory, is validated and then removed from `model_fields_set`.
+    If the value of an unset field equals the receiver's default, the field is omitted, so pydantic does not validate
+    it. Any other unset field, such as an ID from a default factory, is validated and then removed from
+    `model_fields_set`.
     """
 
     def __init__(
@@ -156,7 +157,7 @@ class UnsetFields(_Walker):
         self._defaults: dict[tuple[int, bool], bytes | None] = {}
 
     def __call__(self, value: Any) -> Any:
-        """Validate decoded data with pydantic, leaving fields that the sender did not set out of `model_fields_set`."""
+        """Validate decoded data with pydantic, and exclude unset fields from `model_fields_set`."""
         result = self._validate(self._walk(self._schema, value))
         self._forget(result, value)
         return result
@@ -186,8 +187,9 @@ class UnsetFields(_Walker):
     def _encoded_default(self, field: Schema, is_empty: bool) -> bytes | None:
         """Return a pydantic field's serialized default, or None if the field must be validated even when unset.
 
-        A field must be passed if its default varies or if a union may need the field as a tag. An unknown default
-        factory may have side effects, so it is called once, and only if the sender's value is empty.
+        Validation is required if the default is not constant, or if the field may be the discriminator of a union. A
+        custom default factory may have side effects, so it is called at most once, and only if the received value is
+        empty.
         """
         schema = field["schema"]
         factory = None if schema.get("default_factory_takes_data") else schema.get("default_factory")

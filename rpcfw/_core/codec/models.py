@@ -1,4 +1,4 @@
-"""Encodes pydantic models as maps of their fields. `validators` decodes them."""
+"""Serialization of pydantic models as msgpack maps. See the `validators` module for deserialization."""
 
 from __future__ import annotations
 
@@ -40,22 +40,22 @@ def _hook(write_secret: Callable[[Any], Any]) -> Callable[[Any], Any]:
 
 
 pack_foreign = _hook(mask_of)
-"""msgspec's hook for objects that it does not know.
+"""The msgspec `enc_hook` for types that msgspec does not support natively.
 
 Models become maps of their fields, and values such as numpy scalars become built-in ones. Secrets are masked. Anything
 else is rejected.
 """
 pack_revealing = _hook(lambda secret: secret.get_secret_value())
-"""The hook for arguments. It differs from `pack_foreign` in that it sends the values of secrets."""
+"""The msgspec `enc_hook` for call arguments. Unlike `pack_foreign`, it does not mask pydantic secrets."""
 
 
 def dump(serializer: Any, value: Any, **options: Any) -> Any:
-    """Serialize a value with pydantic, in a form that pydantic can validate. The encode hook handles secrets."""
+    """Serialize a value with pydantic in round-trip mode. Secrets such as `SecretStr` are kept as objects."""
     return _restore(value, serializer.to_python(value, by_alias=False, round_trip=True, **options), False)
 
 
 def _restore(original: Any, dumped: Any, marks: bool = True) -> Any:
-    """Put back what pydantic's serializer drops: the real values of secrets, and which fields were never set."""
+    """Post-process the output of pydantic's serializer to restore masked secrets and to flag unset fields."""
     cls = type(original)
     if isinstance(dumped, str):
         is_masked = hasattr(cls, "get_secret_value") and is_secret(cls) and dumped == mask_of(original)
@@ -89,7 +89,7 @@ def _restore_entries(original: Mapping[Any, Any], dumped: dict[Any, Any]) -> dic
 def packer_of(model: Any) -> Callable[[Any], Any]:
     """Return a function that converts an instance of a model or its subclass to a map of the model's fields.
 
-    Values that msgpack supports are not converted. pydantic converts all others, as for JSON.
+    Values that msgpack supports are left unchanged. All other values are serialized by pydantic in JSON mode.
     """
     decorators = model.__pydantic_decorators__
     serialize = functools.partial(dump, model.__pydantic_serializer__)
@@ -119,7 +119,7 @@ def packer_of(model: Any) -> Callable[[Any], Any]:
             if field is not _MISSING:
                 packed[name] = field
         for mode, names in groups:
-            # pydantic does not validate defaults, so they need not fit the field's serializer
+            # pydantic does not validate defaults, so the field's serializer may not accept them
             unset = names - getattr(value, "__pydantic_fields_set__", names) - customized
             empty = {name: None for name in unset if state.get(name, _MISSING) is None}
             packed |= empty | serialize(value, mode=mode, include=names - empty.keys(), warnings=not unset)
@@ -134,7 +134,7 @@ def written_fields(model: Any) -> dict[str, str]:
 
 
 def _written(model: Any, name: str) -> str:
-    """Return the pydantic mode, "json" or "python", to serialize a field in, or "" if it needs no conversion."""
+    """Return the pydantic serialization mode for a field: "json", "python", or "" if no conversion is needed."""
     info = model.model_fields[name]
     if mode := _custom_mode(model, name):
         return mode
@@ -161,7 +161,7 @@ def _is_conditional(model: Any, name: str) -> bool:
 
 
 def _custom_mode(model: Any, name: str) -> str:
-    """Return the mode, "json" or "python", in which a field's custom pydantic serializer runs, or "" if it has none."""
+    """Return the mode ("json" or "python") of a field's custom pydantic serializer, or "" if the field has none."""
     for serializer in model.__pydantic_decorators__.field_serializers.values():
         if name in serializer.info.fields or "*" in serializer.info.fields:
             return _mode(serializer.info.when_used)

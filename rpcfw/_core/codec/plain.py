@@ -33,7 +33,7 @@ def _timedelta(value: Any) -> Any:
 
 
 def _from_array_library(value: Any) -> Any:
-    if value.dtype.kind in "mM":  # as nanoseconds, which datetime lacks, the value would become a number
+    if value.dtype.kind in "mM":  # tolist() would return an int for nanosecond precision
         value = value.astype(value.dtype.str[:3] + "[us]")
     return value.tolist()
 
@@ -44,7 +44,7 @@ _TIMES: dict[str, Any] = {
     "time": datetime.time,
     "timedelta": datetime.timedelta,
 }
-"""The original classes. Libraries that freeze time in tests replace those in the module `datetime`."""
+"""The original `datetime` classes, saved because libraries that freeze time in tests patch the `datetime` module."""
 
 _CONVERTERS: tuple[tuple[type, Callable[[Any], Any]], ...] = (
     (str, str.__str__),

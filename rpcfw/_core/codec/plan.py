@@ -1,4 +1,4 @@
-"""Plans, which encode and decode the values of a declared type.
+"""The `Plan` class, which holds the encoder and decoder for one type.
 
 A plan is created once per type and consists mostly of C functions. The declared type determines the library: msgspec
 for built-in types, dataclasses and Structs, pydantic-core for pydantic models, and a pydantic TypeAdapter for unions of
@@ -244,8 +244,8 @@ def _default(value: Any) -> Any:
 class ArgumentsPlan(Plan):
     """Encodes and decodes the arguments of a call.
 
-    `decode_record` returns a Struct instead of the tuple from `decode_small`, which saves a function call if the caller
-    builds its own tuple.
+    `decode_small` returns the arguments as a tuple. `decode_record` returns them as a `msgspec.Struct`, which is
+    faster.
     """
 
     names: tuple[str, ...] = ()
@@ -263,14 +263,14 @@ class ArgumentsPlan(Plan):
         return self.decode(head + binary)
 
     def encoding_error(self, error: Exception, value: Any) -> MessageError:
-        """Return the error to raise after `encode` has failed. It names the invalid argument."""
+        """Convert an exception from `encode` to a `MessageError` that identifies the invalid argument."""
         return Plan.encoding_error(self, error, dict(zip(self.names, value, strict=True)))
 
 
 def _decoders(
     declared: Any, parts: Sequence[Any] = ()
 ) -> tuple[Callable[[Buffer], Any], Callable[[Buffer], Any]]:
-    """Return two decoders for a type: one that limits the memory a message may expand to, and one for small messages.
+    """Return two decoders for a type: one that enforces size limits, and an unchecked one for small messages.
 
     `parts` are the field types, if `declared` is a class generated for one method.
     """
@@ -305,7 +305,7 @@ def _then(decode: Callable[[Buffer], Any], check: Callable[[Any], Any]) -> Calla
 def _with_unset_fields(
     declared: Any, parts: Sequence[Any], decode: Callable[[Buffer], Any]
 ) -> Callable[[Buffer], Any]:
-    """Wrap a decoder to handle pydantic fields that the sender flagged as not being in `model_fields_set`."""
+    """Wrap a decoder so that decoded pydantic models have the same `model_fields_set` as on the sender."""
     decode_marked = _msgspec_decoder(declared, unpack_marked)
     types = list(types_at(bare(decodable(declared)), []))
     has_other_maps = any(map(_has_other_maps, parts))

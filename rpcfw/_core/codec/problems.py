@@ -103,7 +103,7 @@ def explain_decoding(
     if isinstance(error, ContainersError):
         return MessageError(str(error))
     if not isinstance(error, msgspec.ValidationError):
-        return MessageError(f"the bytes are not a valid message: {what}")
+        return MessageError(f"failed to decode the message: {what}")
     steps = [name or (int(index) if index.isdecimal() else index) for name, index in _steps(path)]
     if what.startswith("Invalid enum value"):
         what += choices_at(declared, steps)
@@ -124,10 +124,10 @@ def explain_encoding(error: Exception, value: Any) -> MessageError:
             return MessageError(f"{place}: nested too deeply, or contains itself")
         except OverflowError:
             if isinstance(part, datetime.datetime):
-                reason = "is before the year 1 or after the year 9999 in UTC, in which it is sent"
+                reason = "is out of range; the year must be between 1 and 9999 after conversion to UTC"
             else:
-                advice = "declare the field as str or decimal.Decimal to send larger whole numbers"
-                reason = f"does not fit into 64 bits; {advice}"
+                advice = "declare the field as str or decimal.Decimal to send larger integers"
+                reason = f"is out of range for a 64-bit integer; {advice}"
         except (TypeError, ValueError, NotImplementedError) as problem:
             reason = f"cannot be serialized: {problem}"
         else:
@@ -165,7 +165,7 @@ def _parts(path: str, value: Any, depth: int) -> Iterator[tuple[str, Any]]:
 
 
 def _path_of(message: str) -> str:
-    """Extract the path from the end of a msgspec error message.
+    """Extract the field path from the end of a msgspec error message.
 
     A value that was decoded in several stages has several paths, innermost first.
     """
@@ -180,7 +180,7 @@ def _steps(path: str) -> list[tuple[str, str]]:
 
 
 def _locate(path: str, data: Buffer, decode: Callable[[Buffer], Any]) -> tuple[str, str]:
-    """Look up a field path in a message. Return the path with its dict keys, and the value formatted for an error.
+    """Look up an invalid field in an encoded message, and return its full path and its formatted value.
 
     The value is formatted as a suffix, such as `: 'three'`. If the lookup fails, the path is returned unchanged.
     """

@@ -1,6 +1,6 @@
-"""Selects the types that the compiled core can decode.
+"""Determines which types the C extension can decode.
 
-These are dataclasses and pydantic models whose fields are scalars, lists or other such classes.
+The supported types are dataclasses and pydantic models whose fields are scalars, lists or other such classes.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ _SCALARS = {type(None): 1, bool: 2, int: 4, float: 8, str: 16, bytes: 32}
 """Bit flags for the scalar types. They must match `records.c`."""
 _MAX_FIELDS = 64
 _MAX_PLACES = 1000
-"""Limits the size of a shape.
+"""The maximum number of nodes in a `Shape` tree.
 
-It contains a class once for each field of that type, so mutual references would double it at each level.
+A class appears once for each field that uses it, so the tree could otherwise grow exponentially.
 """
 
 
@@ -133,7 +133,7 @@ _HARMLESS = {
 class _ModelReader:
     """Converts pydantic core schemas to the `Shape` descriptions that the C extension decodes from.
 
-    The compiled core decodes models whose validators only check types. Other models, and unrecognized schemas, are left
+    The C extension decodes models whose validators only check types. Other models, and unrecognized schemas, are left
     to pydantic.
     """
 

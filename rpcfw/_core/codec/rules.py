@@ -1,7 +1,7 @@
-"""Enforces the `Annotated` constraints and validators that msgspec ignores: those of annotated_types and pydantic.
+"""Enforces the annotated_types and pydantic constraints in `Annotated` metadata, which msgspec ignores.
 
 Inside a model, pydantic enforces them itself. Elsewhere, this module passes decoded values to pydantic if their type
-has such rules.
+has constraints or validators.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from rpcfw._core.hints import aliased, is_alias, rebuilt
 from rpcfw._core.hints import parts_of as parts_in
 
 Check = Callable[[Any], Any]
-"""Returns the value, which a validator may have changed. Raises PlacedError."""
+"""A function that validates a value and returns it, possibly modified. Raises PlacedError if the value is invalid."""
 Fields = list[tuple[str, str, Check | None, "Classes"]]
-"""The fields of a class: attribute, name, the check for its rules, and the classes of objects in it."""
+"""The fields of a class, as tuples of attribute name, serialized name, validator and nested classes."""
 Classes = Mapping[type, Fields]
-"""Classes by type. Different uses of a generic class are separate, as their fields have different types."""
+"""Maps classes to their fields. Each parameterization of a generic class has its own list of fields."""
 
 _MAKERS = ("annotated_types", "pydantic", "pydantic_core")
 
@@ -32,7 +32,7 @@ _MAKERS = ("annotated_types", "pydantic", "pydantic_core")
 def rules_of(declared: Any) -> Check | None:
     """Return a function that enforces a type's `Annotated` constraints and validators, or None if it has none.
 
-    Raises TypeError if a rule cannot be checked.
+    Raises TypeError if pydantic cannot build a validator for the constraints.
     """
     known: list[tuple[Any, Fields]] = []
     classes = _classes_in(declared, known)
@@ -48,7 +48,7 @@ def rules_of(declared: Any) -> Check | None:
 
 
 def _classes_in(declared: Any, known: list[tuple[Any, Fields]]) -> Classes:
-    """Return the classes that can occur in a value of a type, excluding those nested in their fields.
+    """Return the top-level dataclasses and Structs in a type annotation, each mapped to its fields.
 
     `known` accumulates all classes, including the nested ones.
     """
@@ -73,9 +73,9 @@ def _fields_in(declared: Any, known: list[tuple[Any, Fields]]) -> Fields:
 
 
 def _drop_fields_without_rules(known: list[tuple[Any, Fields]]) -> bool:
-    """Remove the fields that have no validation rules, so that validation can skip their values.
+    """Remove the fields that have no constraints or validators, so that validation can skip their values.
 
-    Returns False if no rule is left.
+    Return whether any fields remain.
     """
     ruled: set[int] = set()
 
@@ -127,7 +127,7 @@ def _notes(declared: Any, around: tuple[Any, ...] = ()) -> Iterator[Any]:
 
     `around` lists the enclosing aliases and classes.
     """
-    if is_foreign(declared):  # pydantic has checked its rules when it read the value
+    if is_foreign(declared):  # pydantic already checked the constraints during decoding
         return
     while isinstance(declared, NewType) or is_alias(declared):
         if declared in around:
@@ -210,7 +210,9 @@ def _own_rules(declared: Any) -> Check | None:
         validate = TypeAdapter(_readable(declared), config=config).validate_python
     except (PydanticUserError, SchemaError) as error:
         problem = " ".join(str(error).split())
-        raise TypeError(f"the rules of {declared} cannot be checked: {problem:.300}") from error
+        raise TypeError(
+            f"failed to build a validator for the constraints of {declared}: {problem:.300}"
+        ) from error
 
     def check(value: Any) -> Any:
         try:
@@ -219,7 +221,7 @@ def _own_rules(declared: Any) -> Check | None:
             problem = error.errors()[0]
             steps = "".join(f"[{step!r}]" for step in problem["loc"])
             raise PlacedError(problem["msg"], f", got {problem['input']!r:.60}", steps) from None
-        except TypeError as error:  # pydantic notices only here that a length is checked on a number
-            raise PlacedError(f"a rule of its type cannot be applied: {error}") from None
+        except TypeError as error:  # for example, a length constraint on a number
+            raise PlacedError(f"failed to apply a constraint of the declared type: {error}") from None
 
     return check

@@ -62,7 +62,7 @@ class AnyInstance(type):
 
 
 def bare(declared: Any) -> Any:
-    """Remove annotations and qualifiers, and replace aliases and NewTypes by their definitions."""
+    """Return the underlying type, after unwrapping `Annotated`, qualifiers such as `Final`, aliases and NewTypes."""
     while True:
         origin = get_origin(declared)
         if origin is Annotated or origin is Final or origin in QUALIFIERS:
@@ -78,7 +78,7 @@ def bare(declared: Any) -> Any:
 
 
 def sort_of(cls: Any) -> Sort:
-    """Classify a class as "struct", "dataclass", "model", "typed dict" or "named tuple", or "" if it is none."""
+    """Return the kind of a class: "struct", "dataclass", "model", "typed dict", "named tuple", or "" for any other."""
     if not isinstance(cls, type):
         return ""
     if hasattr(cls, "__struct_fields__"):
@@ -93,23 +93,23 @@ def sort_of(cls: Any) -> Sort:
 
 
 def remembered(find: Callable[[Any], T]) -> Callable[[Any], T]:
-    """Cache a function's results by declared type, because an interface uses the same types in many methods."""
+    """Cache the results of a function that takes a type annotation. Unhashable annotations bypass the cache."""
     known = functools.lru_cache(maxsize=4096)(find)
 
     @functools.wraps(find)
-    def look(declared: Any) -> T:
+    def cached(declared: Any) -> T:
         try:
             hash(declared)
         except TypeError:  # not hashable, because the metadata of an Annotated may be any object
             return find(declared)
         return known(declared)
 
-    return look
+    return cached
 
 
 @remembered
 def fields_of(declared: Any) -> tuple[Field, ...]:
-    """Return the fields of a message class, with its type variables substituted."""
+    """Return the fields of a dataclass, pydantic model or similar class, with its type variables substituted."""
     cls: Any = get_origin(declared) or declared
     if sort_of(cls) == "model":
         return tuple(Field(name, name, info.annotation) for name, info in cls.model_fields.items())
@@ -161,7 +161,7 @@ def is_union(declared: Any) -> bool:
 
 
 def is_native(declared: Any) -> bool:
-    """Return whether a type consists only of scalars, enums, collections and message classes."""
+    """Return whether a type consists only of scalars, enums, collections and classes such as dataclasses."""
     return all(map(_is_native, parts_of(declared)))
 
 

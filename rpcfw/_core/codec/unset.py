@@ -23,9 +23,9 @@ from rpcfw._core.codec.structure import bare, remembered
 
 _MARK = b"\xdb\0\0\0"
 find_mark = re.compile(re.escape(_MARK)).search
-"""Finds the bytes of a mark. They may also be part of a value."""
+"""Searches a message for the byte sequence that flags an unset field. A match inside a value is a false positive."""
 PREFIX = secrets.token_hex(8)
-"""Random, so that no key of a peer's dict starts with it."""
+"""The prefix for the names of unset fields. It is random so that it cannot collide with keys sent by a peer."""
 _PREFIX_BYTES = PREFIX.encode()
 
 
@@ -40,7 +40,10 @@ class _MarkedName(enum.Enum):
 
 @functools.lru_cache(maxsize=4096)
 def marked_name(name: str) -> Any:
-    """Return a dict key for a pydantic field that was never set. It is encoded as msgpack str 32 to signal that."""
+    """Return the dict key to send for an unset pydantic field.
+
+    The key is encoded in msgpack's str 32 format, which tells the receiver that the field was not set explicitly.
+    """
     text = name.encode()
     make: Any = _MarkedName
     return make("MarkedName", {"KEY": msgspec.Raw(b"\xdb" + len(text).to_bytes(4, "big") + text)}).KEY

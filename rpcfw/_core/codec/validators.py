@@ -43,7 +43,7 @@ def unpack_foreign(declared: Any, value: Any) -> Any:
 
 
 def unpack_marked(declared: Any, value: Any) -> Any:
-    """Validate decoded data with pydantic, treating keys that start with `PREFIX` as fields the sender never set."""
+    """Validate decoded data with pydantic. Keys that start with `PREFIX` are excluded from `model_fields_set`."""
     if isinstance(declared, type) and issubclass(declared, Deeper):
         return read_deeper(declared, value, unpack_marked)
     validate = _marked_validator_of(declared)
@@ -175,7 +175,7 @@ def decodable(declared: Any) -> Any:
     try:
         return adapted(declared)
     except TypeError as error:
-        problem = str(error).replace("contains a pydantic type", "holds a union of pydantic models")
+        problem = str(error).replace("contains a pydantic type", "contains a union of pydantic models")
         raise TypeError(problem) from error
 
 

@@ -43,7 +43,7 @@ def _written(alias: Any, names: dict[str, Any]) -> Any:
             except LookupError:
                 raise UnresolvedAnnotation(
                     alias.__name__,
-                    f"the alias {alias.__name__} names {missing!r}, which is not defined in "
-                    f"{file_of(alias.__module__)} "
-                    "when the service is declared; define or import it there",
+                    f"the type alias {alias.__name__} refers to {missing!r}, which is not defined in "
+                    f"{file_of(alias.__module__)} when the service is declared; "
+                    "define or import the name in that module",
                 ) from None

@@ -68,7 +68,7 @@ def class_hints(
 
 
 def _resolve_own(definer: type, written: Mapping[str, Any], namespace: Namespace) -> dict[str, Any]:
-    """Return the types of the fields that a class defines itself, leaving type variables unbound."""
+    """Return the types of a class's non-inherited fields, without substituting type variables."""
     module = sys.modules.get(definer.__module__)
     scope = Scope(definer, {**definer.__dict__, **(module.__dict__ if module else {})}, namespace)
     found = dict(scope.resolve(written))

@@ -1,4 +1,4 @@
-"""Evaluates annotations with the names that are visible at their declaration, and explains unknown ones."""
+"""Evaluates annotations in the scope in which they were declared, and reports undefined names."""
 
 from __future__ import annotations
 
@@ -42,18 +42,19 @@ class Scope:
             except NameError as error:
                 raise UnresolvedAnnotation(
                     name,
-                    f"the annotation {_shown(annotation)} names {error.name!r}, which is not defined in "
-                    f"{file_of(self._module)} when the service is declared; define or import it there",
+                    f"the annotation {_shown(annotation)} refers to {error.name!r}, which is not defined in "
+                    f"{file_of(self._module)} when the service is declared; "
+                    "define or import the name in that module",
                 ) from None
             except ImportError as error:
                 raise UnresolvedAnnotation(
                     name,
-                    f"the annotation {_shown(annotation)} names {error.name!r}, which {file_of(self._module)} imports "
-                    f"under `if TYPE_CHECKING:`, and that import fails when the service is declared: {error}; declare "
-                    "the service in a module that imports both files",
+                    f"cannot resolve the annotation {_shown(annotation)} because the `if TYPE_CHECKING:` "
+                    f"import of {error.name!r} in {file_of(self._module)} failed: {error}; "
+                    "declare the service in a module that imports both modules",
                 ) from error
             except Exception as error:
-                message = f"the annotation {_shown(annotation)} is not a valid type: {error}; write a type"
+                message = f"the annotation {_shown(annotation)} is not a valid type: {error}"
                 raise UnresolvedAnnotation(name, message) from error
 
     def _evaluate(self, annotation: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Binds type variables of generic classes, and replaces unbound ones by their default, constraints or bound.
+"""Helpers for substituting the type variables of generic classes.
 
 The types must already have been resolved by the `annotations` module.
 """
@@ -33,7 +33,7 @@ def class_bindings(cls: type, arguments: tuple[Any, ...] = ()) -> dict[type, Bin
 
 
 def substitute(hint: Any, bindings: Bindings) -> Any:
-    """Replace the type variables in a type. Those without a binding remain."""
+    """Substitute the type variables in a type. Variables that are not in `bindings` are left unchanged."""
     if not bindings:
         return hint
     if isinstance(hint, TypeVar):
@@ -46,7 +46,7 @@ def substitute(hint: Any, bindings: Bindings) -> Any:
 
 
 def completed(hint: Any, left_open: Container[Any] = ()) -> Any:
-    """Replace the unbound type variables in a type with their default, constraints or bound.
+    """Replace each unresolved `TypeVar` in a type with its default, its constraints or its upper bound.
 
     A bare generic class is parameterized in the same way. Variables that have none of the three, and those in
     `left_open`, are left unchanged.
@@ -88,7 +88,7 @@ class _ByIdentity:
 
 @functools.lru_cache(maxsize=4096)
 def _is_settled(key: _ByIdentity) -> bool:
-    """Implement `is_settled` with a cache, because a large union may occur in many methods."""
+    """Return whether all arguments of a generic type are fully resolved. The result is cached."""
     return get_origin(key.hint) is not collections.abc.Callable and all(map(is_settled, parts_of(key.hint)))
 
 
@@ -131,7 +131,10 @@ def _with_all_arguments(hint: Any, cls: Any, given: tuple[Any, ...]) -> Any:
 
 
 def bind(parameters: Sequence[Any], given: Sequence[Any]) -> Bindings:
-    """Bind the variables of a generic type to arguments. The default of a variable may contain earlier variables."""
+    """Map the type parameters of a generic type to the given arguments, using defaults for missing arguments.
+
+    A default can refer to earlier type parameters.
+    """
     bindings: dict[Any, Any] = {}
     for index, parameter in enumerate(parameters):
         argument = given[index] if index < len(given) else _fallback_type(parameter)
@@ -144,7 +147,7 @@ def bind(parameters: Sequence[Any], given: Sequence[Any]) -> Bindings:
 
 
 def _fallback_type(variable: Any) -> Any:
-    """Return an unbound variable's default, constraints or bound, or the variable itself if it has none."""
+    """Return the default, constraints or upper bound of a `TypeVar`, or the `TypeVar` itself if it has none."""
     if getattr(variable, "has_default", bool)():
         found = variable.__default__
     elif getattr(variable, "__constraints__", ()):

@@ -16,7 +16,10 @@ if sys.version_info >= (3, 14):
 
 
 def annotations_of(owner: Any) -> dict[str, Any]:
-    """Return the annotations of a function or of a class itself. Unknown names become forward references."""
+    """Return the annotations of a function or class, excluding inherited ones.
+
+    Undefined names are returned as forward references.
+    """
     if sys.version_info >= (3, 14):
         return get_annotations(owner, format=Format.FORWARDREF)
     else:

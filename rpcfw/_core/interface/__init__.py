@@ -1,4 +1,4 @@
-"""Builds service descriptions from typed Python classes. Stubs, skeletons and codecs are derived from them."""
+"""Builds service descriptions from typed Python classes. Clients, servers and codecs use these descriptions."""
 
 from rpcfw._core.interface.declare import (
     idempotent,

@@ -15,14 +15,17 @@ def describe_enum(cls: type[enum.Enum], where: str) -> Schema:
     if not values or not (all(type(v) is str for v in values) or all(type(v) is int for v in values)):
         raise InterfaceError(
             f"{where}{cls.__name__} cannot be serialized: the values of an enum must be all str or all int, "
-            f"and these are {values!r}; change the values"
+            f"got {values!r}"
         )
     described: Schema = {"kind": "enum", "name": cls.__name__, "values": sorted(values)}
     return {**described, "flags": True} if issubclass(cls, enum.Flag) else described
 
 
 def describe_literal(values: tuple[Any, ...], where: str) -> list[Schema]:
-    """Return the schemas of a Literal: one for its values, and one for None if present. Raises InterfaceError."""
+    """Convert a `Literal` to a list of schemas: an enum schema, plus a null schema if None is allowed.
+
+    Raises InterfaceError if a value is an enum member or bytes.
+    """
     for value in values:
         if isinstance(value, enum.Enum | bytes):
             raise InterfaceError(

@@ -1,4 +1,4 @@
-"""Constraints on values (`le=100`, `pattern`, `tz`): reading them from annotations, and comparing two versions.
+"""Reads value constraints, such as `le=100`, from annotations and compares them between interface versions.
 
 They come from the metadata of `Annotated`: `msgspec.Meta`, annotated_types, pydantic's `Field`. All of these use the
 same attribute names, so none of the libraries is imported. The codecs enforce the constraints.
@@ -65,7 +65,7 @@ def _constraints_of(item: Any) -> Iterator[tuple[str, Any]]:
 
 
 def constrained(schema: Schema, constraints: Mapping[str, Any]) -> dict[str, Any]:
-    """Add constraints to a type. In a union, they are added only to the members that they can apply to."""
+    """Return a copy of a schema with the given constraints added. For a union, only applicable members are changed."""
     if schema["kind"] == "union":
         return {**schema, "members": [constrained(member, constraints) for member in schema["members"]]}
     held = {name: value for name, value in constraints.items() if schema["kind"] in _APPLIES_TO[name]}

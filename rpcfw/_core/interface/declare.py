@@ -63,8 +63,8 @@ def service(name: Any = None, /, *, version: str = "1.0") -> Any:
         return _declare(name, name.__name__, version, sys._getframe(1))
     if callable(name):
         raise InterfaceError(
-            f"@rpcfw.service was applied to {getattr(name, '__qualname__', name)}, which is not a class; apply it to a "
-            "class that has this method"
+            f"@rpcfw.service was applied to {getattr(name, '__qualname__', name)}, which is not a class; "
+            "apply it to the class that defines the method"
         )
 
     def declare(cls: C) -> C:
@@ -118,7 +118,7 @@ def method(  # noqa: PLR0913  # one parameter per option
     options = MethodOptions(timeout_s, idempotent, oneway, raises, offload, name)
     if isinstance(function, str):
         raise InterfaceError(
-            f"@rpcfw.method({function!r}): options are keyword-only; write name={function!r}"
+            f"@rpcfw.method({function!r}): options are keyword-only; use name={function!r} instead"
         )
 
     def attach_options(function: F) -> F:
@@ -152,7 +152,8 @@ def spec_of(thing: Any) -> ServiceSpec:
     found = getattr(cls, SERVICE_ATTRIBUTE, None)
     if not isinstance(found, ServiceSpec):
         raise InterfaceError(
-            f"{cls.__module__}.{cls.__qualname__} is not a service; put @rpcfw.service above the class that declares it"
+            f"{cls.__module__}.{cls.__qualname__} is not a service; "
+            "decorate the class or its interface with @rpcfw.service"
         )
     return found
 
@@ -202,21 +203,18 @@ def _declare(cls: C, name: Any, version: Any, frame: FrameType) -> C:
         spec = read_method(name, declared)
         if declared.attribute in RESERVED:
             raise declared.fault(
-                f"the name {declared.attribute!r} is reserved by stubs; rename the method, and keep its "
-                f"name on the wire "
-                f"with @rpcfw.method(name={declared.attribute!r})"
+                f"the name {declared.attribute!r} is reserved by client stubs; rename the method, and use "
+                f"@rpcfw.method(name={declared.attribute!r}) to keep its remote name"
             )
         if spec.name in methods:
             raise declared.fault(
                 f"the name {spec.name!r} is already used by {methods[spec.name].attribute}; "
-                "rename one method with name="
+                "choose a different name with @rpcfw.method(name=...)"
             )
         _check_types(declared, spec, describer)
         methods[spec.name], schemas[spec.name] = spec, method_schema(spec, describer)
     if not methods:
-        raise InterfaceError(
-            f"{cls.__qualname__} has no public method, so there is nothing to call; add one, with annotations"
-        )
+        raise InterfaceError(f"{cls.__qualname__} has no public methods; a service must define at least one")
     definitions = describer.finish()
     fingerprints = Fingerprints(definitions)
     for key, schema in schemas.items():
@@ -252,8 +250,8 @@ def _declarations(cls: type, namespace: Namespace) -> Iterator[Declaration]:
             function = function_of(value)
             if function is None:
                 raise InterfaceError(
-                    f"{cls.__qualname__}.{attribute} has options, but is a {type(value).__name__}, which cannot "
-                    "be remote; make it a method with `self`, or remove the decorator"
+                    f"{cls.__qualname__}.{attribute} is a {type(value).__name__}, which cannot be called "
+                    "remotely; make it an instance method, or remove the rpcfw decorator"
                 )
         is_protocol = getattr(definer, "_is_protocol", False)
         yield Declaration(
@@ -269,7 +267,7 @@ def _declarations(cls: type, namespace: Namespace) -> Iterator[Declaration]:
 
 
 def _check_types(declared: Declaration, spec: MethodSpec, describer: Describer) -> None:
-    """Check that a method's parameter, result and error types can be serialized, naming the one that cannot."""
+    """Raise InterfaceError if one of a method's parameter, return or error types cannot be serialized."""
     for parameter in spec.parameters:
         try:
             described = describer.describe(parameter.type)

@@ -1,4 +1,4 @@
-"""Finds the function behind decorators, partials and callable objects."""
+"""Helpers for unwrapping decorated functions, partials and callable objects."""
 
 from __future__ import annotations
 

@@ -50,23 +50,31 @@ class Describer:
         self._in_model = False
 
     def finish(self) -> dict[str, Schema]:
-        """Check all unions and defaults, and return the definitions. Raises InterfaceError."""
+        """Validate all unions and default values, and return the class definitions.
+
+        Raises InterfaceError if a union is ambiguous or a default does not match its type.
+        """
         for path, union in self._unions:
             problem = settle(union, self.definitions, self._engines)
             if problem:
                 raise InterfaceError(f"{_at(path)}{problem}")
         for path, default, schema in self._defaults:
             if not kind_in_model(type(default)) and not fits(default, schema, self.definitions):
-                fix = "write `| None` after the type" if default is None else "change the default or the type"
+                fix = (
+                    "add `| None` to the annotation" if default is None else "change the default or the type"
+                )
                 raise InterfaceError(
-                    f"{_at(path)}the default {default!r} does not fit the declared type; {fix}"
+                    f"{_at(path)}the default {default!r} does not match the declared type; {fix}"
                 )
         self._unions.clear()
         self._defaults.clear()
         return self.definitions
 
     def describe(self, declared: Any, path: str = "") -> Schema:
-        """Return a type's schema, which must not be modified. Raises InterfaceError with the invalid part's path."""
+        """Return the schema of a type. The result is cached and must not be modified.
+
+        Raises InterfaceError if the type cannot be serialized.
+        """
         if self._expanding or self._around or self._in_model:
             return self._describe(declared, path)
         try:
@@ -110,7 +118,7 @@ class Describer:
         return self._class(target, arguments, declared, path)
 
     def expect_default(self, default: Any, schema: Schema) -> None:
-        """Schedule a check, run by `finish`, that a default matches its schema."""
+        """Register a default value to be validated against its schema when `finish` is called."""
         self._defaults.append(("", default, schema))
 
     def describe_error(self, error: type[Exception]) -> Schema:
@@ -126,7 +134,7 @@ class Describer:
         return described
 
     def _inside(self, declared: Any, path: str) -> Schema:
-        """Return the schema of a collection's items, in which recursive aliases are allowed."""
+        """Return the schema of a collection's item type. The item type can be a recursive type alias."""
         outside = self._expanding, self._around
         self._expanding, self._around = [], [*self._around, *self._expanding]
         described = self.describe(declared, path)
@@ -155,15 +163,15 @@ class Describer:
         keys, values = (self._inside(argument, inner) for argument in arguments or (Any, Any))
         if keys["kind"] not in KEYS:
             raise InterfaceError(
-                f"{_at(path)}{label(arguments[0])} cannot be the key of a dict: a key must be "
-                "a single value such as str or int; use a list of pairs"
+                f"{_at(path)}{label(arguments[0])} cannot be used as a dict key; "
+                "use a scalar type such as str or int, or a list of pairs"
             )
         return {"kind": "map", "keys": keys, "values": values}
 
     def _union(self, arguments: tuple[Any, ...], path: str) -> Schema:
         members = [self.describe(argument, path) for argument in arguments]
         if object in arguments:
-            raise InterfaceError(f"{_at(path)}a union with object accepts any value; write Any instead")
+            raise InterfaceError(f"{_at(path)}a union with object accepts any value; use Any instead")
         return self._join(members, path)
 
     def _join(self, members: Sequence[Schema], path: str) -> Schema:
@@ -189,14 +197,15 @@ class Describer:
     def _expand(self, declared: Any, value: Any, path: str) -> Schema:
         """Return an inline schema for the underlying type of an alias or wrapper.
 
-        If it recurses inside a collection, the schema allows any value there. The codecs still validate those values.
+        A recursive reference, such as the inner `Json` in ``Json = int | list[Json]``, is described as `Any`. Such
+        values are still validated when they are decoded.
         """
         if declared in self._around:
             return {"kind": "any"}
         if declared in self._expanding:
             raise InterfaceError(
-                f"{_at(path)}{label(declared)} is defined as itself; write what it contains, as in "
-                f"`list[{label(declared)}]`"
+                f"{_at(path)}{label(declared)} has a circular definition; "
+                f"a type can only refer to itself inside a collection, as in `list[{label(declared)}]`"
             )
         self._enter(declared)
         self._expanding.append(declared)
@@ -211,8 +220,8 @@ class Describer:
         self._open.append(origin)
         if self._open.count(origin) > _MAX_NESTING:
             raise InterfaceError(
-                f"{label(origin)} contains itself with other arguments each time, so it expands infinitely; use the "
-                f"same arguments inside"
+                f"{label(origin)} expands infinitely because it refers to itself with different type "
+                "arguments; use the same type arguments in the recursive reference"
             )
 
     def _class(self, cls: type, arguments: tuple[Any, ...], declared: Any, path: str) -> Schema:
@@ -271,7 +280,10 @@ class Describer:
 
 
 def describe_default(default: Any) -> Schema:
-    """Return the schema entries that say whether a field is required, and its default if that is JSON-compatible."""
+    """Return the "required" and "default" entries of a field's schema.
+
+    The default is omitted if it cannot be represented as JSON.
+    """
     if default is REQUIRED:
         return {"required": True}
     try:

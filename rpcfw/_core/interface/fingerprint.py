@@ -1,4 +1,4 @@
-"""Method fingerprints, which are equal on both peers if and only if the method's wire format is the same.
+"""Method fingerprints: hashes that a client and a server compare to detect differences in a method's wire format.
 
 A fingerprint ignores anything that does not affect the wire format: class names, the order of named fields, docstrings,
 constraints, default values, and options that only affect one side. It does reflect which fields share a class.
@@ -22,7 +22,7 @@ _MAX_FRAGMENTS: Final = 4
 
 
 class _Seen(NamedTuple):
-    """A placeholder for a repeated class in the JSON that is hashed for a method. It becomes the class's index."""
+    """A reference to a class that has already been serialized. It is replaced with the class's index before hashing."""
 
     name: str
 
@@ -42,7 +42,7 @@ class Fingerprint(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Fragment:
-    """The cached JSON text of one class, for reuse when hashing methods in which the same classes precede it.
+    """The cached JSON representation of a class or union, used to compute method fingerprints.
 
     Attributes:
         parts: The pieces of the JSON text.

@@ -33,20 +33,23 @@ def misfit(function: Callable[..., Any], method: MethodSpec) -> str:
     except TypeError as error:
         problem = str(error)
     if not problem:
-        # A decorator may add arguments or remove some, so the function behind it need not fit.
+        # A decorator may add arguments or remove some, so the wrapped function's signature can differ.
         with contextlib.suppress(TypeError):
             problem, shown = _misplaced(decorated, method), decorated
     if not problem:
         return ""
     declared = _names(_declared_signature(method))
     return (
-        f"{_names(shown)} does not take the arguments of {method.service}.{method.attribute}{declared}: {problem}; "
-        f"write {method.attribute}{declared}"
+        f"{_names(shown)} is incompatible with {method.service}.{method.attribute}{declared}: {problem}; "
+        f"change the signature to {method.attribute}{declared}"
     )
 
 
 def _has_same_names(function: Callable[..., Any], method: MethodSpec) -> bool:
-    """Return whether the parameter names match the interface exactly. This common case avoids building a signature."""
+    """Return whether a method has exactly the same parameter names as in the interface.
+
+    This is a fast path that avoids calling `inspect.signature`.
+    """
     written = getattr(function, "__func__", None)
     if type(function) is not MethodType or type(written) is not FunctionType:
         return False
@@ -66,7 +69,7 @@ def _misplaced(signature: inspect.Signature, method: MethodSpec) -> str:
     for taken, given in bound.arguments.items():
         is_one = isinstance(given, str)  # False for values collected by *args or **kwargs
         if is_one and taken != given and (taken in names or given in signature.parameters):
-            return f"{given!r} would arrive as {taken!r}"
+            return f"argument {given!r} would be passed to parameter {taken!r}"
     return ""
 
 

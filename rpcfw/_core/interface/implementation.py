@@ -1,4 +1,4 @@
-"""Reads the settings that an implementation adds to its interface: markers and offloading."""
+"""Reads the `Marker` decorators and `offload` options from the class that implements a service."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ from rpcfw._core.interface.spec import MethodSpec, Offload, ServiceSpec
 
 
 def offload_of(method: MethodSpec, implementation: Any) -> Offload:
-    """Return where a method runs. The implementation's ``@method(offload=...)`` overrides the interface's.
+    """Return whether a method runs on the event loop, in a thread or in another process.
 
-    If neither is set, a sync method that does not return a stream runs in a thread, because it may block.
+    The implementation's `offload` option takes precedence over the interface's. If neither is set, a sync method that
+    does not return a stream runs in a thread, because it may block.
     """
     function = _written(implementation, method.attribute)
     blocking = blocking_of(function)
@@ -45,7 +46,7 @@ def _written(implementation: Any, attribute: str) -> Any:
 def implemented_spec(spec: ServiceSpec, implementation: Any) -> ServiceSpec:
     """Return a `ServiceSpec` that includes the implementing class's `Marker` decorators, such as access rules.
 
-    Raises InterfaceError if a marker would be lost.
+    Raises InterfaceError if a wrapper hides one of these decorators, so that it would be ignored.
     """
     cls: Any = type(implementation)
     implemented = _remembered(spec, cls)
@@ -80,7 +81,10 @@ _remembered = functools.lru_cache(maxsize=1024)(_implemented)
 
 
 def _markers(spec: ServiceSpec, method: MethodSpec, implementation: type) -> tuple[Marker, ...]:
-    """Return the `Marker` decorators of an implemented method, keeping the interface's even if it was replaced."""
+    """Return the `Marker` decorators of a method, from both the implementation and the interface.
+
+    The interface's original decorators are included even if its method has since been replaced, for example by a mock.
+    """
     is_replaced = markers_of(method.attribute, spec.interface) != method.markers
     replaced = method.markers if is_replaced else ()
     return markers_of(method.attribute, implementation, spec.interface, replaced=replaced)

@@ -57,7 +57,7 @@ def scalar_kind(declared: Any) -> str | None:
 
 
 def without_annotations(declared: Any) -> tuple[Any, list[Any]]:
-    """Strip Annotated and NewType from a type. Return the bare type and the metadata, outermost last."""
+    """Unwrap `Annotated` and `NewType`, and return the underlying type and its metadata (innermost first)."""
     metadata: list[Any] = []
     while True:
         if get_origin(declared) is Annotated:

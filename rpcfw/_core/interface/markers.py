@@ -99,7 +99,10 @@ class Marker:
 
 
 class _Record:
-    """Records the `Marker` decorators used in a class body by method name, in case a wrapper later hides them."""
+    """Records the `Marker` decorators applied to each method of a class.
+
+    This preserves them even if another decorator wraps the method without using `functools.wraps`.
+    """
 
     def __init__(self) -> None:
         self.applied: list[tuple[Marker, Any]] = []
@@ -126,7 +129,7 @@ _records: weakref.WeakKeyDictionary[type, _Record] = weakref.WeakKeyDictionary()
 
 
 def markers_of(attribute: str, *classes: type, replaced: tuple[Marker, ...] = ()) -> tuple[Marker, ...]:
-    """Collect a method's `Marker` decorators from the given classes and their bases. Earlier classes win.
+    """Collect a method's `Marker` decorators from the given classes and their bases, in order of precedence.
 
     For each marker type, markers on a method override those on a class, which override those on its bases. A method can
     have several markers of one type. `replaced` holds the markers of a method that has since been replaced.
@@ -150,8 +153,8 @@ def check_handled(methods: Iterable[Any], middleware: Sequence[Any]) -> None:
         for marker in method.markers:
             if marker.middleware and not isinstance(marker, handled):
                 raise InterfaceError(
-                    f"{method.path} has the marker {marker!r}, but no middleware of this server handles it: give the "
-                    f"server middleware=[{marker.middleware}]"
+                    f"{method.path} has the marker {marker!r}, but no middleware of this server handles it; "
+                    f"pass middleware=[{marker.middleware}] to the server"
                 )
 
 
@@ -183,8 +186,9 @@ def check_assigned(implementation: Any, attribute: str, function: Any, markers: 
         for marker in found:
             if marker.middleware and marker not in markers:
                 raise InterfaceError(
-                    f"{cls.__qualname__}.{attribute} wraps a function with {marker!r}, which does not apply to "
-                    f"the method; write it as `def {attribute}` in the class, with {marker!r} above it"
+                    f"{cls.__qualname__}.{attribute} wraps a function decorated with {marker!r}, but the "
+                    "decorator would be ignored; "
+                    f"define the method with `def {attribute}` and apply {marker!r} to it directly"
                 )
 
 
@@ -207,7 +211,10 @@ def _own(marked: Any) -> tuple[Marker, ...]:
 
 
 def _of_method(cls: type, attribute: str) -> tuple[Marker, ...]:
-    """Return the `Marker` decorators on a method and its wrappers. Raises InterfaceError if one may be hidden."""
+    """Return the `Marker` decorators applied to a method or to any function that it wraps.
+
+    Raises InterfaceError if it cannot be determined whether a marker applies to the method.
+    """
     found = _own(vars(cls)[attribute])
     layers = _layers(cls, attribute)
     levels = [_own(layer) for layer in layers]

@@ -46,11 +46,13 @@ def attach(function: Any, options: MethodOptions) -> None:
         given = [value for value in values if value != field.default]
         if len(given) == 2 and given[0] != given[1]:
             raise InterfaceError(
-                f"{getattr(function, '__qualname__', function)}: the option {field.name} is given twice, "
-                f"as {given[0]!r} and {given[1]!r}; keep one"
+                f"{getattr(function, '__qualname__', function)}: the option {field.name} has conflicting "
+                f"values {given[0]!r} and {given[1]!r}; set it only once"
             )
         merged[field.name] = given[0] if given else field.default
     try:
         setattr(function, _ATTRIBUTE, MethodOptions(**merged))
     except AttributeError:
-        raise InterfaceError(f"{function!r} takes no options: apply the decorator to a method") from None
+        raise InterfaceError(
+            f"cannot set method options on {function!r}; apply the decorator to a method"
+        ) from None

@@ -68,15 +68,15 @@ def fix_for(declared: Any) -> str:
     if declared is typing.Self:
         return "use the name of the class"
     if not isinstance(target, type):
-        return "use a data type: a dataclass, str, int, list[...] and so on"
+        return "use a supported type, such as a dataclass, str, int or list[...]"
     if hasattr(target, "__rpcfw_service__"):
         return "a service cannot be passed as a value; send a name or an address instead"
     if target in _STREAMS:
-        return "a stream must be a parameter or the result itself, not a part of it"
+        return "a stream cannot be nested in another type; use it directly as a parameter or return type"
     if target in _LAZY:
-        return "use list[...] for a complete list, AsyncIterator[...] as the whole parameter or result for a stream"
+        return "use list[...], or use AsyncIterator[...] as the parameter or return type to stream the items"
     if target in (collections.abc.Awaitable, collections.abc.Coroutine):
-        return "write `async def` and the type of the result itself"
+        return "define the method with `async def` and annotate it with the awaited type"
     if target is complex:
         return "use tuple[float, float]"
     if issubclass(target, TEXT_LIKE):
@@ -84,16 +84,16 @@ def fix_for(declared: Any) -> str:
     for plain in (*_COLLECTIONS, *_SCALARS, *_TIMES):
         if issubclass(target, plain):
             name = plain.__name__
-            return f"as a subclass it would arrive as a plain {name}: use {name}, or typing.NewType"
+            return f"subclasses of {name} are not supported; use {name} or typing.NewType instead"
     if target is collections.abc.Callable:
-        return "functions cannot be sent; send data, or declare a method for it"
+        return "functions cannot be sent; send data instead, or expose the function as a service method"
     if issubclass(target, BaseException):
-        return "list it in raises=[...] to raise it, or send its message as str"
+        return "declare the exception in raises=[...], or send its message as a str"
     root = target.__module__.partition(".")[0]
     if root == "pydantic":
-        return "use str or another plain type, and check its form with a validator"
+        return "use str or another built-in type, and check the format with a validator"
     if target is collections.deque:
         return "use list"
     if root in sys.stdlib_module_names:
-        return "it only works in its own process; send its data instead"
+        return "this standard library type is not supported; send its data as built-in types instead"
     return "make it a dataclass, a msgspec.Struct, a pydantic model, a TypedDict or a NamedTuple"

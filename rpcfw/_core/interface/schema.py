@@ -47,7 +47,10 @@ def service_document(
 
 
 def method_schema(method: MethodSpec, describer: Describer) -> Schema:
-    """Return a method's schema. Its classes are collected in `describer`, so call `describer.finish()` afterwards."""
+    """Return a method's schema.
+
+    Call `describer.finish()` afterwards to get the definitions of the classes that the schema refers to.
+    """
     parameters = []
     for parameter in method.parameters:
         described = describer.describe(parameter.type)

@@ -35,7 +35,10 @@ def document_of(schemas: Iterable[Schema]) -> Schema:
 
 
 def read_schemas(data: bytes) -> list[Schema]:
-    """Read the schemas of services, sorted by name, from a file of any version. Raises SchemaFileError."""
+    """Parse a schema file and return its service schemas, sorted by name.
+
+    Raises SchemaFileError if the file is invalid or requires a newer version of rpcfw.
+    """
     try:
         document = json_of(text_of(data))
     except TextError as error:
@@ -45,8 +48,8 @@ def read_schemas(data: bytes) -> list[Schema]:
     written = document.get("format", 0) if isinstance(document, dict) else 0
     if not isinstance(written, int) or written > FORMAT:
         raise SchemaFileError(
-            f"the file was written by a newer rpcfw: its format is {written!r}, and this version reads up to "
-            f"{FORMAT}; update rpcfw"
+            f"the file was written by a newer rpcfw: it uses format {written!r}, but the latest supported "
+            f"format is {FORMAT}; update rpcfw"
         )
     found = document.get("services", [document]) if isinstance(document, dict) else document
     if not isinstance(found, list) or not all(map(_is_service, found)):
@@ -81,17 +84,17 @@ def _completed(schema: Schema) -> Schema:
                 f"{method['kind']!r}; update rpcfw"
             )
         types = [method["parameters"], method["result"], method["raises"]]
-        _refuse_unknown(types, f"{schema['service']}.{name}")
+        _reject_unknown(types, f"{schema['service']}.{name}")
     for name, definition in completed["definitions"].items():
-        _refuse_unknown(definition.get("fields"), name)
+        _reject_unknown(definition.get("fields"), name)
     return completed
 
 
-def _refuse_unknown(part: Any, where: str) -> None:
-    """Raise SchemaFileError if a type is of an unknown kind."""
+def _reject_unknown(part: Any, where: str) -> None:
+    """Raise SchemaFileError if a schema contains a type that this version of rpcfw does not support."""
     if isinstance(part, list | tuple):
         for one in part:
-            _refuse_unknown(one, where)
+            _reject_unknown(one, where)
         return
     if not isinstance(part, Mapping):
         return
@@ -102,4 +105,4 @@ def _refuse_unknown(part: Any, where: str) -> None:
         )
     for name, one in part.items():
         if name != "default":  # a default is a value, and may look like a type
-            _refuse_unknown(one, where)
+            _reject_unknown(one, where)

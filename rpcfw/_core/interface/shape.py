@@ -1,4 +1,4 @@
-"""The fields of message classes, and how they are laid out on the wire.
+"""Inspects the fields and wire format of the classes that are used as arguments and results.
 
 Dataclasses, msgspec Structs, pydantic models, TypedDicts and NamedTuples are recognised by their attributes, so that
 neither msgspec nor pydantic is imported. Whether the types of the fields can be sent is checked in `describer`.
@@ -76,8 +76,8 @@ def shape_of(cls: type, arguments: tuple[Any, ...], namespace: Namespace) -> Sha
     if dataclasses.is_dataclass(cls):
         if hasattr(cls, "__pydantic_validator__"):
             raise UnfitMessage(
-                "the rules of a pydantic dataclass would not be checked; make it a pydantic.BaseModel, or a dataclass "
-                "of the standard library"
+                "pydantic dataclasses are not supported because their validators would not run; "
+                "use pydantic.BaseModel or a standard library dataclass instead"
             )
         return Shape(tuple(_dataclass_fields(cls, class_hints(cls, arguments, namespace))))
     if hasattr(cls, "__struct_config__"):
@@ -94,7 +94,9 @@ def shape_of(cls: type, arguments: tuple[Any, ...], namespace: Namespace) -> Sha
 def _dataclass_fields(cls: type, hints: dict[str, Any]) -> Iterator[Field]:
     for name, hint in hints.items():
         if isinstance(hint, dataclasses.InitVar) or hint is dataclasses.InitVar:
-            raise UnfitMessage(f"its field {name!r} is an InitVar, which is not stored; make it a field")
+            raise UnfitMessage(
+                f"its field {name!r} is an InitVar, which is not stored; make it a regular field"
+            )
     for field in dataclasses.fields(cls):
         if not field.init and issubclass(cls, BaseException):
             continue  # an error is recreated by calling its class
@@ -198,7 +200,10 @@ _PLAIN_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, b
 
 
 def _field(name: str, hint: Any, default: Any, may_be_absent: bool = False) -> Field:
-    """Create a field. ``Final`` is ignored, and msgspec's UNSET means that the field may be absent."""
+    """Create a `Field` from an annotation.
+
+    `Final` is ignored. If the type includes `msgspec.UnsetType`, the sender can omit the field.
+    """
     if get_origin(hint) is typing.Final:
         hint = get_args(hint)[0]
     if get_origin(hint) in (typing.Union, types.UnionType) and any(map(_is_unset, get_args(hint))):

@@ -53,7 +53,7 @@ class Declaration:
     markers: tuple[Marker, ...] = ()
 
     def fault(self, message: str, parameter: str = "") -> InterfaceError:
-        """Return an error that names the method and parameter."""
+        """Return an InterfaceError whose message is prefixed with the method and parameter names."""
         where = f"{self.owner}.{self.attribute}"
         return InterfaceError(
             f"{where}, parameter {parameter!r}: {message}" if parameter else f"{where}: {message}"
@@ -68,8 +68,8 @@ def read_method(service: str, declared: Declaration) -> MethodSpec:
     streams = [parameter.name for parameter in parameters if parameter.is_stream]
     if len(streams) > 1:
         raise declared.fault(
-            f"the parameters {' and '.join(map(repr, streams))} are both streams, but a method can take only one; "
-            "merge them into one stream of a union"
+            f"the parameters {' and '.join(map(repr, streams))} are both streams, but a method can take only "
+            "one; merge them into a single stream whose item type is a union"
         )
     streams_out, result = _result(declared, hints)
     _check_function(declared, streams_out, streams)
@@ -93,7 +93,7 @@ def read_method(service: str, declared: Declaration) -> MethodSpec:
 
 
 def default_offload(function: Any, kind: CallKind) -> Offload:
-    """Return where a handler runs by default. Sync unary handlers run in a thread, and all others on the loop."""
+    """Return the default `offload` mode for a handler: "thread" for a sync unary handler, and "none" otherwise."""
     if kind is CallKind.UNARY and function is not None and not is_async(function):
         return "thread"
     return "none"
@@ -133,8 +133,8 @@ def _parameter(declared: Declaration, parameter: inspect.Parameter, hints: dict[
         )
     if name not in hints:
         raise declared.fault(
-            "the annotation is missing; write its type, as in `order_id: int`, or use @rpcfw.local if the method is "
-            "not remote",
+            "missing type annotation; "
+            "add one, as in `order_id: int`, or use @rpcfw.local if the method is not remote",
             name,
         )
     hint = hints[name]
@@ -143,19 +143,19 @@ def _parameter(declared: Declaration, parameter: inspect.Parameter, hints: dict[
     default = REQUIRED if parameter.default is parameter.empty else parameter.default
     is_stream = origin in _STREAM_PARAMETERS
     if origin is collections.abc.AsyncGenerator:
-        raise declared.fault("a stream parameter must be an AsyncIterator; write AsyncIterator[...]", name)
+        raise declared.fault(
+            "AsyncGenerator is not supported as a parameter type; use AsyncIterator[...] instead", name
+        )
     if is_stream:
         if default is not REQUIRED:
-            raise declared.fault(f"a stream cannot have the default {default!r}; remove it", name)
+            raise declared.fault(f"a stream parameter cannot have a default value, got {default!r}", name)
         hint = _item(declared, bare, name)
     return Parameter(name, hint, default, is_stream, parameter.kind is parameter.KEYWORD_ONLY)
 
 
 def _result(declared: Declaration, hints: dict[str, Any]) -> tuple[bool, Any]:
     if "return" not in hints:
-        raise declared.fault(
-            "the annotation of the result is missing; write `-> None` or the type that is returned"
-        )
+        raise declared.fault("missing return type annotation; use `-> None` if the method returns nothing")
     hint = _bare(hints["return"])
     if (get_origin(hint) or hint) not in _STREAM_RESULTS:
         return False, hints["return"]
@@ -165,7 +165,7 @@ def _result(declared: Declaration, hints: dict[str, Any]) -> tuple[bool, Any]:
         (type(None),),
     ):
         raise declared.fault(
-            f"a remote {label(hint)} cannot receive values from asend(); write AsyncIterator[...]"
+            f"a remote {label(hint)} cannot receive values from asend(); use AsyncIterator[...] instead"
         )
     return True, _item(declared, hint)
 
@@ -173,9 +173,7 @@ def _result(declared: Declaration, hints: dict[str, Any]) -> tuple[bool, Any]:
 def _item(declared: Declaration, hint: Any, parameter: str = "") -> Any:
     arguments = get_args(hint)
     if not arguments:
-        raise declared.fault(
-            "the stream has no item type; write AsyncIterator[...] with the type of an item", parameter
-        )
+        raise declared.fault("the stream has no item type; specify one, as in AsyncIterator[int]", parameter)
     return type(None) if arguments[0] is None else arguments[0]
 
 
@@ -190,17 +188,16 @@ def _check_function(declared: Declaration, streams_out: bool, streams_in: list[s
     function, attribute = declared.function, declared.attribute
     if streams_out and inspect.iscoroutinefunction(function):
         raise declared.fault(
-            "`async def` without a yield returns a coroutine, not the AsyncIterator that it is annotated with; "
-            f"write `def {attribute}(...)` in an interface, or `async def` with a yield where it is implemented"
+            "`async def` without a yield returns a coroutine, not an AsyncIterator; "
+            f"use `def {attribute}(...)` in an interface, or `async def` with a yield in an implementation"
         )
     if not streams_out and (inspect.isasyncgenfunction(function) or inspect.isgeneratorfunction(function)):
         raise declared.fault(
-            "a method that contains `yield` returns a stream; write `async def` and annotate it `-> AsyncIterator[...]`"
+            "a method that contains `yield` must be defined with `async def` and annotated with `-> "
+            "AsyncIterator[...]`"
         )
     if streams_in and not streams_out and not is_async(function):
-        raise declared.fault(
-            "a sync method cannot await the items of a stream; write `async def`", streams_in[0]
-        )
+        raise declared.fault("a method that takes a stream must be defined with `async def`", streams_in[0])
 
 
 def _check_options(declared: Declaration, kind: CallKind, result: Any) -> None:
@@ -211,7 +208,7 @@ def _check_options(declared: Declaration, kind: CallKind, result: Any) -> None:
         if not is_number or not 0 < timeout_s <= MAX_TIMEOUT_S:
             raise declared.fault(
                 f"timeout_s={timeout_s!r} must be more than 0 and at most {MAX_TIMEOUT_S} seconds; "
-                "leave it out for no limit"
+                "omit it to use the client's default timeout"
             )
     if oneway and kind is not CallKind.UNARY:
         raise declared.fault(
@@ -219,10 +216,12 @@ def _check_options(declared: Declaration, kind: CallKind, result: Any) -> None:
         )
     if oneway and result is not type(None):
         raise declared.fault(
-            f"a one-way call has no reply, but this method returns {label(result)}; write `-> None`"
+            f"a one-way method must return None, not {label(result)}; change the return type or remove oneway=True"
         )
     if oneway and declared.options.raises:
-        raise declared.fault("a one-way call has no reply that could carry an error; remove raises=")
+        raise declared.fault(
+            "a one-way method cannot declare errors because it sends no reply; remove the `raises` option"
+        )
 
 
 def _wire_name(declared: Declaration) -> str:
@@ -244,13 +243,13 @@ def _offload(declared: Declaration, kind: CallKind) -> Offload:
     if offload is None:
         return "none" if declared.abstract else default_offload(declared.function, kind)
     if offload not in ("none", "thread", "process"):
-        raise declared.fault(f"offload={offload!r} is not known; use 'none', 'thread' or 'process'")
+        raise declared.fault(f"offload must be 'none', 'thread' or 'process', got {offload!r}")
     if offload in ("thread", "process") and (
         inspect.iscoroutinefunction(declared.function) or kind is not CallKind.UNARY
     ):
         raise declared.fault(
             f"offload={offload!r} requires a sync method that returns a single result; "
-            "write `def` instead of `async def`, or remove offload="
+            "use `def` instead of `async def`, or remove the `offload` option"
         )
     chosen: Offload = offload
     return chosen
@@ -259,30 +258,29 @@ def _offload(declared: Declaration, kind: CallKind) -> Offload:
 def _raises(declared: Declaration) -> tuple[type[Exception], ...]:
     errors: Any = declared.options.raises
     if isinstance(errors, type) or not isinstance(errors, collections.abc.Iterable):
-        raise declared.fault(f"raises={errors!r} must be a list of exception classes; write raises=[...]")
+        raise declared.fault(f"`raises` must be a list of exception classes, got {errors!r}")
     found: dict[str, type[Exception]] = {}
     for error in errors:
         if not isinstance(error, type) or not issubclass(error, Exception):
-            raise declared.fault(
-                f"raises lists {error!r}, which is not a subclass of Exception; list exception classes"
-            )
+            raise declared.fault(f"`raises` must contain only subclasses of Exception, got {error!r}")
         if error in (Exception, ServiceError) or issubclass(error, RpcError | InterfaceError):
             raise declared.fault(
-                f"raises lists {error.__name__}, which is too general; "
-                "list your own exception classes (undeclared errors are received as RpcError)"
+                f"`raises` cannot include {error.__name__} because it is too general; "
+                "use your own exception classes (undeclared errors are received as RpcError)"
             )
         if issubclass(error, StopIteration):
             raise declared.fault(
-                f"raises lists {error.__name__}, which ends an iteration and cannot leave a coroutine; "
-                "list a class of your own, as in `class NotFound(rpcfw.ServiceError)`"
+                f"`raises` cannot include {error.__name__} because a coroutine cannot raise it; "
+                "define your own exception class, as in `class NotFound(rpcfw.ServiceError)`"
             )
         if inspect.isfunction(error.__init__) and not dataclasses.is_dataclass(error):
             raise declared.fault(
-                f"raises lists {error.__name__}, whose custom __init__ cannot be called by the client; "
-                "make it a subclass of rpcfw.ServiceError with annotated fields"
+                f"`raises` cannot include {error.__name__} because the client cannot call its custom "
+                "__init__; make it a subclass of rpcfw.ServiceError with annotated fields"
             )
         if found.setdefault(error.__name__, error) is not error:
             raise declared.fault(
-                f"raises lists two classes named {error.__name__}; rename one, as errors are sent by name"
+                f"`raises` contains two classes named {error.__name__}; "
+                "rename one, because errors are identified by class name"
             )
     return tuple(found.values())

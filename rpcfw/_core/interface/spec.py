@@ -1,6 +1,6 @@
 """Immutable descriptions of services and methods: names, call kinds, types and options.
 
-Stubs, skeletons, codecs, reflection and the compatibility check are all built from these specs. `declare` creates them
+Clients, servers, codecs, reflection and the compatibility check are all built from these specs. `declare` creates them
 from annotations.
 """
 

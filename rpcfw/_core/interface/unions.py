@@ -1,7 +1,7 @@
 """Checks that a receiver can distinguish the members of a union.
 
-On the wire, a value only shows its msgpack family: nil, boolean, integer, float, text, array or map. Two members of one
-family need a tag. The rules are those of msgspec and, for pydantic models, those of a discriminator.
+An encoded value only has a msgpack type: nil, boolean, integer, float, string, array or map. Members with the same
+msgpack type must be tagged msgspec Structs, or pydantic models with a discriminator field.
 """
 
 from __future__ import annotations
@@ -51,7 +51,10 @@ def settle(union: dict[str, Any], definitions: Mapping[str, Schema], engines: Ma
         field = _discriminator(rivals, definitions, engines)
         if field is None:
             arrive = _PLURALS.get(family, family)
-            return f"a receiver cannot tell {names} apart: all arrive as {arrive}; {_fix(family, rivals)}"
+            return (
+                f"the union members {names} are ambiguous because they are all encoded as {arrive}; "
+                f"{_fix(family, rivals)}"
+            )
         union["discriminator"] = field
     structs = [
         member for member in members if member["kind"] == "ref" and engines[member["name"]] == "msgspec"
@@ -66,7 +69,7 @@ def settle(union: dict[str, Any], definitions: Mapping[str, Schema], engines: Ma
 def member_key(
     member: Schema, discriminator: str | None, definitions: Mapping[str, Schema]
 ) -> tuple[int, str]:
-    """Return the key that identifies a union member: its msgpack family and any discriminator value."""
+    """Return a key that identifies a union member by its msgpack type and its discriminator value, if any."""
     family = _FAMILIES.index(_families(member, definitions)[0])
     if discriminator is None or member["kind"] != "ref":
         return family, ""
@@ -86,7 +89,7 @@ def _families(member: Schema, definitions: Mapping[str, Schema]) -> list[str]:
 def _discriminator(
     rivals: list[Schema], definitions: Mapping[str, Schema], engines: Mapping[str, str]
 ) -> str | None:
-    """Return the field whose value distinguishes all of these members, or None."""
+    """Return the name of the discriminator field that distinguishes the given union members, or None."""
     if not all(rival["kind"] == "ref" for rival in rivals):
         return None
     classes = [definitions[rival["name"]] for rival in rivals]
@@ -120,7 +123,7 @@ def _are_distinct(values: list[list[Any]]) -> bool:
 
 def _fix(family: str, rivals: list[Schema]) -> str:
     if all(rival["kind"] == "ref" for rival in rivals):
-        return "make them Structs with a tag (msgspec.Struct, tag=True) or pydantic models with a Literal field each"
+        return "use tagged Structs (msgspec.Struct, tag=True) or pydantic models with a Literal discriminator field"
     if family in ("array", "map"):
-        return "keep one of them, or wrap each in a tagged msgspec.Struct"
-    return "keep one of them, or wrap each in a field of its own"
+        return "keep only one of them, or wrap each in a tagged msgspec.Struct"
+    return "keep only one of them, or use a separate field for each"

@@ -25,7 +25,7 @@ _GETTERS = ("__dict__", "__wrapped__", "cell_contents")
 
 
 def wrapped_by(outermost: Any, *, not_through: Any = None) -> Iterator[tuple[Any, ...]]:
-    """Find each callable or descriptor that an object refers to, and yield the chain of wrappers that leads to it.
+    """Yield the chain of wrappers that leads to each callable or descriptor reachable from an object.
 
     Shorter chains are yielded first.
     """

@@ -1,4 +1,4 @@
-"""Detects which fast paths an observer supports: counting calls, skipping them, or neither."""
+"""Helpers that detect whether an observer implements the optional `counter` and `skip` methods."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def counts(observer: Observer) -> bool:
 def skips_served_of(observer: Observer) -> Callable[[bytes], bool] | None:
     """Return the observer's `skips_served` method, which the C extension uses to decide whether to ignore a call.
 
-    Returns None if there is none, or if a subclass overrides `skip`, because the core would bypass that code.
+    Returns None if there is none, or if a subclass overrides `skip`, because the C extension would bypass the override.
     """
     owner = next(each for each in type(observer).__mro__ if "skip" in vars(each))
     return getattr(observer, "skips_served", None) if "skips_served" in vars(owner) else None
@@ -39,7 +39,7 @@ class SkippingObserver(Observer):
         self._observer = observer
 
     def begin(self, seen: ObservedCall) -> Any:
-        """Forward the start of a call, unless the observer skips it."""
+        """Notify the wrapped observer that a call has started, unless the observer skips the call."""
         given = self._observer.skip(seen.call)
         if given is None:
             return self._observer.begin(seen)
@@ -47,12 +47,12 @@ class SkippingObserver(Observer):
         return _SKIPPED
 
     def end(self, seen: ObservedCall, token: Any) -> None:
-        """Forward the end of a call, unless it was skipped."""
+        """Notify the wrapped observer that a call has ended, unless the call was skipped."""
         if token is not _SKIPPED:
             self._observer.end(seen, token)
 
     def refuse(self, refused: RefusedRequest) -> None:
-        """Forward a rejected request."""
+        """Notify the wrapped observer of a rejected request."""
         self._observer.refuse(refused)
 
 

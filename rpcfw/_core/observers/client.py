@@ -1,4 +1,4 @@
-"""Adds observers to a client's handler stack: at the top for calls, and below the middleware for attempts.
+"""Client-side handlers that notify observers of each call and of each attempt.
 
 The handlers used depend on whether the observers count calls, skip calls, or need to see every call.
 """
@@ -40,7 +40,7 @@ class ClientObservers:
         self._peer = ""
 
     def around_attempts(self, handler: Handler, peer: str) -> Handler:
-        """Wrap the handler below all middleware so that observers see each attempt.
+        """Wrap the client's innermost handler so that observers are notified of each attempt.
 
         Args:
             handler: The handler that makes the attempts.
@@ -53,7 +53,7 @@ class ClientObservers:
         return handler if observed is handler else _Attempts(handler, observed)
 
     def around_calls(self, handler: Handler) -> Handler:
-        """Wrap the top of the handler stack so that observers see each call."""
+        """Wrap the client's outermost handler so that observers are notified of each call."""
         observed = handler
         if self._all_skip:
             observed = _unless_skipped(handler, observed_calls(handler, self._notified), self._skip)
@@ -141,7 +141,7 @@ class CountedCalls:
         return result
 
     def succeeded(self, took_s: float) -> None:
-        """Record a successful call that was too slow to be included in the counter's total of quick calls."""
+        """Record a successful call that took longer than the counter's `quick_limit_s` threshold."""
         try:
             self.counter.succeeded(took_s)
         except Exception as problem:
@@ -160,7 +160,7 @@ class _Counting:
     """Counts a client's unary calls for one observer.
 
     Attributes:
-        unary: The unary methods that have a counter. The compiled core may handle calls to these methods.
+        unary: The unary methods that have a counter. The C extension may handle calls to these methods.
     """
 
     def __init__(self, observer: Observer, observed: Handler) -> None:

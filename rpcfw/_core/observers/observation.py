@@ -77,7 +77,7 @@ def check_observers(observers: Sequence[Observer]) -> None:
     """Raise TypeError unless `observers` is a sequence of `Observer` instances."""
     check_objects(observers, "observers", "begin", "Metrics()")
     for index, observer in enumerate(observers):
-        check_instance(observer, f"observers[{index}]", Observer, "a class that derives from rpcfw.Observer")
+        check_instance(observer, f"observers[{index}]", Observer, "an instance of an rpcfw.Observer subclass")
 
 
 def attached(observers: Sequence[Observer], owner: object) -> list[Observer]:
@@ -89,7 +89,7 @@ def attached(observers: Sequence[Observer], owner: object) -> list[Observer]:
     for observer, own in zip(observers, made, strict=True):
         if not isinstance(own, Observer):
             name = type(observer).__name__
-            raise TypeError(f"{name}.attach() returned {own!r}: return an observer, usually `self`")
+            raise TypeError(f"{name}.attach() must return an Observer (usually `self`), got {own!r}")
     return made
 
 
@@ -120,7 +120,7 @@ class Observation(ObservedCall):
             self._notify_items(self.items_received, is_sent=False)
 
     def replied(self) -> None:
-        """Note that a large reply is queued. The call ends when the reply has been sent."""
+        """Hook called when a large reply has been queued for sending. Does nothing by default."""
 
     def end(self, error: BaseException | None = None) -> None:
         """Notify the observers that the call has ended. Further calls have no effect."""
@@ -297,7 +297,9 @@ def _end_stream(seen: MadeCall, call: Call, error: BaseException | None) -> None
 
 
 def observed_attempts(handler: Handler, observers: Sequence[Observer], peer: str = "") -> Handler:
-    """Wrap a client's innermost handler to report each attempt. Return it unchanged if no observer needs attempts.
+    """Wrap a client's innermost handler so that observers are notified of each attempt.
+
+    The handler is returned unchanged if no observer subscribes to attempts.
 
     Args:
         handler: The handler that makes the attempts.
@@ -309,7 +311,7 @@ def observed_attempts(handler: Handler, observers: Sequence[Observer], peer: str
 
 
 def observed_calls(handler: Handler, observers: Sequence[Observer]) -> Handler:
-    """Wrap a client's outermost handler to report whole calls, which are the parents of their attempts."""
+    """Wrap a client's outermost handler so that observers are notified once per call, regardless of retries."""
     return ObservedHandler(handler, Observers(observers, Side.CLIENT))
 
 

@@ -106,7 +106,7 @@ class RefusedRequest:
 
 
 QUICK_S = 0.005
-"""Calls that take less than this number of seconds are only counted; see `CallCounter`."""
+"""The default threshold in seconds below which `CallCounter` aggregates calls instead of recording each one."""
 
 
 class CallCounter(CallCounts, abc.ABC):
@@ -175,7 +175,7 @@ class Observer:
         return None
 
     def skip(self, call: Call) -> Call | None:
-        """Decide whether to skip observing a call. This is called before `begin`.
+        """Decide whether this observer ignores a call. This method is called before `begin`.
 
         Return None, the default, to observe the call. To skip the call and its attempts, return the call, optionally
         with different metadata. On a server, this method runs in the handler's context.

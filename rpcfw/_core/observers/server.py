@@ -1,7 +1,7 @@
 """A server's observers, and the fast path for reporting small unary calls to them.
 
 If one observer only counts calls and all others can skip them, such a call costs a few additions instead of a `begin`
-and an `end` for each observer. `CountedCall` has these rules for both the dispatcher and the compiled core.
+and an `end` for each observer. `CountedCall` implements this logic for both the Python dispatcher and the C extension.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class ServerObservers(Observers):
         counting: the observer that counts calls, if there is one.
         counters: the counter for each method that has been called, or None if the method needs `begin` and `end`.
         skipping: the observers that can skip calls.
-        skips_served: a function that decides from a call's metadata whether to skip the call, for the compiled core.
+        skips_served: a function that decides from a call's metadata whether to skip it. Used by the C extension.
         reports_failures: whether a skipped call that fails is still reported to the observers in `skipping`.
     """
 
@@ -80,7 +80,9 @@ class ServerObservers(Observers):
 
 
 class CountedCall(Observation):
-    """Reports a small unary call on the fast path, where one observer counts calls and the others may skip them.
+    """Reports a small unary call to a server's observers with minimal overhead.
+
+    One observer can use a `CallCounter` instead of `begin` and `end`. The other observers can skip the call.
 
     Attributes:
         server: all observers of the server.
@@ -101,7 +103,7 @@ class CountedCall(Observation):
             Observation.begin(self, only)
 
     def replied(self) -> None:
-        """Count the call as finished once its reply is queued, so that a slow reader does not add to its duration."""
+        """Record the call as finished when its reply is queued, so that the duration excludes the time to send it."""
         begun, self.begun = self.begun, ()
         self.end()
         self.begun, self.counter = begun, None

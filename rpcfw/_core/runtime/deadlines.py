@@ -1,4 +1,4 @@
-"""Watches the deadlines of all calls of a connection with a single timer.
+"""Enforces the deadlines of all calls on a connection with a single timer.
 
 The timer is set to the earliest deadline. When it fires, all calls are checked. With many calls, checks are spaced out,
 so that they take a small share of the time.
@@ -50,7 +50,7 @@ class Deadlines:
     def watch(self, deadline: float) -> None:
         """Make sure that the timer fires no later than the given deadline.
 
-        Callers do not need to call this for a deadline that is later than `next_look`.
+        This has no effect if the timer is already set to fire earlier.
         """
         if deadline < self.next_look:
             if self._timer is not None:

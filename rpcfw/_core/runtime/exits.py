@@ -1,6 +1,7 @@
 """Handles exceptions that asyncio treats specially, such as StopIteration and SystemExit, when a handler raises them.
 
-These exceptions only fail the call. Ctrl-C, or a signal handler that calls `sys.exit`, still ends the process.
+Such an exception fails the call but does not stop the server. Ctrl-C, or a signal handler that calls `sys.exit`, still
+ends the process.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ def ends_process(error: BaseException) -> bool:
 
 
 def end_process(loop: asyncio.AbstractEventLoop, error: BaseException) -> None:
-    """Raise an exception in a callback of the loop, so that it ends the process.
+    """Raise an exception such as SystemExit from a new event loop callback, so that the process exits.
 
     An eager task starts inside the callback that reads its request. If the exception were raised in that callback,
     uvloop would only close the connection.

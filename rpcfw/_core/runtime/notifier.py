@@ -60,7 +60,7 @@ class KeyedNotifier:
         return bool(self._notifiers)
 
     def notify(self, key: str) -> None:
-        """Wake the tasks that wait for a key."""
+        """Wake the tasks that are waiting for the given key."""
         notifier = self._notifiers.get(key)
         if notifier is not None:
             notifier.notify()

@@ -18,9 +18,9 @@ ASKS_SYSTEM = sys.version_info < (3, 12)
 """Whether `asyncio.get_running_loop` makes a system call."""
 
 ThreadMark = Any
-"""A lock that one thread holds forever. Its `_is_owned()` method, which `threading.Condition` uses, detects it."""
+"""An `RLock` that one thread holds permanently, so that `_is_owned()` returns True only in that thread."""
 NO_THREAD: ThreadMark = threading.RLock()
-"""A mark that no thread holds."""
+"""A `ThreadMark` lock that is not owned by any thread."""
 
 _here = threading.local()
 _marks: weakref.WeakSet[ThreadMark] = weakref.WeakSet()
@@ -28,7 +28,10 @@ _PLAIN = ("asyncio", "uvloop")
 
 
 def mark_of_thread() -> ThreadMark:
-    """Return a per-thread lock that serves as a cheap way to test later whether code runs in this same thread."""
+    """Return a lock that is permanently held by the current thread.
+
+    Call the lock's `_is_owned()` method to check cheaply whether code is running in the same thread.
+    """
     mark: ThreadMark = getattr(_here, "mark", NO_THREAD)
     if not mark._is_owned():
         mark = _here.mark = threading.RLock()
@@ -38,7 +41,10 @@ def mark_of_thread() -> ThreadMark:
 
 
 def _forget_threads() -> None:
-    """Reset all `ThreadMark` locks after a fork. The child inherits its parent's thread IDs, but not its loops."""
+    """Reset the locks that identify threads after a fork.
+
+    This is needed because the child process inherits its parent's thread IDs, but not its event loops.
+    """
     for mark in list(_marks):
         mark._at_fork_reinit()
 
@@ -48,7 +54,7 @@ if hasattr(os, "register_at_fork"):
 
 
 class AskedLoop:
-    """Wraps an event loop whose `is_running` does not show whether the current code is running on that loop.
+    """An event loop wrapper whose `is_running` method returns True only if called from that loop.
 
     This is needed for a simulated loop, which runs some code as if it were in another thread.
     """
@@ -63,8 +69,9 @@ class AskedLoop:
 
 
 def telling(loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEventLoop | AskedLoop:
-    """Return an object whose `is_running` reports whether code in the loop's thread is running on the loop.
+    """Return an object whose `is_running` method can be used to check that `loop` is the current event loop.
 
-    The object is either the loop itself or an `AskedLoop`.
+    asyncio and uvloop loops are returned unchanged, so the check is only valid in the loop's thread. Other loops are
+    wrapped in an `AskedLoop`.
     """
     return loop if type(loop).__module__.partition(".")[0] in _PLAIN else AskedLoop(loop)

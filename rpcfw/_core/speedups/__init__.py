@@ -1,4 +1,4 @@
-"""The per-call hot path, in pure Python and in C. `choice` selects the implementation."""
+"""The per-call hot path, in pure Python and in C. The `choice` module selects the implementation."""
 
 from rpcfw._core.speedups.choice import (
     FORM,

@@ -1,4 +1,4 @@
-"""Reusable tasks in which the compiled core runs handlers. A task is reused if its handler never suspended."""
+"""Reusable asyncio tasks in which the C extension runs handlers. A task is reused if its handler never suspended."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any
 class Carrier(asyncio.Task[None]):
     """A reusable task that runs handlers. `asyncio.current_task()` returns this task inside a handler.
 
-    Operations whose effect would outlast the handler mark the task as used, so that it is not reused.
+    The task is not reused after `cancel`, `set_name` or `add_done_callback` has been called on it.
     """
 
     def add_done_callback(self, fn: Callable[[Any], object], /, *, context: Context | None = None) -> None:

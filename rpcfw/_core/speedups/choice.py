@@ -1,6 +1,6 @@
-"""Selects the pure Python core or the compiled core.
+"""Selects between the pure Python implementation and the C extension.
 
-Set ``RPCFW_CORE=plain`` or ``RPCFW_CORE=compiled`` to force one. By default, the compiled core is used if it was built.
+Set ``RPCFW_CORE=plain`` or ``RPCFW_CORE=compiled`` to force one. By default, the C extension is used if it was built.
 This code is not in the package's `__init__`, because importing a compiled submodule would overwrite the variable of the
 same name there.
 """
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 _ABI_VERSION = 18
 """The version of the interface between Python and C. It must match `compiled.c`.
 
-The check is needed because an editable installation keeps a core that was built from older source.
+The check is needed because an editable installation keeps an extension that was built from older source.
 """
 
 
@@ -41,27 +41,27 @@ def _compiled(name: str = "compiled") -> Any:
     wanted = os.environ.get("RPCFW_CORE", "")
     if wanted not in ("", "plain", "compiled"):
         raise ImportError(
-            f"RPCFW_CORE={wanted!r} is not valid: set the environment variable to plain or compiled"
+            f"the environment variable RPCFW_CORE must be 'plain' or 'compiled', got {wanted!r}"
         )
     if wanted == "plain":
         return None
     try:
         module = importlib.import_module(f"rpcfw._core.speedups.{name}")
         if name == "compiled" and getattr(module, "ABI_VERSION", 0) != _ABI_VERSION:
-            raise ImportError("the compiled core was built from another version: reinstall rpcfw")
+            raise ImportError("the C extension was built for a different version of rpcfw; reinstall rpcfw")
         return module
-    # A newer asyncio may lack the internals that the core uses.
+    # A newer asyncio may lack the internals that the extension uses.
     except (ImportError, AttributeError) as error:
         if wanted:
             raise ImportError(
-                f"RPCFW_CORE=compiled in the environment, and this installation has no compiled core ({error}): "
+                f"RPCFW_CORE=compiled is set, but the C extension could not be imported ({error}); "
                 "reinstall rpcfw with a C compiler available"
             ) from error
         return None
 
 
 compiled = _compiled()
-"""The compiled core, or None if the pure Python core is used."""
+"""The main C extension module, or None if the pure Python implementation is used."""
 records = None if compiled is None else _compiled("records")
 """The compiled decoder of dataclasses and pydantic models, or None."""
 calls = None if compiled is None else _compiled("calls")

@@ -1,4 +1,4 @@
-"""The per-call hot path in pure Python. The compiled core implements the same classes for the common cases.
+"""The per-call hot path in pure Python. The C extension implements the same classes for the common cases.
 
 Most classes here are base classes: `Splitter` of `FrameReader`, `WriteBatcher` of `FrameWriter`, `Counts` of
 `Dispatcher`, `Receiver` of `Session`, and `PollPause` of `BusyPoller`. The subclass handles all other cases.
@@ -67,7 +67,10 @@ class CallCounts:
     reply_bytes: int
 
     def replied(self, took_s: float, size: int, /) -> bool:
-        """Count a successful call and the size of its result. For a slow call, count only the size and return False."""
+        """Record a successful call whose result has `size` bytes.
+
+        Return False if the call took longer than `quick_limit_s`. In that case, only the size is recorded.
+        """
         self.reply_bytes += size
         if took_s > self.quick_limit_s:
             return False
@@ -143,12 +146,12 @@ class Splitter:
         raise NotImplementedError
 
     def _within(self, header: Header, body: bytes, handlers: OnFrames) -> int:
-        """Handle a frame that is part of a message split over several frames, or that arrives between such parts."""
+        """Handle a chunk of a fragmented message, or any frame that arrives while such a message is incomplete."""
         raise NotImplementedError
 
 
 class PollPause:
-    """The countdown that tells a paused `BusyPoller` when to consider busy-polling for I/O again.
+    """Counts the writes that remain before a paused `BusyPoller` checks whether to resume polling.
 
     Attributes:
         left: the number of writes remaining before the poller checks whether to resume polling.
@@ -201,7 +204,10 @@ class Receiver:
             self._look_after_read()
 
     def _look_after_read(self) -> None:
-        """Handle a read that had no complete frame, violated the protocol, or happened while the link is congested."""
+        """Check for protocol errors and backpressure after a read.
+
+        This is called if the read contained no complete frame, or if the write buffer is full.
+        """
         raise NotImplementedError
 
 
@@ -212,7 +218,7 @@ class WriteBatcher:
         queue: the header and body of each frame waiting to be written.
         batch: the queue length that triggers a write.
         scheduled: whether a write is scheduled for the end of this loop iteration.
-        congested: whether the link's buffer is full.
+        congested: whether the transport's write buffer is full.
     """
 
     __slots__ = (
@@ -266,7 +272,7 @@ class WriteBatcher:
             self.schedule()
 
     def flush(self) -> None:
-        """Write the queued frames, unless the link is congested."""
+        """Write the queued frames, unless the transport's write buffer is full."""
         if self.congested or not self.queue:
             return
         self._sent += len(self.queue) // PARTS
@@ -294,7 +300,7 @@ class WriteBatcher:
 
 
 class PendingDeposits:
-    """Counts the calls that have yet to be credited to a `RetryBudget`, in a form that the C extension can update.
+    """The base class of `RetryBudget`, with a call counter that the C extension can increment directly.
 
     Attributes:
         untold: the number of calls that have not been credited to the retry budget yet.
@@ -355,7 +361,7 @@ def better_of(pair: tuple[Any, Any, NodeLoad, NodeLoad], same_s: float) -> Any:
 
 
 def record_success(statistics: Any, now: float, latency_s: float) -> None:
-    """Record the successful end of a call in progress. See `Statistics.succeeded`."""
+    """Decrement a server's count of in-flight calls, and record the latency of a successful call."""
     statistics.in_flight -= 1
     statistics.succeeded(now, latency_s)
 
@@ -386,10 +392,13 @@ class Caller:
     _encoded: Any
     """The body of a call that `begin` encoded but did not send."""
     _quiet_s: float
-    """If the peer has been silent for this long, the compiled core passes the call to Python."""
+    """If the peer has been silent for this long, the C extension passes the call to Python."""
 
     def begin(self, call: Any, now: float) -> Any:
-        """Send a small unary call and return its future, or None if it needs the slow path. Implemented in C."""
+        """Send a small unary request and return a future for its reply.
+
+        Return None if the call must be sent by the Python code instead. Only the C extension implements this method.
+        """
         raise NotImplementedError
 
 

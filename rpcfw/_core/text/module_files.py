@@ -17,7 +17,10 @@ from typing import NamedTuple
 
 
 class ModuleFile(NamedTuple):
-    """A dotted module name and its `sys.path` entry. The name is empty if the path is that entry itself."""
+    """A dotted module name and the directory from which it can be imported.
+
+    The name is empty if the located path is the import root itself.
+    """
 
     name: str
     root: Path
@@ -57,7 +60,10 @@ def locate(path: Path) -> ModuleFile:
 
 
 def root_of(name: str, directory: Path) -> Path:
-    """Return the import root for a dotted name: `directory`, or its ``src`` folder if only that has the module."""
+    """Return the directory from which a module can be imported.
+
+    This is `directory`, unless the module exists only in its ``src`` subdirectory.
+    """
     top = name.partition(".")[0]
     source = directory / "src"
     is_in = [(root / top).is_dir() or (root / f"{top}.py").is_file() for root in (directory, source)]
@@ -88,7 +94,7 @@ def _root_around(folder: Path, path: Path) -> Path:
 
 
 def _is_of_project(source: Path, here: Path) -> bool:
-    """Return whether a ``src`` directory holds the sources of one project, unlike `/usr/src`, for example."""
+    """Return whether a ``src`` directory belongs to a project, as opposed to a system directory such as `/usr/src`."""
     return source.is_relative_to(here) or (source.parent / "pyproject.toml").is_file()
 
 

@@ -35,5 +35,5 @@ def as_cell(text: str) -> str:
 
 
 def as_json(document: str) -> str:
-    """Escape the control characters in a JSON document for a terminal, without changing the values it parses to."""
+    """Escape the control characters in a JSON document so that it is safe to print. The JSON values are unchanged."""
     return document.translate(_JSON)

@@ -1,7 +1,8 @@
 """Decodes text and JSON from files and pipes, in the encodings that editors and spreadsheets commonly use.
 
 The encoding is UTF-8, unless the file begins with the byte order mark of UTF-16 or UTF-32; the locale does not matter.
-Legacy encodings cannot be detected reliably, so they are an error that names the line. Nothing here opens a file.
+Legacy encodings cannot be detected reliably, so they raise an error that includes the line number. This module does not
+open files.
 """
 
 from __future__ import annotations
@@ -41,21 +42,19 @@ class RepeatedNameError(TextError):
 
 
 def text_of(data: bytes) -> str:
-    """Decode a whole file, and convert its line ends to newlines. Raises TextError."""
+    """Decode the contents of a file and normalize its line endings. Raises TextError if the encoding is invalid."""
     encoding = json.detect_encoding(data)
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
         if not encoding.startswith("utf-8"):
-            raise TextError(
-                f"the file appears to be {encoding.upper()}, but is not valid; save it as UTF-8"
-            ) from None
+            raise TextError(f"failed to decode the file as {encoding.upper()}; save it as UTF-8") from None
         raise _not_utf8(data, error.start) from None
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def secret_text_of(data: bytes) -> str:
-    """Decode a file of secrets like `text_of`. The TextError that it raises does not quote the file."""
+    """Decode a file that contains secrets. Unlike `text_of`, this never includes the contents in an error message."""
     try:
         return text_of(data)
     except TextError as error:
@@ -63,7 +62,7 @@ def secret_text_of(data: bytes) -> str:
 
 
 def lines_of(read: Callable[[int], bytes]) -> Iterator[str]:
-    """Decode a stream line by line, without line ends. Raises TextError.
+    """Yield the decoded lines of a byte stream, without line endings. Raises TextError if the encoding is invalid.
 
     Args:
         read: Reads up to the given number of bytes, and returns empty bytes at the end of the stream.
@@ -109,23 +108,23 @@ def hint_at(text: str, at: int) -> str:
         at: the position of the error.
     """
     if not text.strip():
-        return "; it is empty"
+        return "; the input is empty"
     before, rest = text[:at].rstrip(), text[at:].partition("\n")[0]
     first = rest[:1]
     if first.isspace() and not first.isascii():
-        return f"; U+{ord(first):04X} is not a plain space, type one in its place"
+        return f"; replace the whitespace character U+{ord(first):04X} with a regular space"
     if first == ",":  # Python 3.13 reports this position
         before, first = ",", text[at + 1 :].lstrip()[:1]
     if first in ("}", "]") and before.endswith(","):
-        return f"; leave out the comma before {first}"
+        return f"; remove the trailing comma before {first}"
     if rest.startswith("```"):
-        return "; leave out the lines with ```, which are Markdown"
+        return "; remove the Markdown code fences (```)"
     if rest.startswith(("//", "/*", "#")):
-        return "; leave out the comment"
+        return "; remove the comment"
     quote = first if first in _TYPOGRAPHIC else ""
     if first in ('"', "'"):  # a string that only ends with a typographic quote
         quote = next((character for character in rest if character in _TYPOGRAPHIC), "")
-    return f"; {quote} is a typographic quote, write {_TYPOGRAPHIC[quote]}" if quote else ""
+    return f"; replace the typographic quote {quote} with {_TYPOGRAPHIC[quote]}" if quote else ""
 
 
 def _line(data: bytes, number: int) -> str:

@@ -29,9 +29,12 @@ def test_an_argument_keeps_its_place_and_is_shown_by_its_name() -> None:
 
 
 def test_both_names_of_an_argument_are_refused() -> None:
-    with pytest.raises(TypeError, match=r"got max_missed_heartbeats and misses=2, .* leave misses out"):
+    with pytest.raises(
+        TypeError,
+        match=r"got both max_missed_heartbeats and its deprecated alias misses=2; pass only max_missed_heartbeats",
+    ):
         ClusterOptions(max_missed_heartbeats=4, misses=2)
-    with pytest.raises(TypeError, match=r"^HeartbeatTimeout\(\) got .* leave misses out"):
+    with pytest.raises(TypeError, match=r"^HeartbeatTimeout\(\) got .* pass only max_missed_heartbeats"):
         HeartbeatTimeout(3.0, 4, misses=2)
 
 

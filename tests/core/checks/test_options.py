@@ -11,18 +11,26 @@ from rpcfw import ConnectionLimits, ConnectionOptions, Limits
 @pytest.mark.parametrize(
     ("cls", "given", "said"),
     [
-        (Limits, {"connection": {"max_streams": 5}}, r"write ConnectionLimits\(max_streams=5\)"),
-        (ConnectionOptions, {"settings": {"max_streams": 5}}, r"settings=.* write ConnectionLimits\("),
+        (Limits, {"connection": {"max_streams": 5}}, r"use ConnectionLimits\(max_streams=5\)"),
+        (ConnectionOptions, {"settings": {"max_streams": 5}}, r"settings=.* use ConnectionLimits\("),
         (Limits, {"max_memory_bytes": "1e9"}, "max_memory_bytes='1e9' is a string"),
-        (Limits, {"idle_s": "60"}, "idle_s='60' is a string: write 60"),
+        (Limits, {"idle_s": "60"}, "idle_s='60' is a string, not a number; use 60 instead"),
         (ConnectionOptions, {"keepalive_s": "60"}, "keepalive_s='60' is a string"),
         (Limits, {"max_running": None}, "max_running=None is not a number"),
         (Limits, {"threads": -1}, "threads=-1 must be 0 or more"),
-        (ConnectionOptions, {"pool_size": 0}, "pool_size=0 must be 1 or more"),
+        (ConnectionOptions, {"pool_size": 0}, "pool_size must be at least 1, got 0"),
         (Limits, {"stall_s": math.nan}, "stall_s=nan must be 0 or more"),
         (ConnectionLimits, {"max_streams": "5"}, "max_streams='5' is a string"),
-        (ConnectionLimits, {"max_frame_bytes": 100}, "max_frame_bytes=100 is not a size from 16,384"),
-        (ConnectionLimits, {"max_message_bytes": 1 << 40}, "max_message_bytes=1099511627776 is not a size"),
+        (
+            ConnectionLimits,
+            {"max_frame_bytes": 100},
+            "max_frame_bytes must be an integer between 16,384 .* got 100",
+        ),
+        (
+            ConnectionLimits,
+            {"max_message_bytes": 1 << 40},
+            "max_message_bytes must be an integer .* got 1099511627776",
+        ),
     ],
 )
 def test_a_wrong_limit_is_named(cls, given, said):

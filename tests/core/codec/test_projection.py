@@ -438,7 +438,7 @@ def test_a_datetime_that_utc_has_no_year_for_is_named():
     plan = plan_of(datetime.datetime)
     with pytest.raises(OverflowError) as caught:
         plan.encode(late)
-    assert "is before the year 1 or after the year 9999 in UTC" in str(
+    assert "the year must be between 1 and 9999 after conversion to UTC" in str(
         plan.encoding_error(caught.value, late)
     )
 

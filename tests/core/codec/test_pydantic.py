@@ -285,7 +285,9 @@ class Ruled:
 
 
 def test_a_dataclass_of_pydantic_is_refused_since_its_rules_would_not_be_checked() -> None:
-    with pytest.raises(InterfaceError, match="Ruled cannot be serialized: the rules of a pydantic dataclass"):
+    with pytest.raises(
+        InterfaceError, match="Ruled cannot be serialized: pydantic dataclasses are not supported"
+    ):
         schema_of(Ruled)
 
 

@@ -114,15 +114,15 @@ REFUSED: list[tuple[Any, Any, str]] = [
     (Person, 5, "the value: Input should be a valid dictionary or instance of Person, got 5"),
     (Pet, {"kind": "cow"}, "Cat.kind: Input should be 'cat', got 'cow'"),
     (list[Pet], [{"kind": "cat", "lives": "x"}], "[0].Cat.lives: Input should be a valid integer"),
-    (int, b"", "the bytes are not a valid message: Input data was truncated"),
-    (int, b"\xc1", "the bytes are not a valid message: MessagePack data is malformed"),
+    (int, b"", "failed to decode the message: Input data was truncated"),
+    (int, b"\xc1", "failed to decode the message: MessagePack data is malformed"),
     (
         int,
         b"\x01\x02",
-        "the bytes are not a valid message: MessagePack data is malformed: trailing characters",
+        "failed to decode the message: MessagePack data is malformed: trailing characters",
     ),
-    (str, b"\xa2\xff\xff", "the bytes are not a valid message: "),
-    (Any, b"\xdd\xff\xff\xff\xff", "the bytes are not a valid message: Input data was truncated"),
+    (str, b"\xa2\xff\xff", "failed to decode the message: "),
+    (Any, b"\xdd\xff\xff\xff\xff", "failed to decode the message: Input data was truncated"),
     (Any, b"\x91" * 100_000, "the message is nested too deeply; flatten it or send it as a stream"),
 ]
 
@@ -176,11 +176,12 @@ LOOP.append(LOOP)
     [
         (
             1 << 64,
-            "the value: 18446744073709551616 does not fit into 64 bits; declare the field as str or decimal.Decimal",
+            "the value: 18446744073709551616 is out of range for a 64-bit integer; "
+            "declare the field as str or decimal.Decimal",
         ),
-        (-(1 << 63) - 1, "the value: -9223372036854775809 does not fit into 64 bits"),
-        ([1, {"a": 1 << 70}], "[1].a: 1180591620717411303424 does not fit into 64 bits"),
-        (Line("a", 1 << 64), "count: 18446744073709551616 does not fit"),
+        (-(1 << 63) - 1, "the value: -9223372036854775809 is out of range for a 64-bit integer"),
+        ([1, {"a": 1 << 70}], "[1].a: 1180591620717411303424 is out of range for a 64-bit integer"),
+        (Line("a", 1 << 64), "count: 18446744073709551616 is out of range"),
         (order(lines=[Line("a"), Line(Stranger())]), "lines[1].sku: <a stranger> cannot be serialized"),  # type: ignore[arg-type]
         (
             Link.model_construct(value=1, following=Link.model_construct(value=1 << 64)),
@@ -220,7 +221,8 @@ def test_a_type_that_cannot_travel_is_refused_when_its_plan_is_built() -> None:
 
     Both.__annotations__ = {"pets": list[Pet], "row": Row}
     with pytest.raises(
-        TypeError, match=r"pydantic must decode the whole type, but cannot: .*Row.*make that part a dataclass"
+        TypeError,
+        match=r"pydantic failed to build a validator for it: .*Row.*replace the unsupported type with a dataclass",
     ):
         plan_of(Both)
     with pytest.raises(TypeError):
@@ -260,7 +262,7 @@ MAPS_OF_LISTS = b"\xdf" + (1 << 20).to_bytes(4, "big") + ENTRIES * 16
 )
 def test_a_bomb_of_containers_is_refused_at_once_without_its_memory(declared: Any, bomb: bytes) -> None:
     reason = refusal(plan_of(declared), bomb)
-    assert "bytes holds more than" in reason
+    assert "bytes) exceeds the limit of" in reason
     assert "lists and maps" in reason or "values" in reason
 
 
@@ -279,7 +281,7 @@ def test_refusing_a_bomb_takes_no_memory() -> None:
 )
 def test_a_bomb_of_nesting_is_refused_with_a_reason(declared: Any, depth: int, head: bytes) -> None:
     reason = refusal(plan_of(declared), head * depth)
-    assert "nested too deeply" in reason or "bytes holds more than" in reason or "expected" in reason
+    assert "nested too deeply" in reason or "bytes) exceeds the limit of" in reason or "expected" in reason
 
 
 def test_a_million_values_that_do_not_fit_a_model_make_no_million_errors() -> None:
@@ -287,8 +289,7 @@ def test_a_million_values_that_do_not_fit_a_model_make_no_million_errors() -> No
     with measured() as grown:
         reason = refusal(plan_of(Model), bomb)
     assert (
-        "2,000,014 bytes holds more than 100,000 values, too many for pydantic models; use dataclasses"
-        in reason
+        "(2,000,014 bytes) exceeds the limit of 100,000 values for pydantic models; use dataclasses" in reason
     )
     assert grown() < 3 * len(bomb)
 
@@ -365,5 +366,5 @@ def measured() -> Iterator[Callable[[], int]]:
 
 def test_a_union_with_object_is_refused_at_declaration_since_no_plan_can_be_built() -> None:
     for declared in (Line | object, list[int | object], object | None):
-        with pytest.raises(InterfaceError, match="a union with object accepts any value; write Any"):
+        with pytest.raises(InterfaceError, match="a union with object accepts any value; use Any instead"):
             schema_of(declared)

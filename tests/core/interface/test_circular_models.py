@@ -96,9 +96,9 @@ def test_a_service_declared_while_the_import_cannot_succeed_is_told_the_file_and
         f"from .orders import Order\n{kind}\n@decorator\nclass Customer(Base):\n    orders: list[Order]"
     )
     message = (
-        r"Order\.customer: the annotation `Customer \| None` names 'Customer', which .*/circular/orders\.py imports "
-        r"under `if TYPE_CHECKING:`, and that import fails when the service is declared: cannot import name 'Customer' "
-        r".*; declare the service in a module that imports both files"
+        r"Order\.customer: cannot resolve the annotation `Customer \| None` because the `if TYPE_CHECKING:` "
+        r"import of 'Customer' in .*/circular/orders\.py failed: cannot import name 'Customer' .*; "
+        r"declare the service in a module that imports both modules"
     )
     with pytest.raises(InterfaceError, match=message):
         import_last({"orders": orders, "customers": customers})
@@ -106,6 +106,9 @@ def test_a_service_declared_while_the_import_cannot_succeed_is_told_the_file_and
 
 def test_a_name_that_is_nowhere_is_told_with_the_file_that_needs_it(import_last: Import) -> None:
     models = "@dataclasses.dataclass\nclass Order:\n    customer: Customer"
-    message = r"Order\.customer: .* names 'Customer', which is not defined in .*/circular/models\.py when the service"
+    message = (
+        r"Order\.customer: .* refers to 'Customer', which is not defined in "
+        r".*/circular/models\.py when the service"
+    )
     with pytest.raises(InterfaceError, match=message):
         import_last({"models": models, "service": f"from .models import Order\n{SERVICE}"})

@@ -211,7 +211,7 @@ def test_the_method_decorator_does_without_parentheses() -> None:
 
     assert [*spec_of(Bare).methods] == ["get"]
     assert asyncio.run(Bare().get()) == 7
-    with pytest.raises(InterfaceError, match="options are keyword-only; write name='fetch'"):
+    with pytest.raises(InterfaceError, match="options are keyword-only; use name='fetch' instead"):
         method("fetch")  # type: ignore[call-overload]
 
 

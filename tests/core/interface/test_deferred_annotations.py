@@ -172,7 +172,7 @@ async def test_methods_errors_and_markers_may_name_type_checking_imports(load, r
 
 @pytest.mark.parametrize("annotation", ["Missing", "list[Missing]", "Missing | None"])
 def test_an_unknown_name_is_an_interface_error(load, annotation):
-    with pytest.raises(rpcfw.InterfaceError, match="names 'Missing', which is not defined") as raised:
+    with pytest.raises(rpcfw.InterfaceError, match="refers to 'Missing', which is not defined") as raised:
         load(ECHO.replace("value: Message", f"value: {annotation}"))
     assert f"`{annotation}`" in str(raised.value)
 

@@ -393,7 +393,9 @@ class Delegating(Counting):
 
 @pytest.mark.parametrize("cls", [Wrapped, Partial, Bound, Overriding, Delegating])
 def test_a_server_refuses_an_assigned_method_that_would_lose_a_rule(cls):
-    with pytest.raises(rpcfw.InterfaceError, match=r"count wraps a function with @requires\('admin'\)"):
+    with pytest.raises(
+        rpcfw.InterfaceError, match=r"count wraps a function decorated with @requires\('admin'\)"
+    ):
         rpcfw.serve(cls(), middleware=[Login(lambda call: Principal("eve"))])
 
 
@@ -571,7 +573,7 @@ def test_an_assigned_method_is_checked_wherever_it_keeps_the_function(decorator)
     class Shop(Counting):
         count = decorator(Counting._count)
 
-    with pytest.raises(rpcfw.InterfaceError, match="count wraps a function with"):
+    with pytest.raises(rpcfw.InterfaceError, match="count wraps a function decorated with"):
         served_markers(Shop)
 
 
@@ -596,7 +598,9 @@ async def test_the_rule_of_an_implementation_holds_during_its_mock_and_after_it(
 
 
 def test_a_marked_method_does_not_leave_its_service_unnoticed():
-    with pytest.raises(rpcfw.InterfaceError, match=r"Shop\.count has options, but is a AsObject"):
+    with pytest.raises(
+        rpcfw.InterfaceError, match=r"Shop\.count is a AsObject, which cannot be called remotely"
+    ):
 
         @rpcfw.service
         class Shop:

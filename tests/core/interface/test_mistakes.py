@@ -18,8 +18,8 @@ MISTAKES = {
         class Shop:
             async def get(self, order_id) -> Order: ...
         """,
-        "Shop.get, parameter 'order_id': the annotation is missing; write its type, as in `order_id: int`, "
-        "or use @rpcfw.local if the method is not remote",
+        "Shop.get, parameter 'order_id': missing type annotation; "
+        "add one, as in `order_id: int`, or use @rpcfw.local if the method is not remote",
     ),
     "a result without annotation": (
         """
@@ -27,7 +27,7 @@ MISTAKES = {
         class Shop:
             async def get(self, order_id: int): ...
         """,
-        "Shop.get: the annotation of the result is missing; write `-> None` or the type that is returned",
+        "Shop.get: missing return type annotation; use `-> None` if the method returns nothing",
     ),
     "a parameter with a star": (
         """
@@ -67,8 +67,8 @@ MISTAKES = {
         class Shop:
             async def get(self, basket: Basket) -> None: ...
         """,
-        "Shop.get, parameter 'basket': Basket.lines[].when: threading.Thread cannot be serialized; it only "
-        "works in its own process; send its data instead",
+        "Shop.get, parameter 'basket': Basket.lines[].when: threading.Thread cannot be serialized; "
+        "this standard library type is not supported; send its data as built-in types instead",
     ),
     "a result that cannot be serialized": (
         """
@@ -86,7 +86,7 @@ MISTAKES = {
             @method(name="get")
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: the name 'get' is already used by get; rename one method with name=",
+        "Shop.fetch: the name 'get' is already used by get; choose a different name with @rpcfw.method(name=...)",
     ),
     "a method's name that is no identifier": (
         """
@@ -120,8 +120,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, order: "NewOrder") -> None: ...
         """,
-        "Shop.fetch, parameter 'order': the annotation `NewOrder` names 'NewOrder', which is not defined in declared_0 "
-        "when the service is declared; define or import it there",
+        "Shop.fetch, parameter 'order': the annotation `NewOrder` refers to 'NewOrder', which is not "
+        "defined in declared_0 when the service is declared; define or import the name in that module",
     ),
     "a field whose annotation names what is not defined": (
         """
@@ -132,8 +132,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, basket: Basket) -> None: ...
         """,
-        "Shop.fetch, parameter 'basket': Basket.lines: the annotation `list[Line]` names 'Line', which is not "
-        "defined in declared_0 when the service is declared; define or import it there",
+        "Shop.fetch, parameter 'basket': Basket.lines: the annotation `list[Line]` refers to 'Line', which "
+        "is not defined in declared_0 when the service is declared; define or import the name in that module",
     ),
     "an annotation that is no expression": (
         """
@@ -141,8 +141,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, basket: "list[") -> None: ...
         """,
-        "Shop.fetch, parameter 'basket': the annotation `list[` is not a valid type: Forward reference "
-        "must be an expression -- got 'list['; write a type",
+        "Shop.fetch, parameter 'basket': the annotation `list[` is not a valid type: Forward reference must "
+        "be an expression -- got 'list['",
     ),
     "an annotation that is a value": (
         """
@@ -150,8 +150,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, basket: 3) -> None: ...
         """,
-        "Shop.fetch, parameter 'basket': 3 cannot be serialized; use a data type: a dataclass, str, "
-        "int, list[...] and so on",
+        "Shop.fetch, parameter 'basket': 3 cannot be serialized; "
+        "use a supported type, such as a dataclass, str, int or list[...]",
     ),
     "None as the default of an int": (
         """
@@ -159,8 +159,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, limit: int = None) -> None: ...
         """,
-        "Shop.fetch, parameter 'limit': the default None does not fit the declared type; write `| None` "
-        "after the type",
+        "Shop.fetch, parameter 'limit': the default None does not match the declared type; "
+        "add `| None` to the annotation",
     ),
     "text as the default of an int": (
         """
@@ -168,7 +168,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, limit: int = "3") -> None: ...
         """,
-        "Shop.fetch, parameter 'limit': the default '3' does not fit the declared type; change the default or the type",
+        "Shop.fetch, parameter 'limit': the default '3' does not match the declared type; "
+        "change the default or the type",
     ),
     "None as the default of an int field": (
         """
@@ -179,8 +180,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, basket: Basket) -> None: ...
         """,
-        "Shop.fetch, parameter 'basket': Basket.limit: the default None does not fit the declared type; "
-        "write `| None` after the type",
+        "Shop.fetch, parameter 'basket': Basket.limit: the default None does not match the declared type; "
+        "add `| None` to the annotation",
     ),
     "a timeout of nothing": (
         """
@@ -189,7 +190,8 @@ MISTAKES = {
             @method(timeout_s=0)
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: timeout_s=0 must be more than 0 and at most 42949 seconds; leave it out for no limit",
+        "Shop.fetch: timeout_s=0 must be more than 0 and at most 42949 seconds; "
+        "omit it to use the client's default timeout",
     ),
     "a timeout of more than the wire can carry": (
         """
@@ -198,8 +200,8 @@ MISTAKES = {
             @method(timeout_s=50_000)
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: timeout_s=50000 must be more than 0 and at most 42949 seconds; leave it out for no "
-        "limit",
+        "Shop.fetch: timeout_s=50000 must be more than 0 and at most 42949 seconds; "
+        "omit it to use the client's default timeout",
     ),
     "a timeout that is text": (
         """
@@ -208,7 +210,8 @@ MISTAKES = {
             @method(timeout_s="1")
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: timeout_s='1' must be more than 0 and at most 42949 seconds; leave it out for no limit",
+        "Shop.fetch: timeout_s='1' must be more than 0 and at most 42949 seconds; "
+        "omit it to use the client's default timeout",
     ),
     "raises without a list": (
         """
@@ -217,7 +220,7 @@ MISTAKES = {
             @method(raises=ValueError)
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: raises=<class 'ValueError'> must be a list of exception classes; write raises=[...]",
+        "Shop.fetch: `raises` must be a list of exception classes, got <class 'ValueError'>",
     ),
     "raises with text": (
         """
@@ -226,7 +229,7 @@ MISTAKES = {
             @method(raises=["ValueError"])
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: raises lists 'ValueError', which is not a subclass of Exception; list exception classes",
+        "Shop.fetch: `raises` must contain only subclasses of Exception, got 'ValueError'",
     ),
     "raises what no handler may catch": (
         """
@@ -235,8 +238,7 @@ MISTAKES = {
             @method(raises=[KeyboardInterrupt])
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: raises lists <class 'KeyboardInterrupt'>, which is not a subclass of Exception; "
-        "list exception classes",
+        "Shop.fetch: `raises` must contain only subclasses of Exception, got <class 'KeyboardInterrupt'>",
     ),
     "raises everything": (
         """
@@ -245,8 +247,8 @@ MISTAKES = {
             @method(raises=[Exception])
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: raises lists Exception, which is too general; list your own exception classes (undeclared "
-        "errors are received as RpcError)",
+        "Shop.fetch: `raises` cannot include Exception because it is too general; "
+        "use your own exception classes (undeclared errors are received as RpcError)",
     ),
     "raises RpcError": (
         """
@@ -255,15 +257,15 @@ MISTAKES = {
             @method(raises=[RpcError])
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: raises lists RpcError, which is too general; list your own exception classes (undeclared "
-        "errors are received as RpcError)",
+        "Shop.fetch: `raises` cannot include RpcError because it is too general; "
+        "use your own exception classes (undeclared errors are received as RpcError)",
     ),
     "service above a function": (
         """
         @service
         def fetch(sku: str) -> int: ...
         """,
-        "@rpcfw.service was applied to fetch, which is not a class; apply it to a class that has this method",
+        "@rpcfw.service was applied to fetch, which is not a class; apply it to the class that defines the method",
     ),
     "raises the end of an iteration": (
         """
@@ -272,8 +274,8 @@ MISTAKES = {
             @method(raises=[StopIteration])
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: raises lists StopIteration, which ends an iteration and cannot leave a coroutine; list a class "
-        "of your own, as in `class NotFound(rpcfw.ServiceError)`",
+        "Shop.fetch: `raises` cannot include StopIteration because a coroutine cannot raise it; "
+        "define your own exception class, as in `class NotFound(rpcfw.ServiceError)`",
     ),
     "raises an exception with an __init__ of its own": (
         """
@@ -284,8 +286,8 @@ MISTAKES = {
             @method(raises=[Gone])
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: raises lists Gone, whose custom __init__ cannot be called by the client; make it "
-        "a subclass of rpcfw.ServiceError with annotated fields",
+        "Shop.fetch: `raises` cannot include Gone because the client cannot call its custom __init__; "
+        "make it a subclass of rpcfw.ServiceError with annotated fields",
     ),
     "raises an error with a field that cannot be serialized": (
         """
@@ -307,7 +309,8 @@ MISTAKES = {
             @method(raises=[A, B])
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: raises lists two classes named Gone; rename one, as errors are sent by name",
+        "Shop.fetch: `raises` contains two classes named Gone; "
+        "rename one, because errors are identified by class name",
     ),
     "two streams in": (
         """
@@ -315,8 +318,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, a: AsyncIterator[int], b: AsyncIterable[str]) -> None: ...
         """,
-        "Shop.fetch: the parameters 'a' and 'b' are both streams, but a method can take only one; merge "
-        "them into one stream of a union",
+        "Shop.fetch: the parameters 'a' and 'b' are both streams, but a method can take only one; "
+        "merge them into a single stream whose item type is a union",
     ),
     "async def of a stream without a yield": (
         """
@@ -324,9 +327,8 @@ MISTAKES = {
         class Shop(Protocol):
             async def watch(self) -> AsyncIterator[int]: ...
         """,
-        "Shop.watch: `async def` without a yield returns a coroutine, not the AsyncIterator that it is "
-        "annotated with; write `def watch(...)` in an interface, or `async def` with a yield where it is "
-        "implemented",
+        "Shop.watch: `async def` without a yield returns a coroutine, not an AsyncIterator; "
+        "use `def watch(...)` in an interface, or `async def` with a yield in an implementation",
     ),
     "a generator annotated as its item": (
         """
@@ -335,7 +337,7 @@ MISTAKES = {
             async def watch(self) -> int:
                 yield 1
         """,
-        "Shop.watch: a method that contains `yield` returns a stream; write `async def` and annotate it `-> "
+        "Shop.watch: a method that contains `yield` must be defined with `async def` and annotated with `-> "
         "AsyncIterator[...]`",
     ),
     "a generator that is not asynchronous": (
@@ -345,7 +347,7 @@ MISTAKES = {
             def watch(self) -> Iterator[int]:
                 yield 1
         """,
-        "Shop.watch: a method that contains `yield` returns a stream; write `async def` and annotate it `-> "
+        "Shop.watch: a method that contains `yield` must be defined with `async def` and annotated with `-> "
         "AsyncIterator[...]`",
     ),
     "an Iterable": (
@@ -354,8 +356,8 @@ MISTAKES = {
         class Shop:
             async def watch(self, items: Iterable[int]) -> int: ...
         """,
-        "Shop.watch, parameter 'items': Iterable[int] cannot be serialized; use list[...] for a complete "
-        "list, AsyncIterator[...] as the whole parameter or result for a stream",
+        "Shop.watch, parameter 'items': Iterable[int] cannot be serialized; "
+        "use list[...], or use AsyncIterator[...] as the parameter or return type to stream the items",
     ),
     "a stream inside a list": (
         """
@@ -363,8 +365,8 @@ MISTAKES = {
         class Shop:
             async def watch(self) -> list[AsyncIterator[int]]: ...
         """,
-        "Shop.watch: in the result: AsyncIterator[int] cannot be serialized; a stream must be a parameter or "
-        "the result itself, not a part of it",
+        "Shop.watch: in the result: AsyncIterator[int] cannot be serialized; "
+        "a stream cannot be nested in another type; use it directly as a parameter or return type",
     ),
     "a stream that may be None": (
         """
@@ -372,8 +374,8 @@ MISTAKES = {
         class Shop:
             async def watch(self, items: AsyncIterator[int] | None) -> int: ...
         """,
-        "Shop.watch, parameter 'items': AsyncIterator[int] cannot be serialized; a stream must be a parameter "
-        "or the result itself, not a part of it",
+        "Shop.watch, parameter 'items': AsyncIterator[int] cannot be serialized; "
+        "a stream cannot be nested in another type; use it directly as a parameter or return type",
     ),
     "a stream of nothing said": (
         """
@@ -381,8 +383,7 @@ MISTAKES = {
         class Shop:
             async def watch(self, items: AsyncIterator) -> int: ...
         """,
-        "Shop.watch, parameter 'items': the stream has no item type; write AsyncIterator[...] with "
-        "the type of an item",
+        "Shop.watch, parameter 'items': the stream has no item type; specify one, as in AsyncIterator[int]",
     ),
     "a stream with a default": (
         """
@@ -390,7 +391,7 @@ MISTAKES = {
         class Shop:
             async def watch(self, items: AsyncIterator[int] = None) -> int: ...
         """,
-        "Shop.watch, parameter 'items': a stream cannot have the default None; remove it",
+        "Shop.watch, parameter 'items': a stream parameter cannot have a default value, got None",
     ),
     "a generator as a parameter": (
         """
@@ -398,7 +399,8 @@ MISTAKES = {
         class Shop:
             async def watch(self, items: AsyncGenerator[int, None]) -> int: ...
         """,
-        "Shop.watch, parameter 'items': a stream parameter must be an AsyncIterator; write AsyncIterator[...]",
+        "Shop.watch, parameter 'items': AsyncGenerator is not supported as a parameter type; "
+        "use AsyncIterator[...] instead",
     ),
     "a generator that is sent into": (
         """
@@ -407,7 +409,8 @@ MISTAKES = {
             async def watch(self) -> AsyncGenerator[int, str]:
                 yield 1
         """,
-        "Shop.watch: a remote AsyncGenerator[int, str] cannot receive values from asend(); write AsyncIterator[...]",
+        "Shop.watch: a remote AsyncGenerator[int, str] cannot receive values from asend(); "
+        "use AsyncIterator[...] instead",
     ),
     "a plain def that takes a stream": (
         """
@@ -415,7 +418,7 @@ MISTAKES = {
         class Shop:
             def watch(self, items: AsyncIterator[int]) -> int: ...
         """,
-        "Shop.watch, parameter 'items': a sync method cannot await the items of a stream; write `async def`",
+        "Shop.watch, parameter 'items': a method that takes a stream must be defined with `async def`",
     ),
     "an Awaitable as the result": (
         """
@@ -423,8 +426,8 @@ MISTAKES = {
         class Shop(Protocol):
             def watch(self) -> Awaitable[int]: ...
         """,
-        "Shop.watch: in the result: Awaitable[int] cannot be serialized; write `async def` and the type of the "
-        "result itself",
+        "Shop.watch: in the result: Awaitable[int] cannot be serialized; "
+        "define the method with `async def` and annotate it with the awaited type",
     ),
     "a one-way call with a result": (
         """
@@ -433,7 +436,7 @@ MISTAKES = {
             @method(oneway=True)
             async def watch(self) -> int: ...
         """,
-        "Shop.watch: a one-way call has no reply, but this method returns int; write `-> None`",
+        "Shop.watch: a one-way method must return None, not int; change the return type or remove oneway=True",
     ),
     "a one-way stream": (
         """
@@ -451,7 +454,7 @@ MISTAKES = {
             @method(oneway=True, raises=[ValueError])
             async def watch(self) -> None: ...
         """,
-        "Shop.watch: a one-way call has no reply that could carry an error; remove raises=",
+        "Shop.watch: a one-way method cannot declare errors because it sends no reply; remove the `raises` option",
     ),
     "async def in a thread": (
         """
@@ -460,8 +463,8 @@ MISTAKES = {
             @method(offload="thread")
             async def watch(self) -> None: ...
         """,
-        "Shop.watch: offload='thread' requires a sync method that returns a single result; write "
-        "`def` instead of `async def`, or remove offload=",
+        "Shop.watch: offload='thread' requires a sync method that returns a single result; "
+        "use `def` instead of `async def`, or remove the `offload` option",
     ),
     "a stream in a process": (
         """
@@ -470,8 +473,8 @@ MISTAKES = {
             @method(offload="process")
             def watch(self) -> AsyncIterator[int]: ...
         """,
-        "Shop.watch: offload='process' requires a sync method that returns a single result; write "
-        "`def` instead of `async def`, or remove offload=",
+        "Shop.watch: offload='process' requires a sync method that returns a single result; "
+        "use `def` instead of `async def`, or remove the `offload` option",
     ),
     "an unknown place to run": (
         """
@@ -480,7 +483,7 @@ MISTAKES = {
             @method(offload="fiber")
             def watch(self) -> int: ...
         """,
-        "Shop.watch: offload='fiber' is not known; use 'none', 'thread' or 'process'",
+        "Shop.watch: offload must be 'none', 'thread' or 'process', got 'fiber'",
     ),
     "an option given twice": (
         """
@@ -490,7 +493,7 @@ MISTAKES = {
             @method(timeout_s=2)
             async def watch(self) -> None: ...
         """,
-        "Shop.watch: the option timeout_s is given twice, as 2 and 1; keep one",
+        "Shop.watch: the option timeout_s has conflicting values 2 and 1; set it only once",
     ),
     "options on a static method": (
         """
@@ -500,8 +503,8 @@ MISTAKES = {
             @staticmethod
             async def watch() -> None: ...
         """,
-        "Shop.watch has options, but is a staticmethod, which cannot be remote; make it a method with "
-        "`self`, or remove the decorator",
+        "Shop.watch is a staticmethod, which cannot be called remotely; "
+        "make it an instance method, or remove the rpcfw decorator",
     ),
     "a class without methods": (
         """
@@ -509,7 +512,7 @@ MISTAKES = {
         class Shop:
             def _private(self) -> None: ...
         """,
-        "Shop has no public method, so there is nothing to call; add one, with annotations",
+        "Shop has no public methods; a service must define at least one",
     ),
     "a union of dataclasses": (
         """
@@ -519,9 +522,9 @@ MISTAKES = {
         class Shop:
             async def fetch(self, thing: Order | Basket) -> None: ...
         """,
-        "Shop.fetch, parameter 'thing': a receiver cannot tell Order and Basket apart: all arrive as "
-        "maps; make them Structs with a tag (msgspec.Struct, tag=True) or pydantic models with a Literal "
-        "field each",
+        "Shop.fetch, parameter 'thing': the union members Order and Basket are ambiguous because they are "
+        "all encoded as maps; "
+        "use tagged Structs (msgspec.Struct, tag=True) or pydantic models with a Literal discriminator field",
     ),
     "a union of two kinds of text": (
         """
@@ -529,8 +532,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, when: str | datetime.datetime) -> None: ...
         """,
-        "Shop.fetch, parameter 'when': a receiver cannot tell str and datetime apart: all arrive as "
-        "text; keep one of them, or wrap each in a field of its own",
+        "Shop.fetch, parameter 'when': the union members str and datetime are ambiguous because they are "
+        "all encoded as text; keep only one of them, or use a separate field for each",
     ),
     "a union of two kinds of arrays": (
         """
@@ -538,8 +541,9 @@ MISTAKES = {
         class Shop:
             async def fetch(self, when: list[int] | tuple[int, str]) -> None: ...
         """,
-        "Shop.fetch, parameter 'when': a receiver cannot tell list[int] and tuple[int, str] apart: all "
-        "arrive as arrays; keep one of them, or wrap each in a tagged msgspec.Struct",
+        "Shop.fetch, parameter 'when': the union members list[int] and tuple[int, str] are ambiguous "
+        "because they are all encoded as arrays; "
+        "keep only one of them, or wrap each in a tagged msgspec.Struct",
     ),
     "an enum of text and numbers": (
         """
@@ -550,8 +554,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, color: Color) -> None: ...
         """,
-        "Shop.fetch, parameter 'color': Color cannot be serialized: the values of an enum must be all str or "
-        "all int, and these are ['red', 3]; change the values",
+        "Shop.fetch, parameter 'color': Color cannot be serialized: the values of an enum must be all str "
+        "or all int, got ['red', 3]",
     ),
     "a subclass of int": (
         """
@@ -560,8 +564,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, id: Id) -> None: ...
         """,
-        "Shop.fetch, parameter 'id': declared_0.Id cannot be serialized; as a subclass it would arrive as a "
-        "plain int: use int, or typing.NewType",
+        "Shop.fetch, parameter 'id': declared_0.Id cannot be serialized; "
+        "subclasses of int are not supported; use int or typing.NewType instead",
     ),
     "a tuple as a key": (
         """
@@ -569,8 +573,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, id: dict[tuple[int, int], str]) -> None: ...
         """,
-        "Shop.fetch, parameter 'id': tuple[int, int] cannot be the key of a dict: a key must be a single "
-        "value such as str or int; use a list of pairs",
+        "Shop.fetch, parameter 'id': tuple[int, int] cannot be used as a dict key; "
+        "use a scalar type such as str or int, or a list of pairs",
     ),
     "a set of what has no hash": (
         """
@@ -588,7 +592,7 @@ MISTAKES = {
             async def fetch(self, id: Callable[[int], str]) -> None: ...
         """,
         "Shop.fetch, parameter 'id': Callable[[int], str] cannot be serialized; functions cannot be sent; "
-        "send data, or declare a method for it",
+        "send data instead, or expose the function as a service method",
     ),
     "a generic class of nothing said": (
         """
@@ -643,7 +647,7 @@ MISTAKES = {
             async def fetch(self) -> Basket: ...
         """,
         "Shop.fetch: in the result: Basket cannot be serialized: its field 'x' is an InitVar, which is not "
-        "stored; make it a field",
+        "stored; make it a regular field",
     ),
     "a pydantic model with an excluded field": (
         """
@@ -684,8 +688,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self) -> typing.NoReturn: ...
         """,
-        "Shop.fetch: in the result: NoReturn cannot be serialized; use a data type: a dataclass, str, "
-        "int, list[...] and so on",
+        "Shop.fetch: in the result: NoReturn cannot be serialized; "
+        "use a supported type, such as a dataclass, str, int or list[...]",
     ),
     "an exception as a parameter": (
         """
@@ -693,8 +697,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: Exception) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': Exception cannot be serialized; list it in raises=[...] to raise it, or "
-        "send its message as str",
+        "Shop.fetch, parameter 'e': Exception cannot be serialized; "
+        "declare the exception in raises=[...], or send its message as a str",
     ),
     "a deque": (
         """
@@ -710,8 +714,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: collections.OrderedDict[str, int]) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': OrderedDict[str, int] cannot be serialized; as a subclass it would arrive "
-        "as a plain dict: use dict, or typing.NewType",
+        "Shop.fetch, parameter 'e': OrderedDict[str, int] cannot be serialized; "
+        "subclasses of dict are not supported; use dict or typing.NewType instead",
     ),
     "an alias that stands for itself": (
         """
@@ -721,7 +725,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: Json) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': Json is defined as itself; write what it contains, as in `list[Json]`",
+        "Shop.fetch, parameter 'e': Json has a circular definition; "
+        "a type can only refer to itself inside a collection, as in `list[Json]`",
     ),
     "an alias without an end": (
         """
@@ -732,8 +737,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: Rows[int]) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': Rows contains itself with other arguments each time, so it expands infinitely; "
-        "use the same arguments inside",
+        "Shop.fetch, parameter 'e': Rows expands infinitely because it refers to itself with different type "
+        "arguments; use the same type arguments in the recursive reference",
     ),
     "a class without an end": (
         """
@@ -746,8 +751,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: Page[int]) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': Page contains itself with other arguments each time, so it expands infinitely; "
-        "use the same arguments inside",
+        "Shop.fetch, parameter 'e': Page expands infinitely because it refers to itself with different type "
+        "arguments; use the same type arguments in the recursive reference",
     ),
     "a union of Structs of two layouts": (
         """
@@ -773,8 +778,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: type[int]) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': type[int] cannot be serialized; it only works in its own process; send "
-        "its data instead",
+        "Shop.fetch, parameter 'e': type[int] cannot be serialized; "
+        "this standard library type is not supported; send its data as built-in types instead",
     ),
     "a union of Structs with one tag": (
         """
@@ -784,8 +789,9 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: A | B) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': a receiver cannot tell A and B apart: all arrive as maps; make them "
-        "Structs with a tag (msgspec.Struct, tag=True) or pydantic models with a Literal field each",
+        "Shop.fetch, parameter 'e': the union members A and B are ambiguous because they are all encoded as "
+        "maps; "
+        "use tagged Structs (msgspec.Struct, tag=True) or pydantic models with a Literal discriminator field",
     ),
     "a TypedDict field that cannot be serialized": (
         """
@@ -805,8 +811,9 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: A | B) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': a receiver cannot tell A and B apart: all arrive as maps; make them "
-        "Structs with a tag (msgspec.Struct, tag=True) or pydantic models with a Literal field each",
+        "Shop.fetch, parameter 'e': the union members A and B are ambiguous because they are all encoded as "
+        "maps; "
+        "use tagged Structs (msgspec.Struct, tag=True) or pydantic models with a Literal discriminator field",
     ),
     "a tuple part that cannot be serialized": (
         """
@@ -826,8 +833,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: Color) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': Color cannot be serialized: the values of an enum must be all str or all "
-        "int, and these are []; change the values",
+        "Shop.fetch, parameter 'e': Color cannot be serialized: the values of an enum must be all str or "
+        "all int, got []",
     ),
     "a default that is not among the values": (
         """
@@ -835,7 +842,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: Literal["a", "b"] = "c") -> None: ...
         """,
-        "Shop.fetch, parameter 'e': the default 'c' does not fit the declared type; change the default or the type",
+        "Shop.fetch, parameter 'e': the default 'c' does not match the declared type; change the default or the type",
     ),
     "True as the default of an int": (
         """
@@ -843,7 +850,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: int = True) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': the default True does not fit the declared type; change the default or the type",
+        "Shop.fetch, parameter 'e': the default True does not match the declared type; "
+        "change the default or the type",
     ),
     "a number as the default of a list": (
         """
@@ -851,7 +859,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: list[int] = 3) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': the default 3 does not fit the declared type; change the default or the type",
+        "Shop.fetch, parameter 'e': the default 3 does not match the declared type; change the default or the type",
     ),
     "an option on what takes none": (
         """
@@ -859,7 +867,7 @@ MISTAKES = {
         class Shop:
             fetch = idempotent(len)
         """,
-        "<built-in function len> takes no options: apply the decorator to a method",
+        "cannot set method options on <built-in function len>; apply the decorator to a method",
     ),
 }
 
@@ -899,7 +907,8 @@ def test_a_field_is_named_by_its_path_from_the_message_down(declare: Declare) ->
 def test_what_is_not_decorated_is_named_with_the_fix() -> None:
     for thing in (threading.Thread, object.__new__(threading.Thread)):
         with pytest.raises(
-            InterfaceError, match=r"^threading\.Thread is not a service; put @rpcfw\.service above"
+            InterfaceError,
+            match=r"^threading\.Thread is not a service; decorate the class .* with @rpcfw\.service",
         ):
             spec_of(thing)
 
@@ -920,7 +929,7 @@ def test_a_composed_type_is_named_as_it_is_written(declare: Declare) -> None:
     class Shop:
         async def get(self, keys: dict[tuple[int | None, ...], str]) -> None: ...
     """
-    with pytest.raises(InterfaceError, match=r"tuple\[int \| None, \.\.\.\] cannot be the key of a dict"):
+    with pytest.raises(InterfaceError, match=r"tuple\[int \| None, \.\.\.\] cannot be used as a dict key"):
         declare(source)
 
 
@@ -936,7 +945,9 @@ def test_a_class_that_was_refused_is_not_a_service() -> None:
 
 @pytest.mark.parametrize("name", ["service", "with_options"])
 def test_a_method_may_not_have_the_name_of_what_every_stub_has(declare: Declare, name: str) -> None:
-    with pytest.raises(InterfaceError, match=rf"the name '{name}' is reserved by stubs; rename the method"):
+    with pytest.raises(
+        InterfaceError, match=rf"the name '{name}' is reserved by client stubs; rename the method"
+    ):
         declare(f"""
         @service
         class Shop:

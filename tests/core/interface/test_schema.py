@@ -326,7 +326,7 @@ def test_a_field_default_that_does_not_fit_is_refused() -> None:
         id: int = None  # type: ignore[assignment]  # the mistake
 
     with pytest.raises(
-        InterfaceError, match=r"^Order\.id: the default None does not fit .*write `\| None` after"
+        InterfaceError, match=r"^Order\.id: the default None does not match .*add `\| None` to"
     ):
         schema_of(Order)
 
@@ -354,7 +354,7 @@ def test_a_default_of_another_family_is_refused(declared: Any, default: Any) -> 
     )
     cls.__dataclass_fields__["id"].default = default
     with pytest.raises(
-        InterfaceError, match="does not fit the declared type; change the default or the type"
+        InterfaceError, match="does not match the declared type; change the default or the type"
     ):
         schema_of(cls)
 

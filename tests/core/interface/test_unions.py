@@ -191,7 +191,9 @@ def test_models_are_told_apart_by_a_literal_field_of_each() -> None:
 
 @pytest.mark.parametrize("declared", [Cash | Cheque, Card | Voucher, Card | Plain, Card | Cat], ids=str)
 def test_models_without_such_a_field_cannot_be_told_apart(declared: Any) -> None:
-    with pytest.raises(InterfaceError, match=r"cannot tell .* apart: all arrive as maps; make them"):
+    with pytest.raises(
+        InterfaceError, match=r"are ambiguous because they are all encoded as maps; use tagged"
+    ):
         schema_of(declared)
 
 
@@ -202,6 +204,6 @@ def test_what_cannot_be_told_apart_is_named_by_its_path() -> None:
     with pytest.raises(InterfaceError) as caught:
         schema_of(Order)
     assert str(caught.value) == (
-        "Order.prices[]: a receiver cannot tell int and Level apart: all arrive as int; "
-        "keep one of them, or wrap each in a field of its own"
+        "Order.prices[]: the union members int and Level are ambiguous because they are all encoded as int; "
+        "keep only one of them, or use a separate field for each"
     )

@@ -22,9 +22,7 @@ def test_the_environment_asks_for_the_plain_core(monkeypatch: pytest.MonkeyPatch
 
 def test_another_word_is_refused_with_what_to_write(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RPCFW_CORE", "quick")
-    with pytest.raises(
-        ImportError, match="RPCFW_CORE='quick' is not valid: set the environment variable to plain"
-    ):
+    with pytest.raises(ImportError, match="RPCFW_CORE must be 'plain' or 'compiled', got 'quick'"):
         choice._compiled()
 
 
@@ -57,7 +55,7 @@ def test_a_core_that_was_built_from_an_older_source_does_not_run(monkeypatch: py
     monkeypatch.delenv("RPCFW_CORE", raising=False)
     assert choice._compiled() is None
     monkeypatch.setenv("RPCFW_CORE", "compiled")
-    with pytest.raises(ImportError, match="built from another version: reinstall rpcfw"):
+    with pytest.raises(ImportError, match="built for a different version of rpcfw; reinstall rpcfw"):
         choice._compiled()
 
 

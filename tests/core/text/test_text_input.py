@@ -41,20 +41,20 @@ def test_a_legacy_code_page_is_refused_with_its_line() -> None:
 
 
 def test_a_text_cut_off_within_a_character_is_refused() -> None:
-    with pytest.raises(TextError, match="the file appears to be UTF-16, but is not valid; save it as UTF-8"):
+    with pytest.raises(TextError, match="failed to decode the file as UTF-16; save it as UTF-8"):
         text_of("ab".encode("utf-16")[:-1])
 
 
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        ("", "; it is empty"),
-        ("{\n“sku”: 1}", 'line 2: .*; “ is a typographic quote, write "$'),
-        ('{"sku": "tea”}', '; ” is a typographic quote, write "$'),
-        ("{\xa0}", "; U\\+00A0 is not a plain space, type one in its place$"),
-        ("[1,\n]", "; leave out the comma before ]$"),
-        ("```json\n{}\n```", "; leave out the lines with ```, which are Markdown$"),
-        ("// all\n{}", "; leave out the comment$"),
+        ("", "; the input is empty"),
+        ("{\n“sku”: 1}", 'line 2: .*; replace the typographic quote “ with "$'),
+        ('{"sku": "tea”}', '; replace the typographic quote ” with "$'),
+        ("{\xa0}", "; replace the whitespace character U\\+00A0 with a regular space$"),
+        ("[1,\n]", "; remove the trailing comma before ]$"),
+        ("```json\n{}\n```", "; remove the Markdown code fences [(]```[)]$"),
+        ("// all\n{}", "; remove the comment$"),
         ('{"a": 1,\n"b": {"c": 2},\n"a": 3}', "^line 3: 'a' appears twice; keep one of them$"),
         ('{"a": {"b": 1, "c": 1},\n"d": {"b": 1, "b": 3}}', "^'b' appears twice"),
         ("[" * 100_000, "values are nested too deeply"),

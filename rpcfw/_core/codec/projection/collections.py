@@ -1,4 +1,4 @@
-"""Projections of lists, sets, tuples and dicts."""
+"""Removes undeclared fields from the objects in lists, sets, tuples and dicts before they are sent."""
 
 from __future__ import annotations
 
@@ -8,54 +8,54 @@ from typing import Any
 
 from rpcfw._core.codec.plain import converter_of
 from rpcfw._core.codec.projection.projection import (
-    Look,
+    Predicate,
     Projection,
+    always_false,
+    fields_predicate,
     holds_messages,
-    look_at,
     mismatch,
     reduced,
-    refuse,
 )
 
 Make = Callable[[Any], Projection]
-"""Returns the projection of a type. It may not be complete yet."""
+"""A function that returns the `Projection` for a type. For a recursive type, the result may be incomplete."""
 
 
 def fill_array(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
     """Set up a `Projection` to strip undeclared fields from the items of a list, set or variable-length tuple."""
     made.form = "array"
-    look: Look | None = None
+    predicate: Predicate | None = None
     made.reduce = _items_of
     if arguments and holds_messages(arguments[0]):
         item = of(arguments[0])
-        look, made.items = _look_at_items(item), item.only
+        predicate, made.items = _items_predicate(item), item.only
         made.reduce = lambda value: [
             reduced(item, part, f"[{place}]") for place, part in enumerate(_items_of(value))
         ]
-    made.looks.update(dict.fromkeys((list, tuple, set, frozenset), look))
+    made.predicates.update(dict.fromkeys((list, tuple, set, frozenset), predicate))
 
 
-def _look_at_items(item: Projection) -> Look:
-    """Return a function that tests whether every item of a collection can be encoded as it is, with no fields removed.
+def _items_predicate(item: Projection) -> Predicate:
+    """Return a function that checks whether all items of a collection can be encoded without removing any fields.
 
     If the declared item type is one class with no nested objects, only the class of each item is checked.
     """
-    looks, only = item.looks, item.only
+    predicates, only = item.predicates, item.only
 
-    def look_at_class(items: Iterable[Any]) -> bool:
+    def all_have_class(items: Iterable[Any]) -> bool:
         for part in items:  # noqa: SIM110  # a generator would take twice as long, for each call
             if type(part) is not only:
                 return False
         return True
 
-    def look(items: Iterable[Any]) -> bool:
+    def predicate(items: Iterable[Any]) -> bool:
         for part in items:
-            inner = looks.get(type(part), refuse)
+            inner = predicates.get(type(part), always_false)
             if inner is not None and not inner(part):
                 return False
         return True
 
-    return look if only is None else look_at_class
+    return predicate if only is None else all_have_class
 
 
 def fill_tuple(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
@@ -72,23 +72,23 @@ def fill_tuple(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
         return items
 
     made.reduce = reduce
-    look = look_at([(itemgetter(place), part) for place, part in parts]) if parts else None
-    made.looks.update(dict.fromkeys((tuple, list), look))
+    predicate = fields_predicate([(itemgetter(place), part) for place, part in parts]) if parts else None
+    made.predicates.update(dict.fromkeys((tuple, list), predicate))
 
 
 def fill_map(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
     """Set up a `Projection` to strip undeclared fields from the entries of a dict."""
     made.form = "map"
-    look: Look | None = None
+    predicate: Predicate | None = None
     made.reduce = _map_of
     if arguments and holds_messages(arguments[1]):
         part = of(arguments[1])
-        look_at_items = _look_at_items(part)
-        look = lambda value: look_at_items(value.values())  # noqa: E731  # a def would redefine `look`
+        items_pass = _items_predicate(part)
+        predicate = lambda value: items_pass(value.values())  # noqa: E731  # a def would redefine `predicate`
         made.reduce = lambda value: {
             key: reduced(part, inner, f"[{key!r}]") for key, inner in _map_of(value).items()
         }
-    made.looks[dict] = look
+    made.predicates[dict] = predicate
 
 
 def _items_of(value: Any) -> Iterable[Any]:

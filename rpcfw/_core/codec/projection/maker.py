@@ -1,4 +1,4 @@
-"""Creates and caches the projection of each type."""
+"""Creates and caches the `Projection` objects that remove undeclared fields from outgoing values."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _MAX_CACHED = 4096
 
 
 def projection_of(declared: Any) -> Projection:
-    """Return the cached `Projection` that strips the fields that a type does not declare from outgoing values."""
+    """Return the cached `Projection` for a type, which removes undeclared fields from outgoing values."""
     maker = _Maker()
     made = maker.of(declared)
     if len(_known) + len(maker.made) > _MAX_CACHED:
@@ -29,13 +29,16 @@ def projection_of(declared: Any) -> Projection:
 
 
 class _Maker:
-    """Builds the `Projection` objects that strip undeclared fields. Other threads only see finished ones."""
+    """Builds the `Projection` objects for a type and its nested types, before they are added to the shared cache."""
 
     def __init__(self) -> None:
         self.made: dict[Any, Projection] = {}
 
     def of(self, declared: Any) -> Projection:
-        """Look up or build the `Projection` (field filter) for a type. For a recursive type, it may be unfinished."""
+        """Return the `Projection` for a type, creating it if necessary.
+
+        For a recursive type, the returned object may not be fully initialized yet.
+        """
         if is_encoded(declared):
             return _encoded(declared)
         declared = bare(declared)
@@ -59,11 +62,11 @@ def _encoded(declared: Any) -> Projection:
 def _fill(made: Projection, declared: Any, maker: _Maker) -> Projection:
     target, arguments = get_origin(declared) or declared, get_args(declared)
     if target in (Any, object):
-        made.looks = Everything()
+        made.predicates = Everything()
     elif target in SCALARS:
-        made.looks.update(dict.fromkeys(SCALARS[target]))
+        made.predicates.update(dict.fromkeys(SCALARS[target]))
     elif target is Literal:
-        made.looks.update(dict.fromkeys(map(type, arguments)))
+        made.predicates.update(dict.fromkeys(map(type, arguments)))
     elif is_union(declared):
         fill_union(made, [maker.of(argument) for argument in arguments])
     elif target is tuple and arguments and Ellipsis not in arguments:
@@ -75,5 +78,5 @@ def _fill(made: Projection, declared: Any, maker: _Maker) -> Projection:
     elif sort_of(target):
         fill_class(made, declared, target, maker.of)
     elif isinstance(target, type):
-        made.looks[target] = None
+        made.predicates[target] = None
     return made

@@ -9,19 +9,19 @@ from rpcfw._core.codec.foreign import holds_encoded
 from rpcfw._core.codec.problems import PlacedError
 from rpcfw._core.codec.structure import SCALARS, parts_of, sort_of
 
-Look = Callable[[Any], bool]
+Predicate = Callable[[Any], bool]
 """Checks whether all objects in a value are of the declared classes."""
 
 
 class Projection:
-    """Strips the fields that a type does not declare, such as those added by a subclass, before a value is sent.
+    """A filter that removes undeclared fields, such as those added by a subclass, before a value is sent.
 
     Attributes:
-        looks: The classes that can be encoded directly. Each maps to a check that the value must pass, or to None.
+        predicates: Maps each class that can be encoded directly to a check that the value must pass, or to None.
         reduce: Converts any other value to built-in types that match the declaration. Raises PlacedError.
         form: The kind of value on the wire, used for unions.
-        items: For a list that only needs the class of its items checked, the expected class.
-        rows: For a class with a single list of that kind, the list's getter and the class of its items.
+        items: The expected item class, if the type is a list whose items have no nested objects.
+        rows: The getter and item class of a list field, if that list holds all of the class's nested objects.
         constants: The fields with a fixed set of values, which distinguish the members of a union.
         names: The field names of a message class.
         is_encoded: Whether pydantic converts all values, including scalars.
@@ -33,15 +33,15 @@ class Projection:
         "form",
         "is_encoded",
         "items",
-        "looks",
         "names",
+        "predicates",
         "reads_attributes",
         "reduce",
         "rows",
     )
 
     def __init__(self) -> None:
-        self.looks: dict[type, Look | None] = {}
+        self.predicates: dict[type, Predicate | None] = {}
         self.reduce: Callable[[Any], Any] = lambda value: value
         self.form: Literal["value", "array", "map"] = "value"
         self.items: type | None = None
@@ -53,33 +53,33 @@ class Projection:
 
     @property
     def only(self) -> type | None:
-        """The class whose instances never have fields to strip, if the declared type has exactly one such class."""
+        """The only class that the declared type allows, or None if there are several or the class needs a check."""
         return (
-            next((cls for cls, look in self.looks.items() if look is None), None)
-            if len(self.looks) == 1
+            next((cls for cls, predicate in self.predicates.items() if predicate is None), None)
+            if len(self.predicates) == 1
             else None
         )
 
     @property
     def is_open(self) -> bool:
         """Whether the type allows any value."""
-        return isinstance(self.looks, Everything)
+        return isinstance(self.predicates, Everything)
 
     def passes(self, value: Any) -> bool:
         """Return whether a value can be encoded as it is, without first stripping undeclared fields."""
-        look = self.looks.get(type(value), refuse)
-        return look is None or look(value)
+        predicate = self.predicates.get(type(value), always_false)
+        return predicate is None or predicate(value)
 
 
 class Everything(dict[type, Any]):
-    """A stand-in for `Projection.looks` that lets instances of every class be encoded as they are, as for `Any`."""
+    """A dict whose `get` always returns None. Used for `Any`, to disable the type checks before encoding."""
 
     def get(self, key: type, default: Any = None) -> None:
-        """Return None, because no class needs a check."""
+        """Return None for every key."""
 
 
-def refuse(value: Any) -> bool:
-    """Always return False, meaning that an object of an unexpected class must be converted before it is encoded."""
+def always_false(value: Any) -> bool:
+    """Return False for any value. This is the default check for objects of an unexpected class."""
     return False
 
 
@@ -120,19 +120,19 @@ Part = tuple[Callable[[Any], Any], Projection]
 """A function that gets a part of a value, and the projection of the part's type."""
 
 
-def look_at(parts: Sequence[Part]) -> Look:
+def fields_predicate(parts: Sequence[Part]) -> Predicate:
     """Return a function that tests whether the given fields of an object can all be encoded without conversion."""
 
-    def look(value: Any) -> bool:
+    def predicate(value: Any) -> bool:
         for get, part in parts:
             try:
                 inside = get(value)
             except (AttributeError, KeyError):  # the field is not set
                 continue
             # `passes` is inlined to save a function call per level.
-            inner = part.looks.get(type(inside), refuse)
+            inner = part.predicates.get(type(inside), always_false)
             if inner is not None and not inner(inside):
                 return False
         return True
 
-    return look
+    return predicate

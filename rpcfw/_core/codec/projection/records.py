@@ -1,4 +1,4 @@
-"""Projections of message classes: only the declared fields are sent, whatever the class of the object."""
+"""Removes undeclared fields from dataclasses, pydantic models and similar objects before they are sent."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from rpcfw._core.codec.foreign import holds_encoded, is_encoded
 from rpcfw._core.codec.models import packer_of, written_fields
 from rpcfw._core.codec.problems import PlacedError
 from rpcfw._core.codec.projection.projection import (
-    Look,
     Part,
+    Predicate,
     Projection,
+    fields_predicate,
     holds_messages,
-    look_at,
     mismatch,
     reduced,
 )
@@ -28,17 +28,17 @@ from rpcfw._core.codec.unset import with_marks
 def fill_class(made: Projection, declared: Any, cls: Any, of: Callable[[Any], Projection]) -> None:
     """Set up a `Projection` to send only the fields that a dataclass, pydantic model or similar class declares.
 
-    The checks are set first, as a field may refer to the class itself.
+    The type checks are registered before the fields are processed, because a field may refer to the class itself.
     """
     sort, fields = sort_of(cls), fields_of(declared)
     written = written_fields(cls) if sort == "model" else {}
-    # pydantic encodes these, which must not happen twice
+    # pydantic encodes these fields, and they must not be encoded twice
     encoded = {field.name for field in fields if field.name in written and holds_encoded(field.type)}
     if getattr(cls, "__pydantic_root_model__", False):
         if encoded or (written and is_encoded(cls.model_fields["root"].rebuild_annotation())):
-            made.looks[cls] = None
+            made.predicates[cls] = None
             return
-        made.looks[cls] = lambda value: root.passes(value.root)
+        made.predicates[cls] = lambda value: root.passes(value.root)
         root = of(fields[0].type)
         made.reduce = lambda value: reduced(root, value.root if isinstance(value, cls) else value, "")
         made.form = root.form
@@ -46,9 +46,9 @@ def fill_class(made: Projection, declared: Any, cls: Any, of: Callable[[Any], Pr
     deep = [field for field in fields if holds_messages(field.type) and field.name not in encoded]
     parts: list[Part] = []
     if sort == "typed dict":
-        made.looks[dict] = _look_at_entries(frozenset(field.name for field in fields), parts)
+        made.predicates[dict] = _entries_predicate(frozenset(field.name for field in fields), parts)
     else:
-        made.looks[cls] = look_at(parts) if deep else None
+        made.predicates[cls] = fields_predicate(parts) if deep else None
     record = _Record(cls, sort, fields)
     made.reduce, made.constants = record.reduce, record.constants
     made.reads_attributes = record.reads_attributes
@@ -62,13 +62,13 @@ def fill_class(made: Projection, declared: Any, cls: Any, of: Callable[[Any], Pr
         made.rows = parts[0][0], parts[0][1].items
 
 
-def _look_at_entries(names: frozenset[str], parts: Sequence[Part]) -> Look:
-    look_inside = look_at(parts)
+def _entries_predicate(names: frozenset[str], parts: Sequence[Part]) -> Predicate:
+    fields_pass = fields_predicate(parts)
 
-    def look(value: dict[str, Any]) -> bool:
-        return value.keys() <= names and look_inside(value)
+    def predicate(value: dict[str, Any]) -> bool:
+        return value.keys() <= names and fields_pass(value)
 
-    return look
+    return predicate
 
 
 def _aliases_of(model: Any) -> dict[str, str]:
@@ -136,7 +136,7 @@ class _Record:
     def _reduce_model(self, value: Any) -> Any:
         """Serialize a pydantic model, and strip undeclared fields from the objects nested in it.
 
-        Output of a custom pydantic serializer that no longer matches the declared type is left as it is.
+        If a custom pydantic serializer returns a value of a different type, that value is left unchanged.
         """
         packed = packer_of(self._cls)(value)
         if not isinstance(packed, dict):

@@ -1,4 +1,4 @@
-"""Projections of unions. Each value is handled by the projection of the matching union member."""
+"""Removes undeclared fields from a value of a union type, based on the union member that the value matches."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from rpcfw._core.codec.structure import sort_of
 def fill_union(made: Projection, members: Sequence[Projection]) -> None:
     """Set up a `Projection` to strip undeclared fields from a value according to the union member that it matches."""
     if any(member.is_open for member in members):  # such as Any | None
-        made.looks = Everything()
+        made.predicates = Everything()
         return
     made.form = next((member for member in members if member.form != "value"), made).form
-    owners = {cls: member for member in reversed(members) for cls in member.looks}
+    owners = {cls: member for member in reversed(members) for cls in member.predicates}
     for member in members:
-        made.looks |= member.looks
+        made.predicates |= member.predicates
 
     def reduce(value: Any) -> Any:
         for cls in type(value).__mro__:
@@ -62,4 +62,4 @@ def _member_for(value: Any, members: Sequence[Projection]) -> Projection:
         ]
         if possible:
             return max(possible, key=lambda member: len(member.names & value.keys()))
-    raise mismatch("a value that the union allows", value)
+    raise mismatch("one of the types in the union", value)

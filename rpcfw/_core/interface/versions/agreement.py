@@ -17,7 +17,7 @@ from rpcfw._core.interface.versions.members import Owner
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Refusal:
-    """An incompatibility between a client's and a server's method: a value that one may send and the other rejects.
+    """A value that one peer can send but the other rejects, because their versions of a method differ.
 
     Attributes:
         text: A description of the value and of which side rejects it.
@@ -58,7 +58,7 @@ def agree(server: Schema, client: Schema, comparison: Comparison) -> Agreement:
     sent = [*comparison.parameters(_plain(server), _plain(client), Owner("", "parameter"))]
     for theirs, ours in zip(_streamed(server), _streamed(client), strict=True):
         sent += comparison.types(theirs["type"], ours["type"], ours["name"])
-    # If only None can be read, results are useless.
+    # A result type is incompatible if None is the only value that the client can decode.
     received = [*comparison.types(server["result"], client["result"], "the result", none_suffices=False)]
     known = {error["name"]: error["type"] for error in client["raises"]}
     for error in server["raises"]:

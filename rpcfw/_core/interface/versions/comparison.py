@@ -25,7 +25,7 @@ from rpcfw._core.interface.versions.members import (
 from rpcfw._core.interface.versions.readable import fit_of
 
 Found = tuple[Drift, bool]
-"""A difference, and whether it affects every message. One in a union member or in an optional field does not."""
+"""A schema difference, and whether it affects every message rather than only a union member or optional field."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -237,7 +237,7 @@ def _enums(old: Schema, new: Schema, path: str, found: _Differences, always: boo
 
 
 def _tags(old: Schema, new: Schema) -> Drift | None:
-    """Compare the union tags (discriminator fields) of a class's old and new versions when it is used outside a union.
+    """Compare the msgspec tags of the old and new versions of a class.
 
     Return None if there is no difference to report.
 

@@ -69,7 +69,7 @@ def compare_all(old: Iterable[Schema], new: Iterable[Schema]) -> list[Change]:
 
 
 def _changes(found: Iterable[tuple[str, Drift]]) -> list[Change]:
-    """Convert raw schema differences to public `Change` objects, without duplicates and naming the affected methods."""
+    """Convert schema differences to `Change` objects. Duplicates are merged, and the affected methods are listed."""
     users: dict[Drift, dict[str, None]] = {}
     for user, drift in found:
         users.setdefault(drift, {})[user] = None

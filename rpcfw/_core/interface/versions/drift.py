@@ -1,8 +1,8 @@
 """A difference between two versions of an interface, and its effect on messages in each direction.
 
-One side may read what the other cannot, so each direction is judged separately. `compatibility` reports drifts between
+A change can break only one direction, so each is evaluated separately. `compatibility` reports differences between
 an old and a new version; `agreement` reports them between a client and a server, of which neither is known to be newer.
-Drifts are found in `comparison` and `members`.
+The `comparison` and `members` modules detect the differences.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from rpcfw._core.interface.notation import spell
 from rpcfw._core.interface.versions.drift import FINE, Drift, Effect, Fit, Level
 
 SortedOut = tuple[list[tuple[Schema, Schema]], list[Schema], list[Schema]]
-"""Members in both versions, as pairs; members of the old version only; members of the new version only."""
+"""The result of matching fields or parameters between two versions: (matched pairs, removed, added)."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

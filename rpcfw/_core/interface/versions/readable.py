@@ -1,4 +1,4 @@
-"""The codecs' rules for decoding a value of one declared type as another type."""
+"""Determines whether a value that was encoded as one type can be decoded as another type."""
 
 from __future__ import annotations
 
