@@ -74,7 +74,7 @@ MODULES: Final = {
     "rpcfw.wire": "rpcfw._protocols.native.wire",
     "rpcfw_raft": "rpcfw.raft",
 }
-"""The current path of each old module. The entry of a package also covers submodules that kept their names."""
+"""Maps old module paths to their current paths. An entry for a package also applies to its submodules."""
 
 NAMES: Final = {
     "rpcfw.connection": {
@@ -96,7 +96,7 @@ NAMES: Final = {
     },
     "rpcfw.wire.handshake": {"Settings": "rpcfw:Settings"},
 }
-"""Names that an old module exported and its current module does not, as ``module:attribute``."""
+"""Maps the names that have moved out of each old module to their current ``module:attribute`` locations."""
 
 
 def install() -> None:
@@ -127,7 +127,7 @@ def _current_path(old: str) -> str | None:
 
 
 class _AliasImporter:
-    """The finder and loader of old module paths."""
+    """An import hook that resolves module paths from earlier releases to the current modules."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         loader: Any = self  # importing `importlib.abc.Loader` would slow down `import rpcfw`

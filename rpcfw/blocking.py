@@ -83,11 +83,11 @@ class BlockingClient:
         return _stub_class(interface)(self)
 
     def run(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run the coroutine that `make` returns on the client's loop and return its result. Ctrl-C cancels it."""
+        """Run the coroutine `make()` on the client's event loop and return its result. Ctrl-C cancels the coroutine."""
         return self.result(self.start(make))
 
     def start(self, make: Callable[[], Coroutine[Any, Any, T]]) -> Future[T]:
-        """Schedule the coroutine that `make` returns on the client's loop and return a future.
+        """Schedule the coroutine `make()` on the client's event loop and return a future for its result.
 
         Raises:
             RpcError: The client is closed, was inherited through a fork, or is called from its own event loop.
@@ -132,7 +132,8 @@ class BlockingClient:
             self._pid = os.getpid()
         elif self._pid != os.getpid():
             raise _misused(
-                "this client was made before a fork and used by the parent process; create a new client in each process"
+                "this client was used before a fork and belongs to the parent process; "
+                "create a new client in each process"
             )
 
     def _running_loop(self) -> asyncio.AbstractEventLoop:
@@ -146,7 +147,7 @@ class BlockingClient:
             self._thread.start()
         if threading.current_thread() is self._thread:
             raise _misused(
-                "a blocking call on the client's own loop would deadlock; call from another thread"
+                "a blocking call from the client's event loop thread would deadlock; call from another thread"
             )
         return self._loop
 
@@ -159,7 +160,9 @@ class BlockingClient:
         if self._pid not in (None, os.getpid()):
             return  # the client belongs to the parent process
         if threading.current_thread() is self._thread:
-            raise _misused("closing a client on its own loop would deadlock")
+            raise _misused(
+                "closing the client from its event loop thread would deadlock; close it from another thread"
+            )
         with self._lock:
             loop, thread, self._closed = self._loop, self._thread, True
             self._loop = self._thread = None

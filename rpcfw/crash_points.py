@@ -27,13 +27,16 @@ def crash_point(name: str) -> None:
 
 
 def tell_host(error: BaseException) -> None:
-    """Report an undeclared handler exception to the simulated host, which may fail the test."""
+    """Report an unexpected exception from a handler to the test simulator, if one is running."""
     host = HOST.get()
     if host is not None:
         host.raised(error)
 
 
 def around_attempts(handler: Any, client: Any) -> Any:
-    """Let the simulated host wrap a new client's attempt handler, so that tests can duplicate calls."""
+    """Wrap a client's handler so that simulation tests can inject duplicate calls.
+
+    Outside a simulation, return `handler` unchanged.
+    """
     around = getattr(HOST.get(), "around_attempts", None)  # missing if the host is only a clock
     return handler if around is None else around(handler, client)

@@ -115,7 +115,7 @@ class GenericStub(Stub):
         found = self.spec.methods.get(name)
         if found is None:
             known = ", ".join(self.spec.methods)
-            message = f"{self.spec.name} has no method {name!r}; it has {known}"
+            message = f"{self.spec.name} has no method {name!r}; available methods: {known}"
             raise RpcError(Code.UNIMPLEMENTED, message, executed=False)
         return found
 

@@ -18,7 +18,7 @@ __all__ = ["Health", "Status"]
 
 HEALTH = "rpcfw.Health"
 MAX_WATCHES = 1000
-"""The maximum number of open watches per server. The limit is needed because any client can open one."""
+"""The maximum number of open `Health.watch` streams per server, so that clients cannot exhaust its resources."""
 
 
 class Status(enum.StrEnum):
@@ -64,7 +64,7 @@ class Health:
         if self._watches >= MAX_WATCHES:
             raise RpcError(
                 Code.RESOURCE_EXHAUSTED,
-                f"{MAX_WATCHES:,} watches are already open; use check instead",
+                f"too many open health watch streams (limit: {MAX_WATCHES:,}); poll with check() instead",
                 executed=False,
             )
         self._watches += 1
@@ -103,7 +103,7 @@ class Health:
             ValueError: The status is neither SERVING nor NOT_SERVING.
         """
         if status not in (Status.SERVING, Status.NOT_SERVING):
-            raise ValueError(f"status={status!r} must be Status.SERVING or Status.NOT_SERVING")
+            raise ValueError(f"status must be Status.SERVING or Status.NOT_SERVING, got {status!r}")
         if service and service not in self._statuses:
             raise KeyError(f"there is no service {service!r} on this server; available: {self._known()}")
         for name in [service] if service else [*self._statuses]:

@@ -299,7 +299,7 @@ def test_after_a_fork_a_client_says_so_instead_of_hanging(client: rpcfw.Blocking
     client.stub(Shelf).add(1)
     client._pid = os.getpid() + 1  # what a forked child sees
     try:
-        with pytest.raises(rpcfw.RpcError, match="made before a fork"):
+        with pytest.raises(rpcfw.RpcError, match="used before a fork"):
             client.stub(Shelf).add(1)
     finally:
         client._pid = os.getpid()
@@ -312,9 +312,9 @@ def test_after_a_fork_a_client_says_so_though_another_thread_was_using_it(endpoi
     stub.add(1)
     with client._lock:  # as another thread had it, which the child does not have
         client._pid = os.getpid() + 1
-        with pytest.raises(rpcfw.RpcError, match="made before a fork"):
+        with pytest.raises(rpcfw.RpcError, match="used before a fork"):
             stub.add(1)
-        with pytest.raises(rpcfw.RpcError, match="made before a fork"):
+        with pytest.raises(rpcfw.RpcError, match="used before a fork"):
             list(stub.count(1))
         client.close()
         client._pid = os.getpid()

@@ -113,7 +113,7 @@ async def test_a_drain_ends_watches_and_does_not_wait_for_them() -> None:
 async def test_more_watches_than_the_limit_are_refused_and_ended_ones_make_room() -> None:
     health = Health(["shop.Orders"])
     watches = [await watching(health, "") for _ in range(MAX_WATCHES)]
-    with pytest.raises(rpcfw.RpcError, match="1,000 watches are already open; use check instead") as caught:
+    with pytest.raises(rpcfw.RpcError, match=r"watch streams \(limit: 1,000\); poll with check") as caught:
         await watching(health, "")
     assert caught.value.code is rpcfw.Code.RESOURCE_EXHAUSTED
     await contextlib.aclosing(watches.pop()[0]).__aexit__(None, None, None)  # type: ignore[type-var]  # a generator

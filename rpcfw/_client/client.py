@@ -1,4 +1,4 @@
-"""The client, which combines endpoints or a registry, a balancer and middleware into one handler."""
+"""The async `Client` class and the `connect` function."""
 
 from __future__ import annotations
 
@@ -145,7 +145,7 @@ class Client:
             # The garbage collector may run in any thread.
             loop.call_soon_threadsafe(release, context=self._context)
         if self.is_callers:
-            message = f"unclosed {self!r}: use it as `async with`, or await its close()"
+            message = f"unclosed {self!r}: use an `async with` block or await close()"
             warnings.warn(message, ResourceWarning, stacklevel=2, source=self)
 
     def __repr__(self) -> str:
@@ -158,7 +158,7 @@ class Client:
 
     @property
     def nodes(self) -> tuple[Node | Channel | DatagramChannel, ...]:
-        """The nodes of every service that this client has called, including their load balancing state."""
+        """The servers (nodes) of every service that this client has called, with their load balancing state."""
         if self._sole is not None:
             return (self._sole,)
         assert self._cluster is not None
@@ -166,7 +166,7 @@ class Client:
 
     @property
     def channels(self) -> tuple[Channel | DatagramChannel, ...]:
-        """The client's channels, one per endpoint. All services at an endpoint share its connections."""
+        """The client's channels. A channel holds the connections to one endpoint, shared by all of its services."""
         if self._sole is not None:
             return (self._sole,)
         assert self._cluster is not None
@@ -178,13 +178,13 @@ class Client:
         return {} if self._cluster is None else self._cluster.counts
 
     def watch(self, interface: type) -> None:
-        """Start discovering and connecting to the servers that provide a service, so its first call is faster."""
+        """Discover and connect to a service's servers in the background, to speed up the first call."""
         self.attach()
         if self._cluster is not None:
             self._cluster.watch(spec_of(interface).name)
 
     async def ready(self, interface: type, nodes: int = 1) -> None:
-        """Wait until at least `nodes` servers of an interface are available.
+        """Wait until at least `nodes` servers that implement an interface are available.
 
         Use this at startup or in tests. It has no timeout of its own, so wrap it in `asyncio.timeout`.
 
@@ -245,7 +245,10 @@ class Client:
     def _found(self, source: Registry | Sequence[str | Endpoint]) -> Registry | list[Endpoint]:
         """Validate the servers given to a client, and return them as a registry or a list of endpoints."""
         if isinstance(source, str | Endpoint):
-            raise TypeError(f"source={str(source)!r} is one endpoint: write connect({str(source)!r})")
+            raise TypeError(
+                f"source must be a list of endpoints or a registry, got {str(source)!r}; "
+                f"for a single endpoint, use connect({str(source)!r})"
+            )
         if not isinstance(source, Sequence):
             _check_registry(source)
             return source
@@ -259,7 +262,8 @@ class Client:
             return self._own_registry
         if not source:
             raise ValueError(
-                "a client needs an endpoint, such as tcp://127.0.0.1:7000, or a registry, such as zeroconf://"
+                "a client requires at least one endpoint (such as tcp://127.0.0.1:7000) "
+                "or a registry (such as zeroconf://)"
             )
         for server in source:
             _check_scheme(server)
@@ -268,7 +272,8 @@ class Client:
             if not has_transport(endpoint, self._transports):
                 known = ", ".join(f"{scheme}://" for scheme in sorted([*self._transports, SCHEME]))
                 raise ValueError(
-                    f"{endpoint} needs a transport for {endpoint.scheme}://, but this client only supports {known}"
+                    f"cannot connect to {endpoint}: no transport is configured for {endpoint.scheme}://; "
+                    f"supported schemes: {known}"
                 )
         return endpoints
 
@@ -284,8 +289,8 @@ def _stack(
         return chain(middleware, bottom)
     if any(isinstance(inner, Retry) for wrap in middleware for inner in getattr(wrap, "scoped", ())):
         raise ValueError(
-            "a Retry inside only_for would leave all other calls without retries: use "
-            'retry=Retry(per_method={"shop.Orders": 5}), or retry=None if this is intended'
+            "cannot wrap Retry in only_for(), because that would disable retries for all other methods; use "
+            'retry=Retry(per_method={"shop.Orders": 5}), or pass retry=None if this is intended'
         )
     with retries_in_stack() as found:
         handler = chain([*middleware, Retry(rng=rng) if retry is UNSET else retry], bottom)
@@ -294,8 +299,8 @@ def _stack(
     if retry is UNSET:
         return chain(middleware, bottom)
     raise ValueError(
-        "retry= and middleware= both contain a Retry, which would multiply the number of attempts; "
-        "remove the Retry from middleware="
+        "Retry was passed in both the retry and middleware arguments, which would multiply the number of attempts; "
+        "remove it from the middleware list"
     )
 
 
@@ -314,15 +319,15 @@ def _release(
         return
     after_s = 1.0 if cluster is None else 1.0 + cluster.options.wait_s  # a call may wait this long for a node
 
-    def look() -> None:
+    def close_if_idle() -> None:
         if cluster is not None and any(node.in_flight for node in cluster.nodes):
-            loop.call_later(after_s, look)
+            loop.call_later(after_s, close_if_idle)
             return
         for end in (sole, cluster, registry):
             if end is not None:
                 loop.create_task(end.close())  # the task is kept alive by the future it awaits
 
-    loop.call_later(after_s, look)
+    loop.call_later(after_s, close_if_idle)
 
 
 @explains_names
@@ -391,7 +396,7 @@ def _check_registry(source: object) -> None:
     if source is None or isinstance(source, int | float | bytes | Mapping):
         port = source if isinstance(source, int) and not isinstance(source, bool) else 7000
         raise TypeError(
-            f"server={shown(source)} is neither an endpoint nor a registry: write a URL, such as "
+            f"server must be an endpoint or a registry, got {shown(source)}; use a URL such as "
             f'"tcp://127.0.0.1:{port}" or "zeroconf://"'
         )
     check_object(source, "server", "watch", 'open_registry("zeroconf://")')
@@ -409,12 +414,12 @@ def _check_scheme(server: object) -> None:
     if near:
         fix = f"; did you mean {near}://?"
     elif "://" not in server and host and port.isdigit():
-        fix = f"; write tcp://{server}"
+        fix = f"; did you mean tcp://{server}?"
     else:
         fix = ""
     raise ValueError(
-        f"{server!r} is neither an endpoint nor a registry: start it with one of {_listed(SCHEMES)} for a server, "
-        f"or {_listed(registries)} for a registry{fix}"
+        f"{server!r} is neither an endpoint nor a registry: the URL must start with one of {_listed(SCHEMES)} "
+        f"for a server, or {_listed(registries)} for a registry{fix}"
     )
 
 

@@ -18,7 +18,7 @@ from rpcfw.errors import Code, RpcError
 
 
 class ReplyStream(Items):
-    """The items of a streamed reply. Closing the stream or dropping all references to it cancels the call.
+    """An async iterator over a streamed reply. Closing the stream or dropping all references to it cancels the call.
 
     Args:
         path: the method name, for error messages.
@@ -185,7 +185,7 @@ class _Reply:
         self._readers.notify()
 
     def _closed(self) -> RpcError:
-        return RpcError(Code.CANCELLED, f"{self._path}: the stream was closed before its end")
+        return RpcError(Code.CANCELLED, f"{self._path}: the stream was closed before all items were received")
 
 
 def _current_task() -> Callable[[], asyncio.Task[Any] | None]:

@@ -34,9 +34,9 @@ S = TypeVar("S")
 F = TypeVar("F", bound=Callable[..., Any])
 _FOREVER = math.inf
 _NAMED_CALLS = 100
-"""The number of initial calls per stub whose coroutines are named after their method."""
+"""The number of calls per stub for which the coroutine is given the method's name, for "never awaited" warnings."""
 _PASSED_S = -1e-9
-"""Represents an expired timeout. 0 cannot be used, because it would be treated as unset."""
+"""The value for a timeout that has already expired. It is negative because 0 would be treated as unset."""
 _UNARY = CallKind.UNARY
 
 
@@ -54,7 +54,7 @@ class Caller(Protocol):
         ...
 
     def attach(self) -> AbstractEventLoop:
-        """Return the running loop. Raises RpcError if the client is bound to a different loop."""
+        """Return the running event loop. Raise `RpcError` if the client is bound to a different loop."""
         ...
 
 
@@ -132,7 +132,7 @@ class Stub(core.Stub):
         return stub
 
     def _call(self, method: MethodSpec, arguments: tuple[Any, ...]) -> Awaitable[T]:  # pyright: ignore[reportInvalidTypeVarUse]
-        """Send an RPC that has a single reply, typed as the return value of the generated stub method."""
+        """Call a remote method that returns a single value, and return an awaitable for the result."""
         loop: Any = self._loop
         if not (
             self._thread._is_owned() and loop.is_running() if ASKS_SYSTEM else get_running_loop() is loop
@@ -217,13 +217,13 @@ def make_stub(interface: Callable[..., S], client: Caller) -> S:
     declared: Any = interface
     if isinstance(declared, str):
         raise InterfaceError(
-            f"stub({declared!r}): expected the interface class, not its name: write "
+            f"stub({declared!r}): expected the interface class, not its name; use "
             f"stub({declared.rpartition('.')[2] or 'Interface'}); to call methods by name, use rpcfw.generic"
         )
     if not isinstance(declared, type):
         name = type(declared).__name__
         raise InterfaceError(
-            f"expected an interface class, not an instance: write stub({name}), without parentheses"
+            f"expected an interface class, got an instance; use stub({name}) instead of stub({name}())"
         )
     stub: Any = _stub_class(declared)(client)
     return stub  # type: ignore[no-any-return]  # it has the interface's methods
@@ -270,12 +270,12 @@ def as_coroutine_function(function: F) -> F:
 
 
 def bind_arguments(method: MethodSpec, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, ...]:
-    """Return the arguments in signature order, with defaults applied. Raises TypeError if they do not match."""
+    """Return the arguments in signature order, with defaults applied. Raise TypeError if they are invalid."""
     names = [parameter.name for parameter in method.parameters]
     positional = [parameter.name for parameter in method.parameters if not parameter.keyword_only]
     if len(arguments) > len(positional):
         raise TypeError(
-            f"{method.path} takes {len(positional)} positional arguments, {len(arguments)} were given; "
+            f"{method.path} takes {len(positional)} positional arguments but {len(arguments)} were given; "
             f"its parameters are ({', '.join(names)})"
         )
     given = dict(zip(positional, arguments, strict=False))
@@ -285,7 +285,7 @@ def bind_arguments(method: MethodSpec, arguments: tuple[Any, ...], named: dict[s
                 f"{method.path} has no parameter {name!r}; its parameters are ({', '.join(names)})"
             )
         if name in given:
-            raise TypeError(f"{method.path} got {name!r} twice")
+            raise TypeError(f"{method.path} got multiple values for argument {name!r}")
         given[name] = value
     for parameter in method.parameters:
         if parameter.name not in given:
@@ -299,7 +299,8 @@ def wrong_loop() -> RpcError:
     """Create the error raised when a client is used outside the event loop that it was first used on."""
     return RpcError(
         Code.FAILED_PRECONDITION,
-        "this client belongs to another event loop, or was created before a fork; create one per process and loop",
+        "this client is bound to another event loop, or was created before a fork; "
+        "create a separate client for each process and event loop",
         executed=False,
     )
 

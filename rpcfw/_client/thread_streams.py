@@ -1,6 +1,6 @@
-"""Streams between threads and an event loop, in both directions.
+"""Helpers that pass stream items between threads and an event loop.
 
-The blocking client uses them, because its event loop runs in a separate thread.
+The blocking client uses these helpers, because its event loop runs in a separate thread.
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ class Feed:
 def _answer(
     loop: asyncio.AbstractEventLoop, asked: asyncio.Future[Any], item: Any, error: Exception | None
 ) -> bool:
-    """Resolve the future `asked` with an item or error from another thread. Returns False if its loop is closed."""
+    """Set a future's result or exception from another thread. Return False if the event loop is closed."""
     try:
         loop.call_soon_threadsafe(_settle, asked, item, error)
     except RuntimeError:

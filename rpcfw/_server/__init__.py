@@ -1,1 +1,1 @@
-"""The server: its methods, lifespan, offloading, registration and graceful shutdown."""
+"""The RPC server, including lifespan handling, worker pools, service registration and graceful shutdown."""

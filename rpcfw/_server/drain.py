@@ -25,7 +25,7 @@ ENDING_S = 1.0
 
 
 class Drain:
-    """The graceful shutdown of one server.
+    """Performs the graceful shutdown of a server.
 
     Args:
         dispatcher: runs the calls.
@@ -66,7 +66,7 @@ class Drain:
             with contextlib.suppress(asyncio.CancelledError):
                 await leaving
             if not self.cut.is_set():
-                logger.warning("deregistration or another shutdown hook took longer than %g s", timeout_s)
+                logger.warning("shutdown hooks, such as deregistration, took longer than %g s", timeout_s)
             return
         for outcome in leaving.result():
             if isinstance(outcome, Exception):

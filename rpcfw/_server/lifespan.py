@@ -14,15 +14,15 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, TypeAlias
 
 LifespanSource: TypeAlias = AbstractAsyncContextManager[Any] | Callable[[], AbstractAsyncContextManager[Any]]
-"""An async context manager, or a function without parameters that returns one and is called on the server's loop."""
+"""An async context manager, or a factory for one. The factory is called without arguments on the server's loop."""
 PATIENCE_S = 3.0
-"""The minimum time for closing, even if less is left of the server's grace period."""
+"""The minimum time in seconds allowed for lifespan shutdown, even if the server's grace period has expired."""
 _EXAMPLE = (
     "a function decorated with @contextlib.asynccontextmanager, or an object with __aenter__ and __aexit__"
 )
 # The type returned by a function decorated with @contextlib.asynccontextmanager.
 _Once: Any = contextlib._AsyncGeneratorContextManager
-_NOTES = ("when the lifespan began", "when the lifespan ended")
+_NOTES = ("during lifespan startup", "during lifespan shutdown")
 
 
 def is_manager(value: object) -> bool:
@@ -35,11 +35,11 @@ def check_lifespan(source: object) -> None:
     if inspect.isasyncgenfunction(source) or inspect.iscoroutinefunction(source):
         raise TypeError(f"lifespan={_name(source)} must be decorated with @contextlib.asynccontextmanager")
     if not is_manager(source) and not callable(source):
-        raise TypeError(f"lifespan={source!r} is not an async context manager: write {_EXAMPLE}")
+        raise TypeError(f"lifespan={source!r} is not an async context manager; use {_EXAMPLE}")
 
 
 def failed_in(error: BaseException) -> str:
-    """Return a note that says whether an error came from entering or exiting the server's lifespan.
+    """Return the exception note that indicates whether an error occurred during lifespan startup or shutdown.
 
     Returns an empty string if the error was raised elsewhere.
     """
@@ -57,7 +57,7 @@ async def entered(source: LifespanSource, patience_s: Callable[[], float]) -> As
         manager: Any = source() if callable(source) and not is_manager(source) else source
         if not is_manager(manager):
             raise TypeError(
-                f"{_name(source)} returned {manager!r}, which is not an async context manager: write {_EXAMPLE}"
+                f"{_name(source)} returned {manager!r}, which is not an async context manager; use {_EXAMPLE}"
             )
         if isinstance(manager, _Once) and not hasattr(manager, "args"):
             name = _name(manager)
@@ -135,7 +135,7 @@ class Lifespan:
         self._task.add_done_callback(self._ended)
 
     async def leave(self, patience_s: float) -> None:
-        """Exit the lifespan and propagate its exceptions. Raises TimeoutError after `patience_s` seconds."""
+        """Exit the lifespan and propagate its exceptions. Raise TimeoutError after `patience_s` seconds."""
         if self._task is None:
             return
         self._patience_s = patience_s

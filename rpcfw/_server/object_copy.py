@@ -1,4 +1,4 @@
-"""Copies a served object to the processes that run its ``offload="process"`` methods.
+"""Copies a service instance to the worker processes that run its ``offload="process"`` methods.
 
 Attributes are pickled one by one, because a service often holds a lock or a connection next to its configuration.
 """
@@ -20,14 +20,17 @@ from rpcfw._core.text.logs import get_logger
 logger = get_logger("rpcfw")
 
 _MAX_REBUILT_BYTES = 1 << 20
-"""If the constructor has no parameters, larger attributes are left to it instead of being copied."""
+"""The size limit for copying an attribute, if the class has no constructor parameters.
+
+The constructor recreates larger attributes in the worker process.
+"""
 _REENTRANT: dict[type, bool] = {type(threading.Lock()): False, type(threading.RLock()): True}
 _HOOKS = ("__getstate__", "__reduce__", "__reduce_ex__")
 _FIX = "define __getstate__ and __setstate__ to recreate it in the other process, or use @rpcfw.in_thread"
 
 
 class ObjectCopy(NamedTuple):
-    """A snapshot of a served object, used to recreate the object in another process.
+    """A snapshot of a service instance, used to recreate the object in another process.
 
     Attributes:
         module: the module of the object's class.
@@ -46,7 +49,7 @@ class ObjectCopy(NamedTuple):
 
     @classmethod
     def of(cls, served: object) -> ObjectCopy:
-        """Capture the current state of an object. Logs a warning if some of its configuration may not be copied."""
+        """Capture the current state of an object. Log a warning if a possibly required attribute cannot be pickled."""
         kind = type(served)
         customized = any(getattr(kind, hook) is not getattr(object, hook) for hook in _HOOKS)
         if customized and (whole := _pickled(served)):
@@ -55,7 +58,8 @@ class ObjectCopy(NamedTuple):
         left_out = _outlines(served, attributes) if _has_parameters(kind) else {}
         if left_out:
             logger.warning(
-                "%s runs methods in other processes, but its attribute %s cannot be pickled; if they use it, %s",
+                "%s runs methods in worker processes, but its attribute %s cannot be pickled; "
+                "if those methods use the attribute, %s",
                 *(kind.__qualname__, ", ".join(left_out), _FIX),
             )
         return cls(kind.__module__, kind.__qualname__, attributes, left_out)
@@ -116,13 +120,13 @@ class ObjectCopy(NamedTuple):
 
 
 class _Unavailable:
-    """Replaces an attribute that could not be copied, and raises an error when it is used."""
+    """A placeholder for an attribute that could not be pickled. Using the placeholder raises TypeError."""
 
     def __init__(self, name: str) -> None:
         self.__name = name
 
     def _fail(self, *args: object, **kwargs: object) -> NoReturn:
-        raise TypeError(f"{self.__name} cannot be pickled, so offload='process' cannot use it; {_FIX}")
+        raise TypeError(f"{self.__name} cannot be pickled, so it is unavailable in worker processes; {_FIX}")
 
     __getattr__ = __call__ = __bool__ = __len__ = __iter__ = __getitem__ = __enter__ = __exit__ = _fail
     __eq__ = __hash__ = __str__ = _fail

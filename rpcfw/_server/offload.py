@@ -128,8 +128,8 @@ def in_process(function: Callable[P, T]) -> Callable[P, CoroutineType[Any, Any, 
 def _offloaded(function: Callable[P, T], offload: Offload) -> Callable[P, CoroutineType[Any, Any, T]]:
     if is_async(function):
         raise InterfaceError(
-            f"@rpcfw.in_{offload} cannot decorate {getattr(function, '__qualname__', function)}: an `async def` "
-            "runs on the event loop; write `def`, or remove the decorator"
+            f"@rpcfw.in_{offload} cannot decorate {getattr(function, '__qualname__', function)} because it is "
+            "an async function; define it with `def`, or remove the decorator"
         )
 
     @functools.wraps(function)
@@ -144,7 +144,7 @@ def _offloaded(function: Callable[P, T], offload: Offload) -> Callable[P, Corout
 
 
 def with_keywords(function: Callable[..., Any], method: MethodSpec) -> Callable[..., Any]:
-    """Wrap a function so that it takes all arguments by position, including keyword-only ones."""
+    """Wrap a function so that its keyword-only arguments can be passed positionally."""
     blocking = blocking_of(function)
     if blocking is not None:
         function, _ = blocking
@@ -197,7 +197,7 @@ async def _run_in_thread(executor: Executor | None, work: Callable[[], Any]) -> 
 
 
 def process_handler(implementation: Any, method: MethodSpec, executors: Executors) -> Handler:
-    """Return a handler that runs a method in another process, on a copy of the served object.
+    """Return a handler that runs a method in another process, on a copy of the service instance.
 
     Raises InterfaceError if the other process cannot import the class.
     """
@@ -240,15 +240,16 @@ async def _in_process(executors: Executors, where: _Where, data: bytes, path: st
         executors.replace(pool)
         raise RpcError(
             Code.UNAVAILABLE,
-            f"{path}: a process in the worker pool has died (killed, out of memory, os._exit, or a "
-            "script without `if __name__ == '__main__':`); the next call starts a new pool",
+            f"{path}: a worker process terminated unexpectedly; the next call starts a new pool. The process may have "
+            "been killed, run out of memory or called os._exit(), or the main script may be missing an "
+            "`if __name__ == '__main__':` guard",
         ) from error
 
 
 class _Where(NamedTuple):
-    """Tells a worker process which method to call on which service instance.
+    """Identifies the service instance and method that a worker process should call.
 
-    A snapshot of the instance is only included if the worker asks for it.
+    A snapshot of the instance is only included if the worker does not have the instance yet.
     """
 
     key: int
@@ -285,7 +286,7 @@ class _RemoteTraceback(Exception):
 
 
 _restored: dict[int, Any] = {}
-"""In a pool process: the served objects, by key."""
+"""The service instances that have been recreated in this worker process, by key."""
 
 
 def _run_in_process(where: _Where, data: bytes) -> _Outcome:
@@ -331,11 +332,13 @@ def _decoded(codec: MethodCodec, data: bytes) -> Any:
 
 
 def _misfit(codec: MethodCodec, problem: MessageError) -> RpcError:
-    return RpcError(Code.INTERNAL, f"{codec.path}: the result does not fit: {problem.summary}")
+    return RpcError(
+        Code.INTERNAL, f"{codec.path}: the result does not match the declared return type: {problem.summary}"
+    )
 
 
 def _text(error: BaseException) -> str:
     try:
         return str(error)
     except Exception as problem:
-        return f"its text is not available: {type(problem).__name__}"
+        return f"failed to convert the exception to a string: {type(problem).__name__}"

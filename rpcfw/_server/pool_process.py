@@ -25,7 +25,7 @@ class PoolProcess(SpawnProcess):
     _line_buffering = False
 
     def start(self) -> None:
-        """Start the process with SIGINT and SIGTERM blocked, because it has no handlers for them yet."""
+        """Start the process, blocking SIGINT and SIGTERM until it has installed its signal handlers."""
         self._line_buffering = getattr(sys.stdout, "line_buffering", False)
         resource_tracker.ensure_running()  # starting it later would unblock the signals
         before = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)

@@ -1,4 +1,4 @@
-"""Registers a server's services while it is running, and deregisters them before it drains.
+"""Registers a server's services in a service registry at startup, and deregisters them before shutdown.
 
 This way a server receives no calls before it is ready, and clients stop calling it before it exits.
 """
@@ -47,7 +47,7 @@ class ListeningServer(Protocol):
         ...
 
     def before_drain(self, leave: Callable[[], Awaitable[None]]) -> None:
-        """Register a function to call before the server drains."""
+        """Register a function to call at the start of a graceful shutdown."""
         ...
 
 
@@ -146,7 +146,10 @@ class ServiceRegistration:
             await self._registry.close()
 
     async def _run(self) -> None:
-        """Register, wait for `leave`, and deregister. Some registries require all of this to run in one task."""
+        """Keep the services registered until `leave()` is called.
+
+        Registration and deregistration run in the same task, because some registries require this.
+        """
         async with contextlib.AsyncExitStack() as stack:
             for registration in self.registrations:
                 await self._enter(stack, registration)
@@ -155,7 +158,7 @@ class ServiceRegistration:
             await self._leaving.wait()
 
     async def _enter(self, stack: contextlib.AsyncExitStack, registration: Registration) -> None:
-        """Add the server's services to the service registry, retrying until that succeeds.
+        """Add one entry to the service registry, retrying for as long as the registry is unavailable.
 
         A registry only retries until its own timeout and then raises an error. The server must keep trying with any
         registry implementation, so this method has its own retry loop.
@@ -165,7 +168,7 @@ class ServiceRegistration:
             try:
                 await stack.enter_async_context(self._registry.register(registration))
                 if is_logged:
-                    logger.info("%s is registered now", registration.key)
+                    logger.info("%s is now registered", registration.key)
                 return
             except RpcError as error:
                 if error.code is not Code.UNAVAILABLE:
@@ -181,7 +184,7 @@ class ServiceRegistration:
     def _log_end(self, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()
         if error is not None:
-            logger.error("%s is not registered any more: %s", self._server, error, exc_info=error)
+            logger.error("%s is no longer registered: %s", self._server, error, exc_info=error)
 
     def _make_registrations(self) -> tuple[Registration, ...]:
         server = self._server
@@ -248,7 +251,7 @@ def register(
     _check_types(weight, labels)
     if weight is not None and weight < 0:
         raise ValueError(
-            f"weight={weight!r} must be 0 or more; the default is 100, and a server with weight 0 gets no calls"
+            f"weight must be non-negative, got {weight!r}; the default is 100, and a server with weight 0 gets no calls"
         )
     given = [advertise] if isinstance(advertise, str | Endpoint) else advertise
     endpoints = [Endpoint.parse(endpoint) for endpoint in given]
@@ -265,7 +268,7 @@ def register(
 
 def _check_types(weight: object, labels: object) -> None:
     if weight is not None and (not isinstance(weight, int) or isinstance(weight, bool)):
-        raise TypeError(f"weight={weight!r} must be a whole number, 0 or more; the default is 100")
+        raise TypeError(f"weight must be a non-negative integer, got {weight!r}; the default is 100")
     is_text = isinstance(labels, Mapping) and all(
         isinstance(part, str) for pair in labels.items() for part in pair
     )

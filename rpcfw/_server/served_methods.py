@@ -1,4 +1,4 @@
-"""Indexes the methods of a server by number, by name and by code object."""
+"""Builds the lookup tables that a server uses to find its RPC methods."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def serve_methods(
     executors: Executors,
     limits: ConnectionLimits,
 ) -> ServedMethods:
-    """Number the methods of all services and wrap them in the middleware.
+    """Assign a numeric ID to each service method, wrap its handler in the middleware, and return the lookup tables.
 
     Raises:
         InterfaceError: two implementations provide a service with the same name.
@@ -55,7 +55,7 @@ def serve_methods(
     for implementation, spec in served:
         if spec.name in services:
             raise InterfaceError(
-                f"two implementations serve {spec.name!r}; give one of the services another name"
+                f"two implementations provide the service {spec.name!r}; rename one of the services"
             )
         methods: dict[str, MethodEntry] = {}
         for method, handler in handlers_of(implementation, spec, executors).items():
@@ -75,7 +75,8 @@ def serve_methods(
 def services_of(implementations: Sequence[Any]) -> list[tuple[Any, ServiceSpec]]:
     """Return an (implementation, service definition) pair for each service that the server should expose.
 
-    An implementation's additional service is skipped if it is the primary service of another implementation.
+    An object can implement several services. Its first service is always included. Any other service is skipped if it
+    is the first service of another object.
     """
     firsts = [spec_of(implementation) for implementation in implementations]
     names = {spec.name for spec in firsts}
@@ -103,5 +104,5 @@ def _check_idempotency_cache(middleware: Sequence[Middleware]) -> None:
                 name = type(each).__name__
                 raise ValueError(
                     f"middleware: IdempotencyCache must come after {name}, or it would return cached results "
-                    f"to unauthenticated callers; write [{name}(...), IdempotencyCache()]"
+                    f"to unauthenticated callers; use [{name}(...), IdempotencyCache()]"
                 )

@@ -1,4 +1,4 @@
-"""The server, which combines implementations, middleware and listeners and manages their lifecycle.
+"""The `Server` class and the `serve` function.
 
 `drain` implements graceful shutdown, and `served_methods` builds the method table.
 """
@@ -80,7 +80,7 @@ class Server:
         transports: the transport for each URL scheme. Defaults to the built-in transports.
         observers: notified of each call and each rejected request. See `Observer`.
         lifespan: an async context manager, or a function that returns one, for resources such as a database pool. It is
-            entered before the server listens and exited after the server has drained.
+            entered before the server listens and exited after the server has shut down.
         protocols: additional protocols that expose the same methods. See `ServerProtocol`.
 
     Attributes:
@@ -113,7 +113,7 @@ class Server:
         check_number(grace_s, "grace_s")
         if isinstance(listen, str | Endpoint):
             raise TypeError(
-                f"listen={str(listen)!r} must be a list of endpoints: write `listen=[{str(listen)!r}]`"
+                f"listen must be a list of endpoints, got {str(listen)!r}; use `listen=[{str(listen)!r}]`"
             )
         self.limits = limits or Limits()
         self.grace_s = grace_s
@@ -208,7 +208,8 @@ class Server:
         """
         if (listen or share_ports) and self.endpoints:
             raise ValueError(
-                f"{self!r} is already listening: return a server that is not started, or do not override its endpoints"
+                f"cannot change the endpoints of {self!r} because it is already listening; "
+                "provide a server that has not been started"
             )
         if observers:
             self._observe(observers)
@@ -229,7 +230,7 @@ class Server:
 
     @property
     def listen(self) -> tuple[Endpoint, ...]:
-        """The endpoints as they were configured, where a port may be 0. Use `endpoints` to get the actual ports."""
+        """The configured listen addresses. If you configured port 0, use `endpoints` to get the actual port."""
         return tuple(self._listen)
 
     @property
@@ -277,9 +278,7 @@ class Server:
 
     def _check_not_ended(self) -> None:
         if self._drained is not None:
-            raise RuntimeError(
-                "this server has been drained or closed, and cannot be restarted: create a new one"
-            )
+            raise RuntimeError("this server has been shut down and cannot be restarted; create a new server")
 
     async def _open(self) -> None:
         begun: list[ServerProtocol] = []
@@ -347,7 +346,7 @@ class Server:
         await self.drain(0.0)
 
     async def wait_closed(self) -> None:
-        """Wait until the server has been drained or closed."""
+        """Wait until the server has shut down."""
         await self._closed.wait()
 
     async def __aenter__(self) -> Self:
@@ -363,7 +362,7 @@ class Server:
         for endpoint in endpoints:
             if not has_transport(endpoint, self._transports):
                 raise ValueError(
-                    f"{endpoint} needs a transport for {endpoint.scheme}://, but this server has no such transport"
+                    f"cannot listen on {endpoint}: no transport is configured for {endpoint.scheme}://"
                 )
         return endpoints
 
@@ -444,7 +443,7 @@ def serve(  # noqa: PLR0913  # mirrors the arguments of Server
         transports: the transport for each URL scheme. Defaults to the built-in transports.
         observers: notified of each call and each rejected request. See `Observer`.
         lifespan: an async context manager, or a function that returns one, for resources such as a database pool. It is
-            entered before the server listens and exited after the server has drained.
+            entered before the server listens and exited after the server has shut down.
         protocols: additional protocols that expose the same methods. See `ServerProtocol`.
 
     Raises:
@@ -452,7 +451,7 @@ def serve(  # noqa: PLR0913  # mirrors the arguments of Server
         OSError: an endpoint cannot be bound. This is raised when you enter the server.
     """
     if isinstance(listen, int):
-        raise TypeError(f'listen={listen} is not an endpoint: write listen="tcp://127.0.0.1:{listen}"')
+        raise TypeError(f'listen must be a URL, got {listen}; use listen="tcp://127.0.0.1:{listen}"')
     endpoints = [listen] if isinstance(listen, str | Endpoint) else listen
     return Server(
         *implementations,

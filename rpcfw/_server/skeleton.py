@@ -19,7 +19,7 @@ from rpcfw.errors import InterfaceError
 
 
 class Skeleton(abc.ABC):
-    """The base class of generated skeletons.
+    """Base class for skeletons, the abstract service classes that `rpcfw gen` generates.
 
     Subclass a generated skeleton, implement its methods, and pass an instance to `rpcfw.serve`.
     """
@@ -46,7 +46,8 @@ def handlers_of(implementation: Any, spec: ServiceSpec, executors: Executors) ->
     """
     if isinstance(implementation, type):
         raise InterfaceError(
-            f"{implementation.__qualname__} is a class; serve an instance: {implementation.__qualname__}()"
+            f"expected a service instance, got the class {implementation.__qualname__}; "
+            f"pass {implementation.__qualname__}() instead"
         )
     handlers = {method: _handler(implementation, method, executors) for method in spec.methods.values()}
     for method, handler in handlers.items():
@@ -91,7 +92,7 @@ def _stream_handler(call_it: Callable[..., Any]) -> Handler:
 
 
 def _check_implemented(implementation: Any, function: Callable[..., Any], method: MethodSpec) -> None:
-    """Raise InterfaceError if a method is inherited from the interface and has no body there."""
+    """Raise InterfaceError if the class inherits an abstract or empty interface method without overriding it."""
     written = getattr(function, "__func__", function)
     for cls in type(implementation).__mro__:
         if cls.__dict__.get(method.attribute) is written:

@@ -1,4 +1,4 @@
-"""`Watchdog` reports code that blocks the event loop, from a thread that watches the loop.
+"""A watchdog thread that logs a warning when code blocks the event loop.
 
 A blocked loop answers no calls, heartbeats or health checks, so the method and its stack are logged while it is still
 blocked. asyncio's own warning about slow callbacks only comes afterwards.
@@ -22,7 +22,9 @@ _CHECKS_PER_THRESHOLD = 4
 
 
 class Watchdog:
-    """Watches an event loop from a separate thread. Call `start` on the loop; `stop` ends the thread.
+    """Monitors an event loop from a separate thread, and logs a warning if the loop is blocked.
+
+    Call `start()` from the event loop's thread. Call `stop()` to stop monitoring.
 
     Args:
         threshold_s: the maximum duration of a loop iteration, in seconds. Each longer iteration is reported once.
@@ -39,7 +41,7 @@ class Watchdog:
         self.reports = 0
 
     def start(self) -> None:
-        """Watch the running loop. A simulated loop is not watched."""
+        """Start monitoring the running event loop. Does nothing if the loop is a simulated test loop."""
         self._loop = asyncio.get_running_loop()
         if getattr(self._loop, "is_simulated", False):
             return  # its time is virtual, and it raises an error for blocking calls
@@ -84,7 +86,8 @@ class Watchdog:
             logging.WARNING,
             path,
             line,
-            "%s blocks the event loop for more than %g s; use @rpcfw.method(offload='thread') or await in between",
+            "%s has blocked the event loop for more than %g s; "
+            "use @rpcfw.method(offload='thread') to run blocking code in a thread, or await more often",
             (self._culprit(frame), self.threshold_s),
             None,
             function,

@@ -1,4 +1,4 @@
-"""Raft consensus: replicate a state machine across several servers, so that it survives the loss of a minority.
+"""Raft consensus: replicate a state machine across servers, and stay available while a majority of them is up.
 
 Applications use `Member`. The `core` package implements the protocol without I/O, and `journal` persists its state.
 """

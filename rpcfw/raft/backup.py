@@ -1,4 +1,4 @@
-"""Creates a new cluster from a backup, or from a surviving member after the majority was lost."""
+"""Creates a new cluster from a backup, or from a surviving member's data if most members were lost."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def restore(storage: Storage, state: bytes, voters: Iterable[str]) -> None
         FileExistsError: if the storage is not empty.
     """
     if found := await storage.list_files():
-        raise FileExistsError(f"cannot restore into a storage that is not empty: found {found[0]}")
+        raise FileExistsError(f"cannot restore the backup because the storage is not empty: found {found[0]}")
     snapshot = Snapshot(1, 1, Configuration(tuple(sorted(set(voters)))))
     journal, _ = await Journal.open(storage)
     await journal.save_state(snapshot, state)

@@ -1,4 +1,4 @@
-"""The RPC service between cluster members, with one method for each request message of `core`.
+"""The RPC interface that Raft cluster members use to communicate, with one method per request type.
 
 The reply is returned by the same call, either immediately or after the receiver has synced its disk.
 """
@@ -46,7 +46,7 @@ class Peer(Protocol):
     """The service that the members of a Raft cluster call on each other."""
 
     async def request_vote(self, message: RequestVote) -> PeerReply:
-        """Request a vote."""
+        """Request this member's vote in a leader election."""
         ...
 
     async def append_entries(self, message: AppendEntries) -> PeerReply:

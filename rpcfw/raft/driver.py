@@ -1,4 +1,4 @@
-"""Runs a Raft node on an event loop: it provides the clock and performs the work in each `core.Ready`.
+"""Runs a Raft node on an asyncio event loop, and handles its timers, disk writes and messages.
 
 The node keeps running during a disk sync. Writes that accumulate in the meantime share the next sync.
 """
@@ -33,12 +33,12 @@ TICK_S = 0.01
 _EARLY = 0.1
 """The fraction of a tick by which a timer may fire early. Some event loops round to milliseconds."""
 _SLOW_DISK_S = 1.0
-"""If one write takes longer than this, the leader transfers leadership, because its disk delays all commands."""
+"""The disk write time, in seconds, above which the leader steps down. A slow leader delays all commands."""
 _HAND_OVER_S = 10.0
 _FOUNDING_S = 1.0
 """How long the first commands of a new cluster wait for voters that have not started yet."""
 _MAX_TERM_GAP = 2**32
-"""Messages whose term is further ahead than this are rejected. No member can miss that many elections."""
+"""The maximum amount by which a message's election term may exceed this node's term before it is rejected."""
 
 
 class Driver:
@@ -156,7 +156,7 @@ class Driver:
     async def _wait_for_voters(self) -> None:
         """Wait until every voter of a new cluster has the first log entry.
 
-        A voter without that entry is indistinguishable from a voter that lost its disk. If the leader crashed before
+        A voter without that entry is indistinguishable from a voter that lost its data. If the leader crashed before
         sending the entry, too few voters might remain to elect a new leader (see `core.recovery`).
         """
         node, until = self.node, self._loop.time() + _FOUNDING_S
@@ -203,7 +203,7 @@ class Driver:
         """
         self._check()
         if not self._is_plausible_term(message.term):
-            why = f"term {message.term} is too far ahead of term {self.node.term} at {self.node.id}; check the sender"
+            why = f"invalid Raft term {message.term}: too far ahead of {self.node.id}'s current term {self.node.term}"
             raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, why)
         self.is_removed = False  # only members are sent requests
         self._state = state
@@ -222,7 +222,7 @@ class Driver:
         return _NO_ANSWER
 
     async def _until_synced(self, written: asyncio.Future[None] | None) -> None:
-        """Wait until a write is synced. Cancelling the caller does not cancel the future, which the node also uses."""
+        """Wait until a write is synced to disk. The write is shielded from cancellation."""
         assert written is not None
         try:
             await asyncio.shield(written)
@@ -235,7 +235,7 @@ class Driver:
         self.node.step(message)
         ready = self.node.ready()  # called immediately, so any reply in it belongs to this message
         self._set_timer()
-        self._redirects.look()
+        self._redirects.release_if_elected()
         return None if ready is None else (ready, self._do(ready))
 
     def take(self, answer: PeerReply) -> None:
@@ -247,7 +247,10 @@ class Driver:
             self._guard(self._take, reply)
 
     def _is_plausible_term(self, term: int) -> bool:
-        """Return whether a peer's term number is safe to accept. One near the integer limit would block elections."""
+        """Return whether a peer's election term is close enough to this node's term to be accepted.
+
+        A term near the maximum integer value would prevent further elections.
+        """
         return term <= self.node.term + _MAX_TERM_GAP
 
     def _take(self, reply: Message) -> None:
@@ -256,7 +259,7 @@ class Driver:
         self.schedule()
 
     def removed_at(self, member: str) -> int:
-        """Return the log index of the committed membership change that excludes a member, or 0 if there is none."""
+        """Return the log index of the latest membership change if it is committed and excludes `member`, or else 0."""
         log = self.node.log
         if log.configuration_index > self.node.commit or member in log.configuration.members:
             return 0
@@ -278,7 +281,7 @@ class Driver:
         while (ready := self.node.ready()) is not None:
             self._do(ready)
         self._set_timer()
-        self._redirects.look()
+        self._redirects.release_if_elected()
         led, node = self._term_led, self.node
         self._term_led = node.term if node.role is Role.LEADER else 0
         if led and led != self._term_led and self.application.proposals.waiting:

@@ -36,7 +36,9 @@ class JournalContents:
             if self.entries and record.index <= self.entries[-1].index:
                 del self.entries[max(0, record.index - self.entries[0].index) :]
             if self.entries and record.index != self.entries[-1].index + 1:
-                raise JournalDamaged(f"entry {record.index} follows entry {self.entries[-1].index}")
+                raise JournalDamaged(
+                    f"the journal has a gap: entry {record.index} follows entry {self.entries[-1].index}"
+                )
             self.entries.append(record)
         elif isinstance(record, HardState):
             self.hard_state = record
@@ -50,7 +52,7 @@ class JournalContents:
     def stored(self) -> Stored:
         if self.entries and self.entries[0].index > self.snapshot.index + 1:
             raise JournalDamaged(
-                f"entries {self.snapshot.index + 1} to {self.entries[0].index - 1} are missing"
+                f"journal entries {self.snapshot.index + 1} to {self.entries[0].index - 1} are missing"
             )
         return Stored(self.hard_state, self.snapshot, tuple(self.entries))
 
@@ -80,7 +82,7 @@ class Journal:
     async def open(
         cls, storage: Storage, first: Stored | None = None, *, segment_bytes: int = 8 * 2**20
     ) -> tuple[Journal, Stored]:
-        """Open a journal and return it with the node's stored state. A write torn by a crash is discarded.
+        """Open a journal and return it with the node's stored state. A partial write left by a crash is discarded.
 
         Args:
             storage: the node's storage, which must not be shared.
@@ -95,11 +97,13 @@ class Journal:
         for name in names:
             number = int(name.removeprefix(_SEGMENT))
             if segments and number - 1 not in segments:
-                raise JournalDamaged(f"{_name(number - 1)} is missing")
+                raise JournalDamaged(f"journal file {_name(number - 1)} is missing")
             content = await storage.read(name)
             records, end = decode(content, name)
             if name != names[-1] and (end < len(content) or not records):
-                raise JournalDamaged(f"{name} is damaged at byte {end}, and is not the last segment")
+                raise JournalDamaged(
+                    f"journal file {name} is damaged at byte {end}; only the newest file may end with a partial write"
+                )
             if not records:
                 await storage.remove(name)
                 break
@@ -148,7 +152,7 @@ class Journal:
                     if waiting is not None and isinstance(error, asyncio.CancelledError):
                         waiting.cancel()
                     elif waiting is not None:
-                        waiting.set_exception(OSError(f"the journal was not written: {error!r}"))
+                        waiting.set_exception(OSError(f"failed to write the journal: {error!r}"))
                 if not isinstance(error, Exception):
                     raise
                 return
@@ -156,7 +160,7 @@ class Journal:
         self._writing = None
 
     async def close(self) -> None:
-        """Wait for the write in progress. Any data that remains unsynced was never acknowledged and is safe to lose."""
+        """Wait for any disk write in progress to finish."""
         if self._writing is not None:
             await asyncio.wait([self._writing])
 
@@ -206,10 +210,10 @@ class Journal:
         try:
             content = await self._storage.read(_state(snapshot))
         except FileNotFoundError:
-            raise JournalDamaged(f"{_state(snapshot)} is missing") from None
+            raise JournalDamaged(f"snapshot file {_state(snapshot)} is missing") from None
         state = content[4:]
         if (await asyncio.to_thread(zlib.crc32, state)).to_bytes(4, "big") != content[:4]:
-            raise JournalDamaged(f"{_state(snapshot)} is damaged")
+            raise JournalDamaged(f"snapshot file {_state(snapshot)} is damaged")
         return state
 
     async def compact(self, snapshot: Snapshot, state: bytes, first: int) -> None:

@@ -147,7 +147,10 @@ class Member:
         )
 
     async def backup(self) -> bytes:
-        """Return the serialized state for `restore`. Any member can be backed up, but may be slightly out of date."""
+        """Return a backup of the state machine, which you can pass to `rpcfw.raft.restore`.
+
+        You can call this on any member, but the backup may be missing the most recent commands.
+        """
         self._driver  # noqa: B018  # raises if the member has not started
         return self._machine.save()
 
@@ -188,9 +191,7 @@ class Member:
     @property
     def _running(self) -> tuple[Driver, Snapshots, Peers]:
         if self._parts is None:
-            message = (
-                f"{self._address} is not open; pass the member to the server with serve(..., lifespan=member)"
-            )
+            message = f"{self._address} has not been started; start the member with rpcfw.serve(..., lifespan=member)"
             raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, message, executed=False)
         return self._parts
 
@@ -293,6 +294,7 @@ def _validate_voters(address: str, voters: Iterable[str]) -> tuple[str, ...]:
         rpcfw.Endpoint.parse(each)
     if found and address not in found:
         raise ValueError(
-            f"{address} is not among voters={list(found)}: omit voters to join a running cluster"
+            f"voters must include this member's address {address}, got {list(found)}; "
+            "omit voters to join a running cluster"
         )
     return found

@@ -33,9 +33,9 @@ class MemberOptions:
     def __post_init__(self) -> None:
         for name in ("max_command_bytes", "max_pending", "max_pending_bytes", "compact_after_bytes"):
             if getattr(self, name) < 1:
-                raise ValueError(f"{name}={getattr(self, name)} must be at least 1")
+                raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
         if self.max_command_bytes > 8 * 1024 * 1024:
             raise ValueError(
-                f"max_command_bytes={self.max_command_bytes} does not fit into a message between members; "
-                "use at most 8 MiB and store larger data elsewhere"
+                f"max_command_bytes must be at most 8 MiB, got {self.max_command_bytes}; "
+                "store larger data outside the Raft log"
             )

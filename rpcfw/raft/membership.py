@@ -14,7 +14,10 @@ from rpcfw.raft.peers import Peers
 _MAX_LAG_ENTRIES = 100
 """A new voter counts as caught up when it is at most this many entries behind."""
 _SILENT_S = 8.0
-"""Shorter than the default client timeout of 10 s, so that the client receives the error."""
+"""How long a membership change may go without progress, in seconds.
+
+This is shorter than the default client timeout of 10 seconds, so that the client receives the error.
+"""
 _CHANGE_S = 1.0
 _TRANSFER_S = 1.0
 _HAND_OVER_TICKS = 20
@@ -40,7 +43,7 @@ async def change_members(driver: Driver, voters: Iterable[str], learners: Iterab
 
 
 async def check_new(driver: Driver, peers: Peers, members: Iterable[str]) -> None:
-    """Raise `RpcError` if a new member has the log of another cluster. Raft itself cannot detect this."""
+    """Raise `RpcError` if a new member's storage contains data from a different Raft cluster."""
     known = driver.node.log.configuration.members
     new = sorted({*members} - known) if driver.node.role is Role.LEADER else []
     found = await asyncio.gather(*(_members_known_to(address, peers) for address in new))
@@ -74,7 +77,10 @@ async def _change(driver: Driver, voters: tuple[str, ...], learners: tuple[str, 
         await asyncio.sleep(TICK_S)
     while not _is_committed(driver, voters, learners):
         if node.role is not Role.LEADER:
-            why = f"{node.id} is no longer the leader and the change may or may not apply; check with the new leader"
+            why = (
+                f"{node.id} is no longer the leader, so the outcome of the membership change is unknown; "
+                "check the status of the new leader"
+            )
             raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, why, {"outcome": "unknown"})
         await asyncio.sleep(TICK_S)
 
@@ -90,7 +96,7 @@ def _is_committed(driver: Driver, voters: tuple[str, ...], learners: tuple[str, 
 
 
 async def _catch_up(driver: Driver, new: list[str], end: float) -> None:
-    """Wait until the new members have almost the whole log. The deadline is extended while they make progress."""
+    """Wait until the new members have caught up with the log. The deadline is extended while they make progress."""
     node, loop = driver.node, asyncio.get_running_loop()
 
     def matches() -> dict[str, int]:
@@ -108,7 +114,10 @@ async def _catch_up(driver: Driver, new: list[str], end: float) -> None:
             before, end = matches(), loop.time() + _SILENT_S
         elif loop.time() > end:
             late = ", ".join(filter(lacks, new))
-            why = f"{late} is not catching up and remains a learner; check that it is running and has no voters set"
+            why = (
+                f"{late} is not catching up and remains a learner (a non-voting member); "
+                "check that it is running and was created without the voters argument"
+            )
             raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, why)
         await asyncio.sleep(TICK_S)
 
@@ -129,7 +138,7 @@ async def transfer(driver: Driver, successor: str) -> None:
 
 
 async def hand_over(driver: Driver) -> None:
-    """Try briefly to transfer leadership to the most up-to-date voter before this member stops."""
+    """Start transferring leadership to the most up-to-date voter, and wait up to 0.2 seconds for it to finish."""
     if driver.failed.done():
         return
     driver.hand_over()

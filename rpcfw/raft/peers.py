@@ -1,7 +1,7 @@
 """Sends Raft messages to other members as RPC calls, with one client per member.
 
 Raft tolerates lost messages, so calls are not retried. The connection options are tuned to reconnect quickly to a
-restarted member, and to give up quickly on an unreachable one.
+restarted member, and to time out quickly if a member is unreachable.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from rpcfw.raft.core import AppendEntries, Heartbeat, Message, RequestVote, Time
 logger = get_logger("rpcfw_raft")
 
 CALL_S = 1.0
-"""The call timeout. A later reply is redundant, because heartbeats carry the same information."""
+"""The timeout for calls to other members, in seconds. Heartbeats make up for any replies that time out."""
 OPTIONS = rpcfw.ConnectionOptions(
     attempt_s=0.3,  # a powered-off host never refuses the connection
     first_backoff_s=0.05,  # reconnect quickly to a restarted member
@@ -34,9 +34,9 @@ _MAX_CALLS = 128
 Further messages are dropped. Calls that carry entries are also limited by `Options.max_in_flight`.
 """
 _TRANSIENT_CODES = (rpcfw.Code.UNAVAILABLE, rpcfw.Code.DEADLINE_EXCEEDED, rpcfw.Code.CANCELLED)
-"""Transient errors. Any other error needs an operator's attention and is logged."""
+"""The error codes that indicate a temporary failure. Errors with any other code are logged."""
 _PRIORITY = {":priority": "critical"}
-"""An overloaded server rejects client calls before it rejects Raft messages."""
+"""Metadata that marks Raft messages as critical, so that an overloaded server rejects client calls first."""
 
 _METHODS: dict[type, Callable[[Peer, Any], Awaitable[PeerReply]]] = {
     AppendEntries: lambda peer, message: peer.append_entries(message),
@@ -47,7 +47,7 @@ _METHODS: dict[type, Callable[[Peer, Any], Awaitable[PeerReply]]] = {
 
 
 class Peers:
-    """Sends messages to members by their addresses.
+    """Sends Raft messages to the other members of the cluster.
 
     Args:
         connect: creates a client, like `rpcfw.connect`.

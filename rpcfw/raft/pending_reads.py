@@ -1,4 +1,4 @@
-"""Reads that wait for the leadership to be confirmed and for the state machine to catch up."""
+"""Tracks linearizable read requests until it is safe to serve them."""
 
 from __future__ import annotations
 

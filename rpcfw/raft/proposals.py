@@ -37,7 +37,7 @@ class Proposals:
         if size > options.max_command_bytes:
             raise rpcfw.RpcError(
                 rpcfw.Code.INVALID_ARGUMENT,
-                f"a command of {size} bytes is too large: the limit is max_command_bytes={options.max_command_bytes}",
+                f"the command is {size} bytes, which exceeds max_command_bytes={options.max_command_bytes}",
                 executed=False,
             )
         if len(self.waiting) >= options.max_pending or self._bytes + size > options.max_pending_bytes:

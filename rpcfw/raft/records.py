@@ -43,7 +43,7 @@ class Restored:
 
 
 Record: TypeAlias = HardState | Entry | Snapshot | Restored
-"""A bare `Snapshot` record is a local snapshot and does not replace any entries."""
+"""A journal record. `Snapshot` marks a snapshot taken locally; unlike `Restored`, it does not reset the log."""
 
 
 def encode(record: Record, synced: int) -> bytes:
@@ -55,7 +55,9 @@ def encode(record: Record, synced: int) -> bytes:
 
 
 def decode(segment: bytes, name: str) -> tuple[list[Record], int]:
-    """Return the complete records of a segment and their end offset. Any bytes after that are a torn write.
+    """Decode a journal file, and return its complete records and the offset at which they end.
+
+    Any bytes after that offset are a partial write left by a crash.
 
     Raises:
         JournalDamaged: if the remaining bytes had been synced, or the segment has an unsupported version.
@@ -70,13 +72,15 @@ def decode(segment: bytes, name: str) -> tuple[list[Record], int]:
             end += _HEAD.size + len(payload)
     elif version := re.match(rb"raft journal (\d+)\n", segment):
         raise JournalDamaged(
-            f"{name} has version {int(version[1])} of the format; this program reads version {VERSION}"
+            f"journal file {name} has unsupported format version {int(version[1])}; expected version {VERSION}"
         )
     at = segment.find(_MARKER, end)
     while at >= 0:
         later = _find(segment, at)
         if later is not None and later[2] > end:
-            raise JournalDamaged(f"{name} is damaged at byte {end}, which had already been synced")
+            raise JournalDamaged(
+                f"journal file {name} is damaged at byte {end}, in data that was already synced to disk"
+            )
         at = segment.find(_MARKER, at + 1)
     return records, end
 

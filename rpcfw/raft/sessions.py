@@ -49,7 +49,10 @@ class Sessions:
     OPEN: ClassVar[bytes] = _OPEN
     """The command that opens a session and returns its client ID."""
     WINDOW: ClassVar[int] = 100
-    """The maximum number of unanswered commands per client. Wait for command 1 before you propose command 101."""
+    """The maximum number of commands that a client may have in progress.
+
+    For example, wait for the result of command 1 before you propose command 101.
+    """
 
     def __init__(
         self,
@@ -77,7 +80,7 @@ class Sessions:
             command: the command for the wrapped state machine.
         """
         if number < 1:
-            raise ValueError(f"number={number} is invalid: command numbers start at 1")
+            raise ValueError(f"the command number must be at least 1, got {number}")
         return _ONCE + _PLACE.pack(client, number) + command
 
     @staticmethod
@@ -103,7 +106,7 @@ class Sessions:
             self._forget()
             return self._last_client
         if kind != _ONCE or len(command) <= _PLACE.size:
-            raise ValueError("not a session command; build it with Sessions.once or Sessions.plain")
+            raise ValueError("invalid session command; build commands with Sessions.once or Sessions.plain")
         client, number = _PLACE.unpack_from(command, 1)
         known = self._clients.pop(client, None)
         if known is None:
@@ -126,7 +129,10 @@ class Sessions:
         try:
             outcome = msgspec.msgpack.encode(("", result) if failure is None else self._encode_error(failure))
         except Exception as error:  # the command has run, and must not run again
-            why = f"the command has run, but its result cannot be kept: {error}. Have `apply` return plain values"
+            why = (
+                f"the command was applied, but its result cannot be serialized: {error}. "
+                "Return built-in types from `apply`"
+            )
             failure = rpcfw.RpcError(rpcfw.Code.INTERNAL, why)
             outcome = msgspec.msgpack.encode(self._encode_error(failure))
         client.outcomes[number] = outcome
@@ -179,7 +185,7 @@ class Sessions:
         version = msgspec.msgpack.decode(state, type=list[msgspec.Raw])[0]
         if (found := msgspec.msgpack.decode(version)) != _FORMAT:
             raise ValueError(
-                f"sessions of format {found!r} were written by a newer version of rpcfw; upgrade rpcfw"
+                f"unsupported session format {found!r}: the data was written by a newer version of rpcfw; upgrade rpcfw"
             )
         kind = tuple[int, int, list[tuple[int, int, dict[int, bytes]]], bytes]
         _, self._last_client, clients, machine = msgspec.msgpack.decode(state, type=kind)
@@ -190,7 +196,10 @@ class Sessions:
 
 @dataclasses.dataclass(slots=True)
 class _Client:
-    """The stored results of one client's commands, for answering retries. Those up to `forgotten` are discarded."""
+    """The stored results of one client's commands, used to answer retries.
+
+    `forgotten` is the highest command number whose result has been discarded.
+    """
 
     forgotten: int = 0
     outcomes: dict[int, bytes] = dataclasses.field(default_factory=dict)

@@ -105,12 +105,14 @@ class Snapshots:
             return await self._driver.answer(message, state)
         except OSError as error:
             self._driver.fail(error)
-            raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, f"the disk has failed: {error}") from error
+            raise rpcfw.RpcError(
+                rpcfw.Code.UNAVAILABLE, f"failed to save the snapshot to disk: {error}"
+            ) from error
         finally:
             self._receiving = False
 
     async def _read_state(self, pieces: AsyncIterator[bytes]) -> bytes:
-        """Read an incoming snapshot to the end. Raises `RpcError` if the sender stalls or the snapshot is too large."""
+        """Read an incoming snapshot to the end. Raise `RpcError` on timeout or if the snapshot is too large."""
         state, most = bytearray(), self._options.max_state_bytes
         loop = asyncio.get_running_loop()
         try:

@@ -34,7 +34,7 @@ def test_a_cluster_goes_on_from_a_backup_and_takes_new_members(majority_is_lost)
         for name in ("m1", "m2"):
             storage = SimStorage(simulation.host(name).disk)
             await restore(storage, state, voters)
-            with pytest.raises(FileExistsError, match="a storage that is not empty"):
+            with pytest.raises(FileExistsError, match="because the storage is not empty"):
                 await restore(storage, state, voters)
             new.start(name)
         new.start("m3")

@@ -241,7 +241,7 @@ async def test_damage_to_what_was_synced_is_told():
             await Journal.open(storage)
         await storage.replace(name, content)
     await storage.replace(names[-1], last.replace(HEADER, b"raft journal 2\n"))
-    with pytest.raises(JournalDamaged, match="has version 2 of the format; this program reads version 1"):
+    with pytest.raises(JournalDamaged, match="has unsupported format version 2; expected version 1"):
         await Journal.open(storage)
     await storage.replace(names[-1], last)
     await storage.remove(names[1])
@@ -254,7 +254,7 @@ async def test_after_an_error_nothing_more_is_written():
     journal, _ = await Journal.open(storage, FIRST)
     await journal.write(ready(entry(1)))
     disk.conditions = DiskConditions(failure=1.0, sync_s=0.0)
-    with pytest.raises(OSError, match="the journal was not written"):
+    with pytest.raises(OSError, match="failed to write the journal"):
         await journal.write(ready(entry(2)))
     disk.conditions = AT_ONCE
     with pytest.raises(RuntimeError, match="must be reopened"):

@@ -183,9 +183,7 @@ def test_commands_beyond_the_bounds_are_refused_with_a_hint():
         assert refused.code is rpcfw.Code.RESOURCE_EXHAUSTED
         assert refused.executed is False
         assert refused.details["retry_after_s"] > 0
-        with pytest.raises(
-            rpcfw.RpcError, match=r"101 bytes is too large: the limit is max_command_bytes=100"
-        ):
+        with pytest.raises(rpcfw.RpcError, match=r"101 bytes, which exceeds max_command_bytes=100"):
             await leader.propose(b"x" * 101)
 
     simulate(scenario)
@@ -288,7 +286,7 @@ def test_a_member_whose_disk_fails_stops_and_says_why(conditions):
             assert await words.add("b") >= 2
             await asyncio.sleep(1.0)
             assert isinstance(cluster.ended[name], OSError)
-            assert "the journal was not written" in str(cluster.ended[name])
+            assert "failed to write the journal" in str(cluster.ended[name])
             simulation.hosts[name].disk.conditions = DiskConditions()
             simulation.hosts[name].crash()
             simulation.hosts[name].restart()
@@ -376,7 +374,7 @@ def test_nobody_leads_where_most_members_have_lost_their_disks():
                 put_back(simulation.hosts[name].disk, {})
         await asyncio.sleep(2.0)
         with pytest.raises(
-            rpcfw.Redirect, match="too many voters have lost their disks: tcp://n2:7000, tcp://n3:7000"
+            rpcfw.Redirect, match="too many voters have lost their stored data: tcp://n2:7000, tcp://n3:7000"
         ):
             await cluster.members["n1"].propose(b"b")
 
@@ -404,7 +402,7 @@ def test_a_term_that_cannot_be_is_refused():
             await client.stub(WordService).add("a")
             for term in (2**64 - 1, 2**40):
                 with pytest.raises(
-                    rpcfw.RpcError, match=f"term {term} is too far ahead of term 1 at tcp://n.:7000"
+                    rpcfw.RpcError, match=f"term {term}: too far ahead of tcp://n.:7000's current term 1"
                 ):
                     await client.stub(Peer).request_vote(
                         RequestVote(term, "tcp://n9:7000", 9, term, transfer=True)
@@ -454,5 +452,5 @@ def test_what_no_member_could_use_is_refused():
 
 
 def test_addresses_are_checked():
-    with pytest.raises(ValueError, match=r"tcp://n1:1 is not among voters"):
+    with pytest.raises(ValueError, match=r"voters must include this member's address tcp://n1:1"):
         Member("tcp://n1:1", Words(), None, voters=["tcp://n2:1"])

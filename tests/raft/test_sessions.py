@@ -68,7 +68,9 @@ def test_a_command_whose_outcome_cannot_be_kept_takes_effect_once_all_the_same(o
     sessions = Sessions(purse, raises=[TooMuch])
     client = sessions.apply(Sessions.OPEN)
     for _ in range(2):
-        with pytest.raises(rpcfw.RpcError, match="the command has run, but its result cannot be kept: "):
+        with pytest.raises(
+            rpcfw.RpcError, match="the command was applied, but its result cannot be serialized: "
+        ):
             sessions.apply(Sessions.once(client, 1, b""))
     assert purse.cents == 99
 

@@ -64,7 +64,8 @@ def test_an_async_def_is_refused_as_blocking_code(decorate: Any) -> None:
     async def read(self: Any) -> None: ...
 
     with pytest.raises(
-        rpcfw.InterfaceError, match=r"cannot decorate .*read: an `async def`.*; write `def`, or"
+        rpcfw.InterfaceError,
+        match=r"cannot decorate .*read because it is an async function; define it with `def`, or",
     ):
         decorate(read)
 

@@ -180,13 +180,13 @@ async def test_an_implementation_that_takes_the_arguments_is_served_whatever_it_
         ("sku, note", None, "sku, note", "got an unexpected keyword argument 'loud'"),
         ("sku, note, price, loud", None, "sku, note, price, loud", "missing a required argument: 'price'"),
         ("sku, *, note, loud", None, "sku, *, note, loud", "too many positional arguments"),
-        ("note, sku, loud", None, "note, sku, loud", "'sku' would arrive as 'note'"),
-        ("note, sku, loud", passing, "note, sku, loud", "'sku' would arrive as 'note'"),
+        ("note, sku, loud", None, "note, sku, loud", "argument 'sku' would be passed to parameter 'note'"),
+        ("note, sku, loud", passing, "note, sku, loud", "argument 'sku' would be passed to parameter 'note'"),
         (
             "sku, price=3, note='', *, loud",
             None,
             "sku, price=3, note='', *, loud",
-            "'note' would arrive as 'price'",
+            "argument 'note' would be passed to parameter 'price'",
         ),
     ],
 )
@@ -194,8 +194,8 @@ async def test_an_implementation_that_takes_other_arguments_is_refused_with_both
     source: str, decorate: Any, has: str, why: str
 ) -> None:
     assert await refusal(selling(source, decorate or (lambda function: function))) == (
-        f"Shop.sell(self, {has}) does not take the arguments of tests.Sales.sell(self, sku, note, *, loud=False): "
-        f"{why}; write sell(self, sku, note, *, loud=False)"
+        f"Shop.sell(self, {has}) is incompatible with tests.Sales.sell(self, sku, note, *, loud=False): "
+        f"{why}; change the signature to sell(self, sku, note, *, loud=False)"
     )
 
 

@@ -127,7 +127,7 @@ async def test_an_error_of_a_lifespan_is_raised_and_says_where_it_arose(when: st
     with pytest.raises(LookupError) as caught:
         async with server:
             assert when == "ended"
-    assert caught.value.__notes__ == [f"when the lifespan {when}"]
+    assert caught.value.__notes__ == [f"during lifespan {'startup' if when == 'began' else 'shutdown'}"]
     if when == "ended":
         await server.wait_closed()
 
@@ -205,7 +205,7 @@ async def test_a_server_that_has_ended_does_not_start_again() -> None:
     server = rpcfw.serve(shop, lifespan=shop)
     async with server:
         pass
-    with pytest.raises(RuntimeError, match=r"has been drained or closed, .* create a new one"):
+    with pytest.raises(RuntimeError, match=r"has been shut down and .*; create a new server"):
         await server.start()
     assert shop.events == ["open", "closed"]
 
@@ -224,7 +224,7 @@ async def test_a_server_that_is_closed_while_its_lifespan_begins_does_not_listen
     await entering.wait()
     closing = asyncio.create_task(server.close())
     go_on.set()
-    with pytest.raises(RuntimeError, match="has been drained or closed"):
+    with pytest.raises(RuntimeError, match="has been shut down"):
         await starting
     await closing
     assert server.endpoints == ()

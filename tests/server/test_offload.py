@@ -65,7 +65,9 @@ async def test_nothing_that_a_method_raises_ends_its_process(
     for wrong in "object", "text":
         error = await failure(stub.fail(wrong))
         assert error.code is Code.INTERNAL
-        assert "tests.Computing/fail: the result does not fit: [0]: " in error.message
+        assert (
+            "tests.Computing/fail: the result does not match the declared return type: [0]: " in error.message
+        )
     rpc = await failure(stub.fail("rpc"))
     assert (rpc.code, rpc.message, rpc.details) == (Code.NOT_FOUND, "no pen", {"left": [1, 2]})
     assert await stub.pid() == pid
@@ -80,7 +82,7 @@ async def test_a_process_that_dies_fails_its_call_and_the_next_call_gets_a_new_o
     pid = await stub.pid()
     error = await failure(stub.die())
     assert (error.code, error.executed) == (Code.UNAVAILABLE, True)
-    assert "tests.Computing/die: a process in the worker pool has died" in error.message
+    assert "tests.Computing/die: a worker process terminated unexpectedly" in error.message
     assert await stub.pid() not in (pid, os.getpid())
 
 

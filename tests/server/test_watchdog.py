@@ -26,7 +26,7 @@ class Told(logging.Handler):
         # On a busy machine the watchdog may also report the test's own code.
         if (
             record.getMessage().startswith("tests.Sleeper/")
-            and "blocks the event loop" in record.getMessage()
+            and "has blocked the event loop" in record.getMessage()
         ):
             self.messages.append(LineFormatter().format(record))
             self.event.set()
@@ -61,7 +61,7 @@ async def test_a_handler_that_blocks_the_loop_is_named_while_it_blocks(told: Tol
     async with serve(told) as server, rpcfw.connect(server.endpoint) as client:
         assert await client.stub(Sleeper).block()  # only the report can have ended it
     assert len(told.messages) == 1
-    assert told.messages[0].startswith("tests.Sleeper/block blocks the event loop for more than 0.05 s")
+    assert told.messages[0].startswith("tests.Sleeper/block has blocked the event loop for more than 0.05 s")
     assert "return self.told.event.wait(20)" in map(str.strip, told.messages[0].splitlines())
     assert "offload='thread'" in told.messages[0]
 

@@ -1,10 +1,10 @@
-"""Node selection for calls that cannot use the fast path.
+"""Server selection for calls that need routing, circuit breaker checks or retries.
 
 The candidates are filtered by the routers, the circuit breakers and the call's earlier attempts, in that order. The
 balancer then picks one of the remaining nodes.
 
-This path handles calls that are retried, routed or traced, and all calls while a breaker is not closed. If a call has a
-`CallRoute`, each decision is recorded there. `known_nodes` provides the candidates.
+This module handles calls that are retried, routed or traced, and all calls while a breaker is not closed. If a call has
+a `CallRoute`, each decision is recorded there. `known_nodes` provides the candidates.
 """
 
 from __future__ import annotations
@@ -30,14 +30,22 @@ class Choice:
         self._balancer = balancer
 
     def narrow(self, nodes: Sequence[Node], call: Call, now: float) -> Node:
-        """Select one of `nodes` for a call. Raises RpcError UNAVAILABLE if routers or breakers exclude all of them."""
+        """Select the node that should receive a call.
+
+        Raises:
+            RpcError: with code UNAVAILABLE if the routers or circuit breakers exclude every node.
+        """
         route = call.route
         note = route.note if route is not None else None
         for router in self._options.routers:
             routed: Sequence[Any] = router.route(nodes, call)
             if note is not None and len(routed) != len(nodes):
                 left = ", ".join(node.address for node in routed) or "none"
-                note(now, "router", f"{type(router).__name__} leaves {len(routed)} of {len(nodes)}: {left}")
+                note(
+                    now,
+                    "router",
+                    f"{type(router).__name__} selected {len(routed)} of {len(nodes)} nodes: {left}",
+                )
             if not routed:
                 raise unavailable(
                     f"{type(router).__name__} excludes all {len(nodes)} nodes of {self._service} for "
@@ -50,19 +58,19 @@ class Choice:
             permitted = [node for node in nodes if node.permits(call, now)]
             if note is not None:
                 refused = ", ".join(node.address for node in nodes if node not in permitted)
-                note(now, "breaker", f"open at {refused}")
+                note(now, "breaker", f"open for {refused}")
             if not permitted:
                 raise self._all_open(nodes, call, now)
             nodes = permitted
         if route is not None and route.tried:
             fresh = [node for node in nodes if node.address not in route.tried]
             if note is not None and len(fresh) != len(nodes):
-                note(now, "cluster", f"prefers nodes that were not tried yet: {len(fresh)} of {len(nodes)}")
+                note(now, "cluster", f"preferring untried nodes: {len(fresh)} of {len(nodes)}")
             nodes = fresh or nodes
         balancer = self._balancer
         node: Any = nodes[0] if len(nodes) == 1 else balancer.pick(nodes, call)
         if note is not None:
-            what = f"{type(balancer).__name__} of {len(nodes)}" if len(nodes) > 1 else "the only one"
+            what = f"{type(balancer).__name__} of {len(nodes)}" if len(nodes) > 1 else "only candidate"
             latency_s = node.statistics.latency_s(now)
             latency = f"latency {latency_s * 1000:.3f} ms" if latency_s else "latency not measured yet"
             note(
@@ -82,8 +90,8 @@ class Choice:
         ]
         wait_s = max(0.0, min(times, default=now) - now)
         return unavailable(
-            f"the breakers of all {len(nodes)} nodes of {self._service} are open after recent failures; "
-            f"the first allows calls again in {wait_s:.1f} s",
+            f"the circuit breakers of all {len(nodes)} nodes of {self._service} are open after recent failures; "
+            f"try again in {wait_s:.1f} s",
             {"retry_after_s": wait_s},
         )
 

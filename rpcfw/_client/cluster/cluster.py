@@ -2,7 +2,8 @@
 
 The handler owns one pool per service and one peer per endpoint, and watches the registry for changes.
 
-`pool` selects nodes for calls, and `peer` tracks reachability. As in Finagle, the balancer is itself a service.
+The `pool` module selects nodes for calls, and the `peer` module tracks which servers are reachable. As in Finagle,
+the load balancer has the same interface as any other handler.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.cluster.peer import Peer, PeerResources
 from rpcfw._client.cluster.pool import Pool
 from rpcfw._client.cluster.redirect_targets import RedirectTargets
-from rpcfw._client.cluster.silence import LOOK_S, SilenceWatch
+from rpcfw._client.cluster.silence import CHECK_INTERVAL_S, SilenceWatch
 from rpcfw._core.call import Call, Recover, RetryableHandler
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.text.logs import get_logger
@@ -85,7 +86,7 @@ class Cluster(RetryableHandler):
         self._redirect_targets = RedirectTargets(permits, shared, transports) if permits is not None else None
         self._pools: dict[str, Pool] = {}
         self._peers: dict[str, Peer] = {}
-        self._silence = SilenceWatch(self._look)
+        self._silence = SilenceWatch(self._check_peers)
         self._watching: dict[str, asyncio.Task[None]] = {}
         self._leaving: set[asyncio.Task[None]] = set()
         self._ignored_addresses: set[str] = set()
@@ -136,7 +137,7 @@ class Cluster(RetryableHandler):
             self._open(service)
 
     async def ready(self, service: str, count: int) -> None:
-        """Wait until `count` nodes of a service accept calls."""
+        """Wait until at least `count` servers are available for a service."""
         self.watch(service)
         await self._pools[service].ready(count)
 
@@ -244,10 +245,12 @@ class Cluster(RetryableHandler):
                     async for snapshot in snapshots:
                         self._report_registry_state(registry)
                         pool.update(sorted(snapshot, key=_order))
-                logger.warning("the registry ended its watch of %s; keeping the known nodes", pool.service)
+                logger.warning(
+                    "the registry stopped sending updates for %s; using the last known nodes", pool.service
+                )
                 return
             except Exception:
-                logger.exception("the watch of %s failed; restarting it", pool.service)
+                logger.exception("failed to watch the registry for %s; retrying", pool.service)
                 await asyncio.sleep(_WATCH_AGAIN_S)
 
     async def _check_registry(self, registry: Registry) -> None:
@@ -270,7 +273,9 @@ class Cluster(RetryableHandler):
             self._resolver(service)
         except Exception:
             self._resolver = None
-            logger.exception("resolve_now(%r) of the registry failed and will not be called again", service)
+            logger.exception(
+                "the registry's resolve_now(%r) raised an exception and will not be called again", service
+            )
 
     def _report_registry_state(self, registry: Registry) -> None:
         if registry.problem != self._problem:
@@ -278,17 +283,17 @@ class Cluster(RetryableHandler):
             now = asyncio.get_running_loop().time()
             self.emit(ClusterEvent(now, EventKind.REGISTRY, "", "", self._problem or "reachable again"))
 
-    def _look(self, now: float, late_s: float) -> None:
-        """Check every server for a stall, and report the servers that have stopped or resumed responding.
+    def _check_peers(self, now: float, late_s: float) -> None:
+        """Check whether each server is responding, and emit an event if that has changed.
 
         If this process was just paused, `late_s` is the length of the pause in seconds.
         """
-        if late_s > LOOK_S:
+        if late_s > CHECK_INTERVAL_S:
             for node in self.nodes:
                 node.paused(now)
         for peer in list(self._peers.values()):
             was_stalled = peer.stalled
-            peer.look(now, late_s)
+            peer.check(now, late_s)
             if peer.stalled != was_stalled:
                 why = "responding again" if was_stalled else "not responding; routing calls to other nodes"
                 self._peer_changed(peer, ClusterEvent(now, EventKind.STALLED, peer.address, "", why))
@@ -314,5 +319,5 @@ class Cluster(RetryableHandler):
 
 
 def _order(known: Registration) -> tuple[str, ...]:
-    """Return a sort key for registry entries, so that duplicates of an address are resolved deterministically."""
+    """Return a sort key that gives registry entries a deterministic order, even if they share an address."""
     return known.key, str(known.endpoint), known.version, known.instance

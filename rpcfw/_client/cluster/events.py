@@ -24,7 +24,7 @@ class EventKind(enum.Enum):
     DOWN = "down"
     """A node lost its connection, is unreachable, or missed its heartbeats."""
     STALLED = "stalled"
-    """A connected node stopped responding and is avoided, or it started responding again."""
+    """A connected server stopped or resumed responding. While it is unresponsive, calls go to other servers."""
     DRAINING = "draining"
     """A server announced that it is shutting down. It receives no new calls."""
     RESTARTED = "restarted"
@@ -32,13 +32,16 @@ class EventKind(enum.Enum):
     HEALTH = "health"
     """A server reported unhealthy services, or that all of its services are healthy again."""
     EJECTED = "ejected"
-    """A node was temporarily ejected because too many of its calls failed or were slow."""
+    """A node was temporarily removed from load balancing because too many of its calls failed or were slow."""
     RETURNED = "returned"
-    """An ejected node receives calls again."""
+    """A node that was temporarily removed from load balancing has been restored."""
     BREAKER = "breaker"
-    """A circuit breaker opened, half-opened or closed."""
+    """A circuit breaker changed its state to open, half-open or closed."""
     PANIC = "panic"
-    """Panic mode started or ended. In panic mode, so many nodes are ejected that they receive calls anyway."""
+    """The load balancer entered or left panic mode.
+
+    If outlier detection ejects too many nodes, the load balancer ignores the ejections and uses all available nodes.
+    """
     REGISTRY = "registry"
     """The registry became unreachable, or reachable again."""
 

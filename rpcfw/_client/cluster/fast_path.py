@@ -19,7 +19,7 @@ from rpcfw._protocols.native.client.attempts import Repeater, next_attempt
 from rpcfw.errors import Code
 
 FastPath = tuple[Sequence[Node], Callable[[Sequence[Any], Call], Any] | None]
-"""The nodes that currently accept any call, and the balancer's pick function (None for a single node)."""
+"""A tuple of a service's available nodes and the load balancer's `pick` method (None if there is only one node)."""
 _UNARY = CallKind.UNARY
 
 

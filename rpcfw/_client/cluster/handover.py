@@ -46,18 +46,18 @@ class Handover:
         def take(call: Call) -> bool:
             return call.method.service == self._service and _may_move(call) and self._budget.withdraw(now)
 
-        def waits_in_vain(call: Call) -> bool:
+        def can_reroute(call: Call) -> bool:
             return call.method.service == self._service and not _is_bound(call)
 
         for node in stalled:
             if isinstance(node.channel, Channel):
                 for connection in node.channel.connections:
-                    connection.turn_away(waits_in_vain)
+                    connection.turn_away(can_reroute)
                     connection.abandon(take)
 
 
 def moved(call: Call, error: Abandoned, now: float) -> Call:
-    """Return the call with its `CallRoute` updated to record a failover away from an unresponsive node."""
+    """Record in the call's `CallRoute` that its server stopped responding, and return the call to resend."""
     route = call.route
     if route is None:
         route = CallRoute()

@@ -1,4 +1,4 @@
-"""Tracks the nodes of one service: which are registered, which are ejected, and which accept calls.
+"""Tracks the servers (nodes) that provide a service, and their availability.
 
 This state is recomputed on changes, not on each call. The `pool` module sends calls to the nodes.
 """
@@ -93,7 +93,7 @@ class KnownNodes:
         self._timer: asyncio.TimerHandle | None = None
 
     def close(self) -> None:
-        """Drop all nodes, and fail the calls that are waiting for one."""
+        """Remove all nodes, and fail any calls that are waiting for a node to become available."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -251,14 +251,14 @@ class KnownNodes:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        looks = [
+        due_times = [
             node.unlisted_at + self._options.stale_node_grace_s
             for node in self.nodes.values()
             if node.unlisted_at is not None
         ]
         if self._outlier is not None and self.nodes:
-            looks.append(self._outlier.next_look())
-        at = min(looks, default=math.inf)
+            due_times.append(self._outlier.next_look())
+        at = min(due_times, default=math.inf)
         if at != math.inf:
             at = max(at, now)
             self._timer = self._loop.call_at(at, self._refresh, at, context=self._context)
@@ -284,7 +284,7 @@ class KnownNodes:
             self._refresh()
 
     def _breaker_changed(self, node: Node, method: str, what: str) -> None:
-        about = f"of {method}: {what}" if method else what
+        about = f"for {method}: {what}" if method else what
         self._emit_event(EventKind.BREAKER, node.address, about)
         self._refresh_soon()
 

@@ -1,4 +1,4 @@
-"""The `Node` class, which represents one service at one endpoint and holds its registration and call statistics.
+"""The `Node` class, which holds the registry entry and call statistics of one server for one service.
 
 Statistics and circuit breakers belong to the node, so balancers need no callbacks. This follows Finagle's failure
 accrual and Envoy's outlier detection.
@@ -29,11 +29,11 @@ from rpcfw.registry import Registration
 
 _UNARY = CallKind.UNARY
 _MAX_METHOD_BREAKERS = 4096
-"""A safety limit, far above the number of methods that a client calls."""
+"""The maximum number of per-method circuit breakers for each node."""
 _PAUSE_WINDOW_S = 30.0
-"""How long after a process pause to keep checking for calls that started before it."""
+"""How long, in seconds, to keep ignoring the latency of calls that started before this process was suspended."""
 _CIRCUITS = (ConsecutiveFailures, FailureRatio)
-"""Breaker types whose `enter` does nothing while they are closed. This may not hold for subclasses."""
+"""Circuit breaker classes whose `enter()` call can be skipped in the closed state. Subclasses are not included."""
 _NO_BREAKER = Circuit(DEFAULT_RECOVERY, None)
 _NO_BREAKER.needs_successes = False
 _ALWAYS_CHECK = Circuit(DEFAULT_RECOVERY, None)
@@ -162,7 +162,7 @@ class Node:
                 outlier.succeeded(self.address, now, took_s, calls)
 
     def set_ejected(self, now: float, ejected: bool) -> None:
-        """Record whether outlier detection has removed (ejected) this node from load balancing.
+        """Mark this node as removed from load balancing (ejected), or as restored.
 
         The node's statistics are reset when it is restored.
         """
@@ -250,8 +250,8 @@ class Node:
     def counted_from(self, begun: float, now: float) -> float:
         """Return the start time from which to measure a call's latency.
 
-        For the node's first call, and for calls that span a process pause, the time is adjusted so that the latency
-        estimate does not change.
+        This is normally `begun`. If this is the node's first call, or the client was suspended during the call, the
+        measurement would be misleading. The time is then adjusted so that the latency estimate does not change.
         """
         if begun >= self._timed_from:
             self.is_untimed = now - self._timed_from < _PAUSE_WINDOW_S
@@ -285,19 +285,19 @@ class Node:
 
     def _unlisted(self) -> RpcError:
         """Create the UNAVAILABLE error for a call whose node was removed from the registry before it was sent."""
-        message = f"{self.address} was removed: no longer listed in the registry"
+        message = f"{self.address} is no longer listed in the registry"
         error = RpcError(Code.UNAVAILABLE, message, executed=False)
         error.endpoint = self.address
         error.names_nodes = True
         return error
 
     def _refused(self, breaker: Breaker, method: str, now: float) -> RpcError:
-        about = f"the breaker of {method}" if method else "its breaker"
+        about = f"the circuit breaker for {method}" if method else "the circuit breaker"
         state, wait_s = breaker.state(now), breaker.retry_at(now) - now
         if state is State.OPEN:
-            then = f"it allows calls again in {wait_s:.1f} s"
+            then = f"try again in {wait_s:.1f} s"
         else:
-            then = "it allows only trial calls until they succeed"
+            then = "only trial calls are allowed until they succeed"
         message = f"{self.address}: {about} is {state.value} after recent failures; {then}"
         error = RpcError(Code.UNAVAILABLE, message, {"breaker": state.value}, executed=False)
         error.endpoint = self.address

@@ -57,7 +57,7 @@ class ClusterOptions:
         method_breaker: a factory for one circuit breaker per method and node, or None for no such breakers.
         is_failure: classifies a call's error. It returns True for a node failure, False for a success, or None to
             ignore the error.
-        outlier: the rules for temporarily ejecting failing or slow nodes. None disables ejection.
+        outlier: the settings for temporarily ejecting failing or slow nodes. None disables ejection.
         subset: the number of nodes per service to connect to, or None for all. The selection is stable.
         warm_up_s: the period over which a newly started server ramps up to its full weight. 0 disables warm-up.
         on_event: called with each `ClusterEvent`. By default, events are logged.
@@ -111,14 +111,16 @@ class ClusterOptions:
         check_function(self.on_event, "on_event", "an event", "a function, such as a list's append")
         for name in ("heartbeat_s", "attempt_s", "max_backoff_s"):
             if not getattr(self, name) > 0:
-                raise ValueError(f"{name}={getattr(self, name)!r} must be more than 0 seconds")
+                raise ValueError(f"{name} must be a positive number of seconds, got {getattr(self, name)!r}")
         for name in ("wait_s", "stale_node_grace_s", "warm_up_s"):
             if not getattr(self, name) >= 0:
-                raise ValueError(f"{name}={getattr(self, name)!r} must be 0 seconds or more")
+                raise ValueError(
+                    f"{name} must be a non-negative number of seconds, got {getattr(self, name)!r}"
+                )
         if self.max_missed_heartbeats < 1:
-            raise ValueError(f"max_missed_heartbeats={self.max_missed_heartbeats!r} must be at least 1")
+            raise ValueError(f"max_missed_heartbeats must be at least 1, got {self.max_missed_heartbeats!r}")
         if self.subset is not None and self.subset < 1:
-            raise ValueError(f"subset={self.subset!r} must be at least 1, or None for all nodes")
+            raise ValueError(f"subset must be at least 1, or None to use all nodes, got {self.subset!r}")
 
     def new_detector(self, every_s: float | None = None) -> FailureDetector:
         """Create the failure detector for one node.

@@ -16,7 +16,7 @@ from typing import Any
 
 from rpcfw._client.cluster.events import ClusterEvent, EventKind
 from rpcfw._client.cluster.options import ClusterOptions
-from rpcfw._client.cluster.silence import LOOK_S, Silence
+from rpcfw._client.cluster.silence import CHECK_INTERVAL_S, Silence
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.native.client.channel import Channel
@@ -77,7 +77,7 @@ class Peer:
         self.channel = channel_to(endpoint, resources.transports, resources.shared, self._channel_changed)
         self.one_way = self.up = self.attempted = isinstance(self.channel, DatagramChannel)
         self.draining = False
-        self.reason = "it carries one-way calls only" if self.one_way else "not connected yet"
+        self.reason = "the endpoint supports one-way calls only" if self.one_way else "not connected yet"
         self.reported: Mapping[str, float] = {}
         self.instance = ""
         self.unhealthy: frozenset[str] = frozenset()
@@ -107,7 +107,7 @@ class Peer:
             )
 
     def warmth(self, now: float) -> float:
-        """Return the fraction of its full load balancing weight, from 0.1 to 1, that the server gets at its uptime."""
+        """Return the server's load balancing weight multiplier, which rises from 0.1 to 1 during the warm-up period."""
         warm_up_s = self._options.warm_up_s
         if not warm_up_s or self._started_at == -math.inf:
             return 1.0
@@ -118,17 +118,17 @@ class Peer:
         """Whether the peer is connected but has not answered a ping."""
         return self.up and self._silence.stalled
 
-    def look(self, now: float, late_s: float) -> None:
-        """Check whether the server has stopped responding, and ping it if it has gone quiet during a call.
+    def check(self, now: float, late_s: float) -> None:
+        """Check whether the server has stopped responding, and send a ping if a reply is overdue.
 
         If this process was just paused, `late_s` is the length of the pause in seconds.
         """
-        if late_s > LOOK_S:
+        if late_s > CHECK_INTERVAL_S:
             self._woke_at = now
         if isinstance(self.channel, Channel) and (connections := self.channel.connections):
             heard_at = max(connection.session.heard_at for connection in connections)
-            owes = any(connection.pending for connection in connections)
-            if self._silence.look(now, heard_at, late_s, owes=owes):
+            has_calls = any(connection.pending for connection in connections)
+            if self._silence.check(now, heard_at, late_s, has_calls=has_calls):
                 least_s = self.reported.get("ping_s", 0.0) * SLOWER
                 if self._silence.may_ping(now, least_s):
                     self._ping(connections, now)
@@ -163,7 +163,7 @@ class Peer:
             await asyncio.wait([keeping])
 
     async def _keep_connected(self, channel: Channel) -> None:
-        """Connect and exchange heartbeats in a loop. Back off if connections keep closing immediately."""
+        """Keep the server connected and exchange heartbeats, reconnecting with exponential backoff."""
         loop, longest_s, short = asyncio.get_running_loop(), self._options.max_backoff_s, 0
         while True:
             try:
@@ -179,7 +179,7 @@ class Peer:
             except Exception as error:  # raised by a transport or detector, so keep trying
                 reason, wait_s = f"{type(error).__name__}: {error}", longest_s
                 if reason != self.reason:
-                    logger.exception("%s cannot be used", self.address)
+                    logger.exception("unexpected error on the connection to %s", self.address)
                 for connection in channel.connections:
                     connection.session.abort(reason)
                 self._went_down(reason)
@@ -188,7 +188,7 @@ class Peer:
                 if not short or channel.connections:
                     continue
                 if self._close_reason and short > 1:
-                    self._went_down("the next connection was closed too")
+                    self._went_down("the connection was closed again after reconnecting")
                 wait_s = min(longest_s, self._first_backoff_s * 1.6 ** min(short - 1, 64))
                 wait_s *= self._rng.uniform(0.8, 1.2)
             await asyncio.sleep(wait_s)
@@ -262,8 +262,8 @@ class Peer:
         now = asyncio.get_running_loop().time()
         numbers = {name: load[name] for name in _NUMBERS if isinstance(load.get(name), int | float)}
         self.reported = numbers
-        said, before = load.get("instance", ""), self.instance
-        self.instance = (said[:64] if isinstance(said, str) else "") or before
+        instance, before = load.get("instance", ""), self.instance
+        self.instance = (instance[:64] if isinstance(instance, str) else "") or before
         uptime_s = numbers.get("uptime_s")
         self._started_at = now - uptime_s if uptime_s is not None else -math.inf
         unhealthy = load.get("unhealthy", ())
@@ -275,9 +275,11 @@ class Peer:
         self.unhealthy = frozenset(services)
         was_draining, self.draining = self.draining, draining
         if before and before != self.instance:
-            self._emit_event(EventKind.RESTARTED, f"run {self.instance} of the server, after {before}")
+            self._emit_event(
+                EventKind.RESTARTED, f"the server's instance ID changed from {before} to {self.instance}"
+            )
         if draining and not was_draining:
-            self.up, self.reason = False, "it is shutting down"
+            self.up, self.reason = False, "the server is shutting down"
             self._emit_event(EventKind.DRAINING, "the server is shutting down")
         elif changed:
             names = ", ".join(sorted(services))

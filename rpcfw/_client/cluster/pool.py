@@ -1,4 +1,4 @@
-"""Sends a call to one of the nodes of its service.
+"""Sends each call to one of the servers (nodes) that provide the requested service.
 
 Most calls use `fast_path`. `call_with_routing` handles calls that are retried, routed or traced, and all calls while a
 breaker is not closed. `known_nodes` tracks the nodes.
@@ -27,7 +27,7 @@ _MAX_LISTED_NODES = 5
 
 
 class Pool(KnownNodes):
-    """Sends calls to the nodes of one service."""
+    """Distributes calls among the servers (nodes) that provide one service."""
 
     def __init__(self, service: str, owner: PoolOwner) -> None:
         super().__init__(service, owner)
@@ -36,7 +36,7 @@ class Pool(KnownNodes):
         self._choice = Choice(service, owner.options, owner.balancer)
 
     async def ready(self, count: int) -> None:
-        """Wait until `count` nodes accept calls. Raises RpcError UNAVAILABLE if the client is closed first."""
+        """Wait until at least `count` nodes are available. Raise `RpcError` if the client is closed while waiting."""
         while len(self._ready) < count:
             if self._closed:
                 raise unavailable("this client was closed", {"waited_s": 0.0})
@@ -95,7 +95,7 @@ class Pool(KnownNodes):
             return await node.handler(call)  # retry on another connection
 
     async def _choose(self, call: Call) -> Node:
-        """Select the node for a call. Raises RpcError UNAVAILABLE if none becomes available in time."""
+        """Select the node for a call. Raise `RpcError` if no node becomes available before the timeout."""
         route, is_noted = call.route, False
         wait = Wait(self._loop, self._options.wait_s, call.deadline)
         in_time = not wait.is_over()
@@ -121,7 +121,7 @@ class Pool(KnownNodes):
                 )
             if route is not None and not is_noted:
                 is_noted = True
-                route.note(now, "cluster", f"waits for {route.pinned or self._no_node_reason()}")
+                route.note(now, "cluster", f"waiting for a node: {route.pinned or self._no_node_reason()}")
             in_time = await self._waiting.changes_before(wait.ends_at) or not wait.is_over()
 
     # Errors
@@ -131,7 +131,7 @@ class Pool(KnownNodes):
         if not self._known:
             return f"the registry has not answered yet{': ' + problem if problem else ''}"
         if not self.nodes:
-            return f"the registry lists no server of {self.service}{'; ' + problem if problem else ''}"
+            return f"the registry lists no servers for {self.service}{'; ' + problem if problem else ''}"
         reasons = [
             f"{node.address}: {node.peer.reason or ('unhealthy' if node.peer.up else 'not connected')}"
             for node in list(self.nodes.values())[:_MAX_LISTED_NODES]
@@ -141,7 +141,7 @@ class Pool(KnownNodes):
 
     def _no_node_error(self) -> RpcError:
         return unavailable(
-            f"no server of {self.service} can be reached: {self._no_node_reason()}",
+            f"no server is reachable for {self.service}: {self._no_node_reason()}",
             {"waited_s": self._options.wait_s},
         )
 
@@ -157,8 +157,10 @@ class Pool(KnownNodes):
         """
         if route.redirects and route.pinned not in self.nodes:
             known = ", ".join(list(self.nodes)[:_MAX_LISTED_NODES])
-            return unavailable(f"{route.pinned} is not one of this client's nodes: {known}", {})
-        message = f"{route.pinned}, the only node that may take this call, cannot be reached"
+            return unavailable(
+                f"redirect target {route.pinned} is not one of this client's nodes: {known}", {}
+            )
+        message = f"the call is pinned to {route.pinned}, which cannot be reached"
         return unavailable(message, {})
 
 

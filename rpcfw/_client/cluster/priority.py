@@ -1,4 +1,4 @@
-"""Node priorities: calls go to the nodes with the lowest priority value while any of them is reachable.
+"""Priority-based failover: calls go to the reachable nodes with the lowest priority value.
 
 Source: RFC 2782, "The format of the SRV RR".
 """
@@ -31,9 +31,9 @@ def preferred(usable: tuple[Node, ...], known: Iterable[Node], *, patient: bool)
 
 
 def active_priority(known: Iterable[Node]) -> list[Node]:
-    """Return the nodes with the lowest priority value for which at least one node is reachable.
+    """Group the nodes by priority, and return the first group that contains a reachable node.
 
-    Nodes with higher values are backups. If no node is reachable, return those with the lowest value overall.
+    Lower priority values come first. If no node is reachable, return the group with the lowest value.
     """
     nodes = list(known)
     lowest = min((node.registration.priority for node in nodes if node.peer.up), default=None)

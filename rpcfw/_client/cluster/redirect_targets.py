@@ -64,7 +64,8 @@ class RedirectTargets:
             transport = self._transports.get(endpoint.scheme)
             if transport is None or not self._permits(endpoint):
                 raise unavailable(
-                    f"{address} is not one of this client's nodes, and redirect_to does not allow it",
+                    f"redirect target {address} is not one of this client's nodes, "
+                    "and the redirect_to option does not allow it",
                     {},
                 )
             if len(self._channels) >= MAX_REDIRECT_TARGETS:

@@ -1,4 +1,4 @@
-"""Stall detection, which finds unresponsive peers without mistaking a pause of this process for a peer failure.
+"""Fast detection of unresponsive servers. Time during which the client itself was suspended is not counted.
 
 Missed heartbeats take seconds to reveal a dead peer, and a hung process would receive calls until then. A peer with
 calls in progress is therefore pinged as soon as it goes silent. If it does not answer, it is marked as stalled, and
@@ -12,17 +12,17 @@ import contextvars
 import math
 from collections.abc import Callable
 
-LOOK_S = 0.2
+CHECK_INTERVAL_S = 0.2
 """The interval between checks of all peers, in seconds."""
-ASK_AFTER_S = 0.2
-"""How long a peer with calls in progress may be silent before it is pinged."""
-PATIENCE_S = 0.4
-"""How long a ping may go unanswered. This is extended for peers that were recently slower."""
-_MAX_PATIENCE_S = 2.0
+PING_AFTER_S = 0.2
+"""The time in seconds without incoming data after which a server with calls in progress is pinged."""
+PING_TIMEOUT_S = 0.4
+"""The ping timeout in seconds. The timeout is extended for servers that recently responded slowly."""
+_MAX_PING_TIMEOUT_S = 2.0
 _DECAY = 0.8
-"""The decay factor applied to the slowest response time after each faster response."""
+"""The factor by which the recorded peak response time decays after each ping reply."""
 _PUNCTUAL_S = 0.01
-"""A timer that fires more than this late indicates a pause."""
+"""The timer delay, in seconds, above which the process is assumed to have been suspended or blocked."""
 
 
 class Silence:
@@ -46,7 +46,7 @@ class Silence:
         self._excused = 0.0  # time since `_heard_at` during which this process was paused
 
     def pinged(self, now: float, least_s: float) -> None:
-        """Record that a ping was sent. `least_s` is the minimum interval between pings that the peer allows."""
+        """Record that a ping was sent. `least_s` is the server's minimum ping interval in seconds."""
         self._is_early = now - self._pinged_at < least_s
         self._pinged_at = now
         self._asked_at = min(self._asked_at, now)
@@ -59,7 +59,7 @@ class Silence:
         return not self._is_early or now - self._pinged_at >= least_s
 
     def heard(self, at: float) -> float:
-        """Record that the server last sent data at the time `at`, and return the time to measure its silence from.
+        """Record when data was last received from the server, and return the start time of its idle period.
 
         The result is `at` plus any time that the client process has since spent paused, when it could not read data.
         """
@@ -67,14 +67,14 @@ class Silence:
             self._heard_at, self._excused = at, 0.0
         return at + self._excused
 
-    def look(self, now: float, heard_at: float, late_s: float, *, owes: bool) -> bool:
+    def check(self, now: float, heard_at: float, late_s: float, *, has_calls: bool) -> bool:
         """Mark the server as `stalled` if a ping has timed out, and return whether to send it a new ping.
 
         Args:
             now: the current time.
             heard_at: when data was last received from the peer.
             late_s: the length of the pause, if this process was just paused and could not read responses.
-            owes: whether the peer has calls in progress.
+            has_calls: whether the peer has calls in progress.
         """
         self.heard(heard_at)
         if late_s and heard_at <= now - late_s:
@@ -82,26 +82,26 @@ class Silence:
             self._asked_at += late_s
         if heard_at >= self._asked_at:
             took_s = heard_at - self._asked_at
-            self._slowest_s = max(took_s if took_s > LOOK_S else 0.0, self._slowest_s * _DECAY)
+            self._slowest_s = max(took_s if took_s > CHECK_INTERVAL_S else 0.0, self._slowest_s * _DECAY)
             self._asked_at = math.inf
         if self._asked_at == math.inf:
             self.stalled = False
-            return owes and now - heard_at - self._excused >= ASK_AFTER_S
-        patience_s = min(_MAX_PATIENCE_S, max(PATIENCE_S, 2 * self._slowest_s))
-        self.stalled = self.stalled or now - self._asked_at >= patience_s
+            return has_calls and now - heard_at - self._excused >= PING_AFTER_S
+        timeout_s = min(_MAX_PING_TIMEOUT_S, max(PING_TIMEOUT_S, 2 * self._slowest_s))
+        self.stalled = self.stalled or now - self._asked_at >= timeout_s
         return False
 
 
 class SilenceWatch:
-    """A timer that runs the check for unresponsive servers (the `look` callback) five times per second.
+    """A timer that runs a callback five times per second to check for unresponsive servers.
 
     The callback receives the current time and, if this process was just paused, the length of the pause.
 
     After a pause, this timer runs before the delayed tasks, so they can take the pause into account.
     """
 
-    def __init__(self, look: Callable[[float, float], None]) -> None:
-        self._look = look
+    def __init__(self, callback: Callable[[float, float], None]) -> None:
+        self._callback = callback
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self, context: contextvars.Context) -> None:
@@ -115,10 +115,10 @@ class SilenceWatch:
             self._timer.cancel()
 
     def _wait(self, loop: asyncio.AbstractEventLoop, context: contextvars.Context) -> None:
-        due = loop.time() + LOOK_S
+        due = loop.time() + CHECK_INTERVAL_S
         self._timer = loop.call_at(due, self._due, loop, due, context, context=context)
 
     def _due(self, loop: asyncio.AbstractEventLoop, due: float, context: contextvars.Context) -> None:
         now = loop.time()
         self._wait(loop, context)
-        self._look(now, now - due if now - due > _PUNCTUAL_S else 0.0)
+        self._callback(now, now - due if now - due > _PUNCTUAL_S else 0.0)

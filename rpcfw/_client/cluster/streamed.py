@@ -1,4 +1,4 @@
-"""Statistics for server-streaming calls, which count as in flight until their last item."""
+"""Statistics for server-streaming calls, which count as in progress until the stream ends."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from rpcfw.balancer.statistics import Statistics
 from rpcfw.breaker import Breaker
 
 Passed = tuple[tuple[Breaker, int], ...]
-"""The breakers that admitted a call, each with its ticket."""
+"""The circuit breakers that allowed a call, each paired with the value that its `enter()` method returned."""
 
 
 class StreamObserver(Protocol):
@@ -27,7 +27,7 @@ class StreamObserver(Protocol):
         ...
 
     def count_failure(self, now: float, latency_s: float) -> None:
-        """Count a call as a failure of this node."""
+        """Record a failed call in the node's statistics."""
         ...
 
 

@@ -1,6 +1,7 @@
-"""Raft as a state machine: a driver provides the network, the disk and the clock. Nothing here uses asyncio.
+"""A sans-I/O implementation of Raft. The calling code (the driver) handles networking, storage and timers.
 
-`Node` is the state machine, `Ready` its pending work, and `Stored` its initial state. Messages are dataclasses.
+`Node` implements the protocol, `Ready` holds its pending work, and `Stored` holds its initial state. Messages are
+dataclasses. This package does not use asyncio.
 The driver calls `ready` after each tick, message, request and sync. The simplest driver syncs every time::
 
     ready = node.ready()

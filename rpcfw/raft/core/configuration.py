@@ -27,12 +27,12 @@ class Configuration:
 
     @property
     def is_joint(self) -> bool:
-        """Whether a membership change is in progress, so both the old and the new voters must form a majority."""
+        """Whether a membership change is in progress, which requires majorities of both the old and new voters."""
         return bool(self.outgoing)
 
     @property
     def members(self) -> frozenset[str]:
-        """All members that receive the log."""
+        """All cluster members, both voting and non-voting."""
         return frozenset((*self.voters, *self.outgoing, *self.learners))
 
     def has_voter(self, node: str) -> bool:

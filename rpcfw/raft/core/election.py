@@ -9,7 +9,9 @@ from rpcfw.raft.core.replica import Replica
 
 
 class Election:
-    """One attempt to become the leader or, with `pre_vote`, to check whether an attempt would succeed.
+    """A Raft leader election started by this node.
+
+    If `pre_vote` is true, the node only checks whether it would win, without starting a new term.
 
     The node's own vote counts only after it is on disk. Otherwise a single voter could crash and win the same term
     twice.
@@ -36,7 +38,11 @@ class Election:
             self.count(replica.id, granted=True, recovery=replica.recovery)
 
     def count(self, voter: str, granted: bool, recovery: int) -> None:
-        """Record a vote. If the voter may have lost its disk, its vote counts only in a unanimous election."""
+        """Record a vote.
+
+        A voter that restarted with empty storage may have forgotten an earlier vote. Its vote therefore counts only if
+        the election is unanimous.
+        """
         if granted and recovery:
             self._recovering[voter] = recovery
         elif granted:
@@ -46,7 +52,11 @@ class Election:
 
     @property
     def won(self) -> bool:
-        """Whether this node has the votes of a majority, or of all voters if some are recovering (see `recovery`)."""
+        """Whether this node has won the election.
+
+        A majority is normally enough. Votes from members that are recovering from data loss count only if the election
+        is unanimous. See the `recovery` module.
+        """
         log = self._replica.log
         if self._has_majority:
             return True
@@ -62,7 +72,7 @@ class Election:
 
     @property
     def recovering(self) -> Mapping[str, int]:
-        """The voters that were needed to win but may have lost their disks, each with its recovery number."""
+        """The recovery IDs of the voters that may have lost data. Empty if their votes were not needed to win."""
         return {} if self._has_majority else self._recovering
 
     @property
@@ -77,7 +87,7 @@ class Election:
         if silent and configuration.reached(dict.fromkeys(heard, 1)) == 0:
             return f"a majority of the members cannot be reached; no response from {silent}"
         if not silent and recovering and configuration.reached(dict.fromkeys(voters - recovering, 1)) == 0:
-            return f"too many voters have lost their disks: {', '.join(sorted(recovering))}"
+            return f"too many voters have lost their stored data: {', '.join(sorted(recovering))}"
         return ""
 
     @property

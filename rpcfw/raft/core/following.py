@@ -18,7 +18,7 @@ from rpcfw.raft.core.replica import Replica
 
 
 class Following:
-    """The state of a follower while it follows one leader."""
+    """Handles messages from the current leader while this node is a follower."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica

@@ -72,7 +72,10 @@ class Leadership:
         return True
 
     def skip(self, ticks: int) -> None:
-        """Account for ticks missed during a process pause. They shorten the lease but do not time out followers."""
+        """Advance the clock by the ticks that were missed while the process was suspended.
+
+        The missed time counts against the leader's read lease, but not against the followers' response timeouts.
+        """
         self._now += ticks
         self._successor_until += ticks
         for progress in self.progress.values():
@@ -100,7 +103,7 @@ class Leadership:
 
     def _send_heartbeat(self, peer: str) -> None:
         replica, recovery = self._replica, self._recoveries.pending.get(peer)
-        recovered = recovery.number if recovery is not None and recovery.is_told else 0
+        recovered = recovery.number if recovery is not None and recovery.is_notified else 0
         commit = min(replica.commit, self.progress[peer].match)
         replica.send(peer, Heartbeat(replica.term, replica.id, commit, self._round, recovered))
 
@@ -137,7 +140,7 @@ class Leadership:
 
     def flush(self) -> None:
         """Send each follower the log entries it is missing, up to the limit on unacknowledged messages."""
-        if self._reads.wants_round and self._knows_commit:
+        if self._reads.needs_round and self._knows_commit:
             self._begin_round()
         replica, last = self._replica, self._replica.log.last_index
         for peer, progress in self.progress.items():
@@ -145,7 +148,10 @@ class Leadership:
                 progress.send(peer, replica, self._now, self._round)
 
     def _hear(self, reply: AppendReply | HeartbeatReply, to_round: int = 0) -> Progress | None:
-        """Record a reply and return its sender's progress, or None if the sender was removed or lost its disk since."""
+        """Record a follower's reply and return that follower's replication progress.
+
+        Return None if the follower has been removed, or has lost its stored data since it sent the reply.
+        """
         progress = self.progress.get(reply.sender)
         if progress is None:
             return None
@@ -160,7 +166,7 @@ class Leadership:
         return progress
 
     def on_append_reply(self, reply: AppendReply) -> None:
-        """Handle a follower's acceptance or rejection of entries."""
+        """Handle a follower's reply to an `AppendEntries` or `InstallSnapshot` request."""
         progress = self._hear(reply)
         if progress is None:
             return
@@ -180,7 +186,7 @@ class Leadership:
         self.advance_commit()
 
     def advance_commit(self) -> None:
-        """Commit up to the last entry that a majority has synced, if that entry belongs to the current term."""
+        """Advance the commit index to the last entry of the current term that a majority has written to disk."""
         replica = self._replica
         self.progress[replica.id].match = replica.log.synced
         if self._recoveries.pending:
@@ -202,21 +208,21 @@ class Leadership:
         return self._replica.log.configuration.reached(values)
 
     def match(self, member: str) -> int:
-        """Return the last log index that a member has on disk, or 0 if it is unknown or may have lost its disk."""
+        """Return the last log index that a member has stored, or 0 if the member is unknown or may have lost data."""
         progress = self.progress.get(member)
         return 0 if progress is None or member in self._recoveries.pending else progress.match
 
     def _end_recoveries(self) -> None:
-        """Tell members that restarted with an empty disk, and have now caught up, that their recovery is complete."""
+        """Complete the recovery of members that restarted with empty storage and have now caught up with the log."""
         replica, progress = self._replica, self.progress
         configuration = replica.log.configuration
         had_by_all = min(progress[voter].match for voter in (*configuration.voters, *configuration.outgoing))
         is_safe = max(replica.commit, had_by_all)
         for member, recovery in [*self._recoveries.pending.items()]:
-            if recovery.is_told or member not in progress:
+            if recovery.is_notified or member not in progress:
                 continue
             if min(progress[member].match, is_safe) >= recovery.ends_at:
-                recovery.is_told = True
+                recovery.is_notified = True
                 if member == replica.id:
                     replica.recovery = 0
                 else:
@@ -239,7 +245,10 @@ class Leadership:
 
     @property
     def _has_lease(self) -> bool:
-        """Whether a majority acknowledged a heartbeat so recently that no other leader can exist (thesis, 6.4.1).
+        """Whether the leader holds a valid lease, which lets it serve reads without contacting the followers.
+
+        A lease starts when the leader sends a heartbeat that a majority acknowledges. No other leader can be elected
+        before the lease expires (section 6.4.1 of Ongaro's thesis).
 
         A successor that receives `TimeoutNow` skips the election timeout, however late the message arrives. Sending one
         therefore disables the lease for the rest of the term.
@@ -264,29 +273,29 @@ class Leadership:
         replica, current = self._replica, self._replica.log.configuration
         new_voters, new_learners = tuple(sorted(set(voters))), tuple(sorted(set(learners)))
         if not new_voters:
-            raise ChangeRefused("a cluster needs at least one voter")
+            raise ChangeRefused("a cluster must have at least one voter")
         if both := set(new_voters) & set(new_learners):
             raise ChangeRefused(f"{', '.join(sorted(both))} cannot be both voter and learner")
         if self.successor is not None:
             raise NotYet(f"{self.successor} is taking over as leader; send the request to the new leader")
         if not self._knows_commit or current.is_joint or replica.log.configuration_index > replica.commit:
-            raise NotYet("another change may be under way: try again when it is committed")
+            raise NotYet("another membership change may be in progress; try again after it is committed")
         self._check_voters(new_voters, current)
         outgoing = () if new_voters == current.voters else current.voters
         return self._change(Configuration(new_voters, outgoing, new_learners))
 
     def _check_voters(self, voters: tuple[str, ...], current: Configuration) -> None:
-        """Raise `NotYet` if a new voter has not received the log, or too few voters have it to elect a leader."""
+        """Raise `NotYet` unless all new voters, and a majority of the proposed voters, have a copy of the log."""
         lacking = [voter for voter in voters if not self.match(voter)]
         new = [voter for voter in lacking if voter not in current.voters]
         if new:
             raise NotYet(
-                f"{', '.join(new)} cannot vote without the log: add as a learner first, and as a voter later"
+                f"{', '.join(new)} cannot become a voter before replicating the log; add new members as learners first"
             )
         if len(lacking) * 2 >= len(voters):
             raise NotYet(
-                f"too few of these voters have the log, as nothing was heard of {', '.join(lacking)}: see that it "
-                f"runs, or leave it out"
+                f"a majority of the voters must have a copy of the log, but {', '.join(lacking)} did not respond; "
+                "start the missing members or remove them from the list of voters"
             )
 
     def _change(self, configuration: Configuration) -> Entry:
@@ -295,7 +304,10 @@ class Leadership:
         return entry
 
     def _update_members(self) -> None:
-        """Track replication to the members of the latest configuration, even if it is not committed (section 6)."""
+        """Update the set of followers to match the latest cluster membership.
+
+        A membership change applies even before it is committed (section 6 of the Raft paper).
+        """
         replica = self._replica
         members = replica.log.configuration.members | {replica.id}
         known, next_index = self.progress, replica.log.last_index + 1
@@ -305,7 +317,7 @@ class Leadership:
         self._recoveries.forget_others(members)
 
     def _complete_change(self) -> None:
-        """Finish a membership change by dropping the old voters, once the entry with both voter sets is committed."""
+        """Finish a membership change by removing the old voters, once the joint consensus entry is committed."""
         log = self._replica.log
         current = log.configuration
         if current.is_joint and log.configuration_index <= self._replica.commit:
@@ -330,7 +342,9 @@ class Leadership:
         """
         replica = self._replica
         if successor == replica.id or successor not in replica.log.configuration.voters:
-            raise ChangeRefused(f"{successor} cannot take over: name another voter")
+            raise ChangeRefused(
+                f"cannot transfer leadership to {successor}: the target must be another voting member"
+            )
         self.successor, self.asked = successor, None
         self._successor_until = self._now + replica.options.election_ticks
         self._hand_over()

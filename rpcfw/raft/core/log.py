@@ -1,4 +1,4 @@
-"""A node's in-memory log: the entries since the last snapshot, and how many of them are on disk.
+"""The in-memory Raft log, which holds the entries since the last snapshot and tracks which are on disk.
 
 Only entries from the current leader replace existing ones, starting at the first conflict (section 5.3 of the Raft
 paper). This prevents a delayed message from truncating entries that were acknowledged in the meantime.
@@ -19,7 +19,10 @@ _term = attrgetter("term")
 
 
 class Log:
-    """The entries from `start_index + 1` to `last_index`. Only the term is kept for the entry at `start_index`.
+    """The in-memory log of a Raft node.
+
+    The log holds the entries from `start_index + 1` to `last_index`. Only the term is kept for the entry at
+    `start_index`.
 
     Attributes:
         snapshot: the latest snapshot. Some earlier entries may be kept for followers that lag behind.
@@ -51,7 +54,7 @@ class Log:
 
     @property
     def configuration(self) -> Configuration:
-        """The latest configuration in the log, which applies even before it is committed (section 6)."""
+        """The latest cluster membership in the log, whether or not it is committed (section 6 of the Raft paper)."""
         return self._configurations[-1][1]
 
     @property
@@ -62,7 +65,8 @@ class Log:
     def may_lead(self, node: str, commit: int) -> bool:
         """Return whether the node is a voter in the last committed configuration or a later one.
 
-        A leader that removes itself may hold the only copy of that entry, so no other node could win (thesis, 4.2.2).
+        A leader that removes itself from the cluster may hold the only copy of that change. It must remain eligible
+        until the change is committed, because no other node could win an election (section 4.2.2 of Ongaro's thesis).
         """
         for index, configuration in reversed(self._configurations):
             if configuration.has_voter(node):
@@ -105,8 +109,8 @@ class Log:
     def may_agree(self, index: int, term: int) -> tuple[int, int]:
         """Return the index and term of the last entry that could match another node's log.
 
-        This is the last entry up to `index` whose term is at most `term`. The leader and the follower both use it, so
-        that one rejected append skips a whole term (end of section 5.3).
+        This is the last entry up to `index` whose term is at most `term`. The leader and the follower both use this
+        method to skip a whole term of conflicting entries at a time (section 5.3 of the Raft paper).
         """
         index = min(index, self.last_index)
         if index < self.start_index:
@@ -138,7 +142,7 @@ class Log:
             self.append(entry)
 
     def first_new(self, entries: Sequence[Entry]) -> int | None:
-        """Return the position of the first given entry that is missing from the log or conflicts with it, or None."""
+        """Return the position in `entries` of the first new or conflicting entry, or None if there is none."""
         if not entries or entries[0].index > self.last_index:
             return 0 if entries else None
         for position, entry in enumerate(entries):
@@ -147,7 +151,7 @@ class Log:
         return None
 
     def truncate(self, index: int) -> None:
-        """Drop the entry at `index` and all after it."""
+        """Delete the entry at `index` and all later entries."""
         del self._entries[index - self.start_index - 1 :]
         self.last_index = index - 1
         self.last_term = self._entries[-1].term if self._entries else self.start_term
@@ -174,7 +178,7 @@ class Log:
         return Snapshot(index, term, configuration)
 
     def compact(self, snapshot: Snapshot, keep: int) -> None:
-        """Drop the entries that a snapshot replaces, except for the last `keep`."""
+        """Delete the log entries covered by a snapshot, except for the last `keep` entries."""
         if snapshot.index <= self.snapshot.index:
             return
         start = max(self.start_index, snapshot.index - keep)

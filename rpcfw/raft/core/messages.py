@@ -27,7 +27,7 @@ class HardState:
     """The persistent state of a node: the latest term it has seen and its vote in that term.
 
     Attributes:
-        recovery: nonzero if the node may have lost its disk; see the `recovery` module.
+        recovery: nonzero if the node may have lost its stored data; see the `recovery` module.
     """
 
     term: int = 0
@@ -46,10 +46,11 @@ class Snapshot:
 
 @dataclass(frozen=True, slots=True)
 class RequestVote:
-    """A candidate's request for a vote (section 5.2).
+    """A candidate's request for a vote (section 5.2 of the Raft paper).
 
     Attributes:
-        pre_vote: only check whether the sender would win. `term` is the term it would start (thesis, 9.6).
+        pre_vote: only check whether the sender would win. `term` is the term it would start (section 9.6 of
+            Ongaro's thesis).
         transfer: whether the leader asked the sender to take over. If so, voters must not reject the request just
             because they still have a leader.
     """
@@ -67,7 +68,7 @@ class VoteReply:
     """The reply to `RequestVote`. `term` is the voter's term, or the requested term for a granted pre-vote.
 
     Attributes:
-        recovery: nonzero if the sender may have lost its disk; see the `recovery` module.
+        recovery: nonzero if the sender may have lost its stored data; see the `recovery` module.
     """
 
     term: int
@@ -79,7 +80,10 @@ class VoteReply:
 
 @dataclass(frozen=True, slots=True)
 class AppendEntries:
-    """A request to append entries after `prev_index` (section 5.3). `commit` is the leader's commit index."""
+    """The leader's request to append log entries after `prev_index` (section 5.3 of the Raft paper).
+
+    `commit` is the leader's commit index.
+    """
 
     term: int
     sender: str
@@ -98,7 +102,7 @@ class AppendReply:
         index: if accepted, the last index that matches and is synced. Otherwise, the last index that could match.
         index_term: the term of the follower's entry at `index`, if rejected.
         prev_index: the `prev_index` of the rejected request.
-        recovery: nonzero if the sender may have lost its disk.
+        recovery: nonzero if the sender may have lost its stored data.
     """
 
     term: int
@@ -114,10 +118,11 @@ class AppendReply:
 class Heartbeat:
     """A periodic message from the leader.
 
-    Rounds are numbered, so a reply shows how recently the follower accepted the sender as its leader.
+    Each heartbeat has a sequence number (`round`) that the reply repeats. The leader uses this number to determine how
+    recently the follower acknowledged its leadership.
 
     Attributes:
-        recovered: the receiver's recovery number, set once the receiver has recovered from a possible disk loss.
+        recovered: the receiver's recovery number, set once the receiver has recovered from possible data loss.
     """
 
     term: int
@@ -134,7 +139,7 @@ class HeartbeatReply:
     Attributes:
         match: the last synced index that is known to match the leader's log in this term.
         received: the last matching index, synced or not. The leader uses it to detect lost messages.
-        recovery: nonzero if the sender may have lost its disk.
+        recovery: nonzero if the sender may have lost its stored data.
     """
 
     term: int
@@ -147,11 +152,11 @@ class HeartbeatReply:
 
 @dataclass(frozen=True, slots=True)
 class InstallSnapshot:
-    """A snapshot for a follower that needs entries which were already compacted (section 7).
+    """A snapshot for a follower that needs entries which were already compacted (section 7 of the Raft paper).
 
     The sender's driver streams the application state with the message. The receiver's driver passes the message to its
-    node after the whole state has arrived. The leader repeats the message after `Options.snapshot_ticks`; the driver
-    should ignore the repeated message while a transfer is in progress.
+    node after the whole state has arrived. The leader resends the message after `Options.snapshot_ticks`; the driver
+    should ignore the duplicate while a transfer is in progress.
     """
 
     term: int
@@ -161,7 +166,7 @@ class InstallSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class TimeoutNow:
-    """A request to start an election immediately, used for leadership transfer (thesis, 3.10)."""
+    """A request to start an election immediately, used for leadership transfer (section 3.10 of Ongaro's thesis)."""
 
     term: int
     sender: str

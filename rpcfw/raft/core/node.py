@@ -1,4 +1,4 @@
-"""A Raft node without I/O. It consumes ticks, messages and requests, and produces `Ready` objects.
+"""A sans-I/O Raft node. It takes clock ticks, messages and requests as input, and outputs the I/O to perform.
 
 This module handles role changes; the roles are in `following`, `election` and `leadership`. The node is deterministic
 for a given seed and input order. Based on Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm"
@@ -85,7 +85,7 @@ class Node:
 
     @property
     def term(self) -> int:
-        """The latest term that this node has seen."""
+        """The highest Raft election term that this node has seen."""
         return self._replica.term
 
     @property
@@ -115,7 +115,7 @@ class Node:
 
     @property
     def asked_successor(self) -> str | None:
-        """The member that this leader has told to start an election and take over, if any."""
+        """The target of the current leadership transfer, or None if it has not been sent `TimeoutNow` yet."""
         leadership = self._leadership
         return leadership.asked if leadership is not None and leadership.successor else None
 
@@ -132,7 +132,10 @@ class Node:
 
     @property
     def matches(self) -> dict[str, int]:
-        """On the leader, the last log index that each member has on disk, or 0 if it may have lost its disk."""
+        """The last log index that each member has stored. Empty unless this node is the leader.
+
+        The index is 0 for a member that may have lost its data.
+        """
         leadership = self._leadership
         return (
             {} if leadership is None else {member: leadership.match(member) for member in leadership.progress}
@@ -196,7 +199,7 @@ class Node:
         """Return the metadata for a snapshot of the application state after entry `index`."""
         if index > self._replica.handed_out:
             raise ValueError(
-                f"entry {index} was not applied yet: the last applied entry is {self._replica.handed_out}"
+                f"entry {index} has not been applied yet: the last applied entry is {self._replica.handed_out}"
             )
         return self._replica.log.snapshot_at(index)
 
@@ -401,7 +404,7 @@ class Node:
         return ready
 
     def advance(self, ready: Ready) -> None:
-        """Tell the node that the disk writes requested by this `Ready`, and by all earlier ones, have been synced."""
+        """Notify the node that the writes in `ready`, and all earlier writes, have been synced to disk."""
         if ready.hard_state is not None:
             self._replica.mark_synced(ready.hard_state)
         self._replica.log.mark_synced(*ready.written)

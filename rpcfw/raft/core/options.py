@@ -33,14 +33,15 @@ class Options:
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ticks < self.election_ticks:
             raise ValueError(
-                f"heartbeat_ticks={self.heartbeat_ticks} must be at least 1 and below "
-                f"election_ticks={self.election_ticks}: otherwise followers time out between heartbeats"
+                f"heartbeat_ticks must be at least 1 and less than election_ticks ({self.election_ticks}), "
+                f"got {self.heartbeat_ticks}"
             )
         if self.max_in_flight < 1 or self.max_batch_bytes < 1 or self.snapshot_ticks < 1:
             raise ValueError("max_in_flight, max_batch_bytes and snapshot_ticks must be at least 1")
         if self.lease_drift is not None and not self.lease_drift >= 1:
             raise ValueError(
-                f"lease_drift={self.lease_drift} must be at least 1: it is the ratio of two clock speeds"
+                f"lease_drift must be at least 1, got {self.lease_drift}; "
+                "for example, use 1.1 to allow for 10% clock drift"
             )
 
     @property
@@ -58,11 +59,13 @@ class NotLeader(Exception):
 
     def __init__(self, node: str, leader: str | None, is_leaving: bool = False) -> None:
         if is_leaving:
-            message = f"{node} is handing over to {leader}; ask that one"
+            message = f"{node} is transferring leadership to {leader}; send the request to {leader}"
         elif leader == node:
-            message = f"{node} is still initializing a new cluster; retry when a majority has its log"
+            message = f"{node} is still initializing a new cluster; retry after a majority of the members have joined"
         else:
-            message = f"{node} is not the leader; " + (f"{leader} is" if leader else "there is none now")
+            message = f"{node} is not the leader; " + (
+                f"the leader is {leader}" if leader else "no leader is known"
+            )
         super().__init__(message)
         self.node = node
         self.leader = leader
@@ -77,4 +80,4 @@ class NotYet(ChangeRefused):
 
 
 class LogDamaged(RuntimeError):
-    """Raised when a committed entry would change because a node lost acknowledged data. The node must stop."""
+    """Raised when the Raft log is inconsistent because a node has lost acknowledged data. This error is fatal."""

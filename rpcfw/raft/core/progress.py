@@ -1,7 +1,8 @@
 """The leader's replication progress and flow control for one follower.
 
 The leader first probes with one message at a time to find where the logs diverge. After a message is accepted, it
-pipelines messages without waiting (thesis, 10.2.1). A follower that needs compacted entries receives a snapshot.
+pipelines messages without waiting (section 10.2.1 of Ongaro's thesis). A follower that needs compacted entries
+receives a snapshot.
 """
 
 from __future__ import annotations
@@ -23,7 +24,9 @@ class Flow(Enum):
 
 
 class Progress:
-    """The replication progress of one follower. The leader also has an instance for itself, which sends nothing.
+    """Tracks how much of the Raft log one member has replicated.
+
+    The leader keeps one instance per follower, and one for itself that never sends messages.
 
     Attributes:
         match: the last index that matches the leader's log and is synced.

@@ -1,4 +1,4 @@
-"""Linearizable reads without a log entry (the ReadIndex protocol; thesis, 6.4).
+"""Linearizable reads that do not write to the log (the ReadIndex protocol, section 6.4 of Ongaro's thesis).
 
 A leader may have been replaced without knowing it. It therefore records its commit index, confirms its leadership with
 a heartbeat round, and serves the read once that index is applied. Concurrent reads share one round.
@@ -23,8 +23,8 @@ class ReadQueue:
         self._waiting.append(ticket)
 
     @property
-    def wants_round(self) -> bool:
-        """Whether a heartbeat round should start, because reads are waiting and no round is in progress."""
+    def needs_round(self) -> bool:
+        """Whether the leader should send heartbeats now to confirm its leadership for the queued reads."""
         return bool(self._waiting) and not self._asked
 
     def begin_round(self, number: int, commit: int) -> None:

@@ -38,7 +38,7 @@ class ReadIndex:
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """A batch of disk writes, messages and committed entries that a Raft node asks its caller to process.
+    """A batch of disk writes, messages and committed entries from a Raft node, for the caller to process.
 
     Writes must be performed in order, and several may share one sync (group commit).
 

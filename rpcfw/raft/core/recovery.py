@@ -1,4 +1,4 @@
-"""Safe recovery of a voter that may have lost its disk.
+"""Safe recovery of a Raft voter that may have lost its stored data.
 
 Raft is only safe if voters never forget their votes or the entries they acknowledged. A voter that starts with an empty
 disk may have forgotten both, and cannot distinguish this from its first start. It therefore picks a random recovery
@@ -29,23 +29,23 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class Recovery:
-    """The leader's record of a member that is recovering from a possible disk loss.
+    """The leader's record of a member that is recovering from possible data loss.
 
     Attributes:
         number: the recovery number that the member picked.
         ends_at: the log index that the member must sync to complete its recovery.
         heard_in: the heartbeat round in which the leader learned of the recovery.
-        is_told: whether the member was notified that its recovery is complete.
+        is_notified: whether the member was notified that its recovery is complete.
     """
 
     number: int
     ends_at: int
     heard_in: int = 0
-    is_told: bool = False
+    is_notified: bool = False
 
 
 class Recoveries:
-    """Tracks, on the leader, the members that are recovering from a possible disk loss.
+    """Tracks, on the leader, the members that are recovering from possible data loss.
 
     Args:
         numbers: the recovery numbers of the members that voted for the leader.
@@ -60,36 +60,38 @@ class Recoveries:
         self._over: dict[str, Recovery] = {}
 
     def is_new(self, member: str, number: int) -> bool:
-        """Return whether a member's reply reports a possible disk loss that the leader did not know about."""
+        """Return whether a member's reply reports possible data loss that the leader has not recorded yet."""
         known = self.pending.get(member) or self._over.get(member)
         return number != 0 and (known is None or known.number != number)
 
     def begin(self, member: str, number: int, ends_at: int, heard_in: int) -> None:
-        """Record that a member may have lost its disk and must catch up before it counts towards a majority."""
+        """Record that a member may have lost its data and must catch up before it counts towards a majority."""
         self._over.pop(member, None)
         self.pending[member] = Recovery(number, ends_at, heard_in)
 
     def forget_others(self, members: Container[str]) -> None:
-        """Stop tracking disk loss recovery for nodes that are no longer in `members`."""
+        """Discard the recovery records of nodes that are no longer in `members`."""
         for known in (self.pending, self._over):
             for gone in [member for member in known if member not in members]:
                 del known[gone]
 
     def hear(self, member: str, number: int, to_round: int = 0) -> bool:
-        """Track a possible disk loss from the recovery number in a reply, which is 0 if the sender is not recovering.
+        """Update a member's recovery record from the recovery number in its reply.
+
+        The number is 0 if the member is not recovering from data loss.
 
         If the member reports 0 in a heartbeat round that started after its recovery was recorded, the record is
         outdated. It refers to a disk that has since been replaced too.
 
         Returns:
-            False if the reply was sent before the member lost its disk.
+            False if the reply was sent before the member lost its data.
         """
         recovery = self.pending.get(member)
         if number:
             if recovery is None:  # the member missed the notification that its recovery is complete
                 self.pending[member] = self._over.pop(member)
         elif recovery is not None:
-            if not recovery.is_told and to_round <= recovery.heard_in:
+            if not recovery.is_notified and to_round <= recovery.heard_in:
                 return False
             self._over[member] = self.pending.pop(member)
         return True

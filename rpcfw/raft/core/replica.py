@@ -1,4 +1,4 @@
-"""The state that all roles share: term, vote, log, commit index and outgoing messages.
+"""The state shared by the Raft leader, candidate and follower roles: term, vote, log and outgoing messages.
 
 The roles modify this state and make all decisions. See "State" in figure 2 of the Raft paper.
 """
@@ -20,7 +20,7 @@ class Replica:
         leader: the leader of the current term, if known.
         commit: the index of the last entry known to be committed.
         handed_out: the index of the last entry passed to the application.
-        recovery: a random number while the node may have lost its disk, otherwise 0. See the `recovery` module.
+        recovery: a random number while the node may have lost its data, otherwise 0. See the `recovery` module.
         messages: messages to send immediately.
         messages_after_sync: messages to send after all changes so far are on disk.
     """
@@ -50,7 +50,7 @@ class Replica:
         return self.term == state.term and self.vote == state.vote and self.recovery == state.recovery
 
     def enter_term(self, term: int) -> None:
-        """Begin a later term, in which this node has not voted."""
+        """Advance to a new election term, and clear this node's vote and known leader."""
         self.term, self.vote, self.leader = term, None, None
 
     def send(self, to: str, message: Message, vouches_for: int = 0) -> None:

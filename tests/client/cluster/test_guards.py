@@ -134,7 +134,9 @@ async def test_with_all_breakers_open_a_call_fails_at_once_and_says_when_they_le
     for _ in range(2):
         with pytest.raises(RpcError, match="does badly"):
             await desk.who()
-    with pytest.raises(RpcError, match=r"the breakers of all 2 nodes of tests\.Desk are open") as refused:
+    with pytest.raises(
+        RpcError, match=r"the circuit breakers of all 2 nodes of tests\.Desk are open"
+    ) as refused:
         await desk.who()
     assert refused.value.executed is False
     assert refused.value.details["retry_after_s"] > 0
@@ -278,7 +280,7 @@ async def test_an_endless_stream_closes_a_half_open_breaker_at_its_first_item() 
     with pytest.raises(RpcError):
         await desk.who()
     fleet.desks["a"].fails = False
-    with pytest.raises(RpcError, match=r"the breakers of all 1 nodes|its breaker is open"):
+    with pytest.raises(RpcError, match=r"the circuit breakers of all 1 nodes|the circuit breaker is open"):
         await desk.who()
     await asyncio.sleep(20)
     streams = [desk.count(-1) for _ in range(2)]
@@ -315,7 +317,7 @@ async def test_a_route_tells_who_decided_what() -> None:
     (route,) = (route for route in routes if len(route.tried) == 2)
     told = str(route)
     assert "router" in told
-    assert "ByTag leaves 2 of 3: mem://b, mem://c" in told
+    assert "ByTag selected 2 of 3 nodes: mem://b, mem://c" in told
     assert "mem://b: RoundRobin of 2" in told
     assert "retry" in told
     assert "does badly" in told
@@ -334,7 +336,7 @@ async def test_a_pinned_call_goes_to_that_node_or_nowhere() -> None:
     for _ in range(5):
         assert await rpcfw.with_options(desk, route=CallRoute(pinned="mem://b")).who() == "b"
     await fleet.crash("b")
-    with pytest.raises(RpcError, match="mem://b, the only node that may take this call, cannot be reached"):
+    with pytest.raises(RpcError, match="the call is pinned to mem://b, which cannot be reached"):
         await rpcfw.with_options(desk, route=CallRoute(pinned="mem://b")).who()
     await fleet.close()
 

@@ -52,8 +52,8 @@ def test_what_is_no_server_is_refused_with_the_mend(given: Any) -> None:
     [
         ({"labels": ["zone=a"]}, r"labels=\['zone=a'\] must be a mapping of strings to strings"),
         ({"labels": {"zone": 1}}, r"labels=\{'zone': 1\} must be a mapping of strings to strings"),
-        ({"weight": "5"}, "weight='5' must be a whole number"),
-        ({"weight": True}, "weight=True must be a whole number"),
+        ({"weight": "5"}, "weight must be a non-negative integer, got '5'"),
+        ({"weight": True}, "weight must be a non-negative integer, got True"),
     ],
 )
 async def test_arguments_of_another_type_are_refused_by_name(options: dict[str, Any], said: str) -> None:

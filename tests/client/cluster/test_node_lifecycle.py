@@ -367,7 +367,7 @@ async def test_an_error_that_no_transport_should_raise_does_not_lose_the_node(
     client = join(fleet, registry)
     registry.say(listed("mem://a"))
     assert await client.stub(Desk).who() == "a"
-    assert caplog.text.count("mem://a cannot be used") == 1
+    assert caplog.text.count("unexpected error on the connection to mem://a") == 1
     await fleet.close()
 
 
@@ -382,7 +382,7 @@ async def test_calls_that_want_a_reply_go_past_the_datagrams_of_a_server() -> No
     assert await shares(client.stub(Desk), 20) == {"a": 20}
     registry.say(listed("mem://b"), listed("udp://127.0.0.1:9"))
     await asyncio.sleep(20)
-    with pytest.raises(RpcError, match=r"no server of tests\.Desk can be reached: .*one-way calls only"):
+    with pytest.raises(RpcError, match=r"no server is reachable for tests\.Desk: .*one-way calls only"):
         await client.stub(Desk).who()
     await fleet.close()
 
@@ -576,7 +576,7 @@ async def test_a_registration_that_is_refused_later_is_told(caplog: pytest.LogCa
     away, refused = RpcError(Code.UNAVAILABLE, "away"), RpcError(Code.PERMISSION_DENIED, "not you")
     async with rpcfw.register(fleet.servers["a"], Said(away, refused)):
         await asyncio.sleep(5)
-        assert "is not registered any more: PERMISSION_DENIED: not you" in caplog.text
+        assert "is no longer registered: PERMISSION_DENIED: not you" in caplog.text
     await fleet.close()
 
 
@@ -595,7 +595,7 @@ async def test_a_registry_of_ones_own_is_closed_when_it_refuses() -> None:
 
 def test_a_weight_below_0_is_refused() -> None:
     server = rpcfw.serve(listen="mem://nowhere")
-    with pytest.raises(ValueError, match="weight=-1"):
+    with pytest.raises(ValueError, match="weight must be non-negative, got -1"):
         rpcfw.register(server, "static://127.0.0.1:1", weight=-1)
 
 

@@ -134,7 +134,7 @@ async def test_without_a_server_a_call_fails_after_a_while_and_says_why() -> Non
     client = fleet.connect()
     desk = client.stub(Desk)
     with pytest.raises(
-        RpcError, match=r"no server of tests\.Desk can be reached: the registry lists no"
+        RpcError, match=r"no server is reachable for tests\.Desk: the registry lists no"
     ) as none:
         await desk.who()
     assert (none.value.code, none.value.executed, now()) == (Code.UNAVAILABLE, False, 2.0)

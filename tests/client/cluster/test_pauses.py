@@ -201,6 +201,6 @@ async def test_a_server_that_leaves_the_handshake_unanswered_is_given_up_in_any_
     call = asyncio.create_task(client.stub(Till).price(7))
     await asyncio.sleep(1)
     cast(VirtualLoop, asyncio.get_running_loop()).jump(20)
-    with pytest.raises(rpcfw.RpcError, match="did not answer the handshake"):
+    with pytest.raises(rpcfw.RpcError, match="did not complete the handshake"):
         await call
     await client.close()

@@ -200,7 +200,7 @@ async def test_calls_go_only_to_nodes_that_the_client_was_given_unless_it_lets_t
                 await client.stub(Ledger).add(1)
         assert "evil" not in group.asked
         async with group.connect("a", cluster={"redirect_to": lambda at: at.host == "b"}) as client:
-            with pytest.raises(Redirect, match="redirect_to does not allow it"):
+            with pytest.raises(Redirect, match="redirect_to option does not allow it"):
                 await client.stub(Ledger).add(1)
             assert "evil" not in group.asked
             group.leaders = dict.fromkeys(group.names, "b")

@@ -25,4 +25,4 @@ async def test_a_latency_that_was_not_measured_yet_is_not_told_as_a_number() -> 
         route = CallRoute()
         assert await rpcfw.with_options(client.stub(Clock), route=route).tick() == 1
     notes = [note.what for note in route.notes if note.who == "balancer"]
-    assert notes == ["mem://x: the only one; 0 in flight, latency not measured yet"]
+    assert notes == ["mem://x: only candidate; 0 in flight, latency not measured yet"]

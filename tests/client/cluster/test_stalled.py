@@ -233,7 +233,9 @@ def test_a_peer_is_given_more_time_where_its_answers_were_slow_lately() -> None:
         asked_at = 10.0 * number
         silence.pinged(asked_at, 1.0)
         for tick in range(1, 6):  # the answer comes after a second
-            silence.look(asked_at + 0.2 * tick, asked_at + 1.0 if tick == 5 else asked_at - 1, 0.0, owes=True)
+            silence.check(
+                asked_at + 0.2 * tick, asked_at + 1.0 if tick == 5 else asked_at - 1, 0.0, has_calls=True
+            )
             stalls.append(silence.stalled)
     assert stalls[:5] == [False, True, True, True, False]
     assert not any(stalls[5:])

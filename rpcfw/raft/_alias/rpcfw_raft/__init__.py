@@ -1,4 +1,7 @@
-"""The name that `rpcfw.raft` had in rpcfw 0.2. Its submodules are aliases too; see `rpcfw._aliases`."""
+"""A backward-compatible alias for `rpcfw.raft`, which was named `rpcfw_raft` in rpcfw 0.2.
+
+The submodules are also aliases; see `rpcfw._aliases`.
+"""
 
 from rpcfw._aliases import submodule_getter
 from rpcfw.raft import (
