@@ -93,7 +93,7 @@ class BearerToken:
             self._source = Refreshed(token, self._take, "the bearer token")
         else:
             raise TypeError(
-                f"token is a {type(token).__name__}; expected a string, a pathlib.Path or a function"
+                f"token must be a string, a pathlib.Path or a function, got {type(token).__name__}"
             )
 
     def __repr__(self) -> str:
@@ -194,7 +194,7 @@ class BearerToken:
         token = given if isinstance(given, Token) else Token(given)
         if not isinstance(token.value, str):
             kind = type(token.value).__name__
-            raise ValueError(f"the function returned {kind}; return the token as str or rpcfw.auth.Token")
+            raise ValueError(f"the token function must return str or rpcfw.auth.Token, got {kind}")
         now = wall_clock()
         self._use(token.value, now + _lifetime_s(token, now), now)
 
@@ -239,7 +239,7 @@ def _lifetime_s(token: Token, now: float) -> float:
     if expires_at > now:
         return min(lifetime_s, expires_at - now)
     logger.warning(
-        "by this host's clock, the new token expired %.0f s ago; it is used anyway, since the clock may be ahead",
+        "the new token appears to have expired %.0f s ago; using it anyway, because the local clock may be ahead",
         now - expires_at,
     )
     return lifetime_s

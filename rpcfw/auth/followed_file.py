@@ -39,7 +39,7 @@ class FollowedFile(Generic[T]):
         except OSError as error:
             raise ValueError(f"cannot read {self.path}: {error.strerror}") from None
         except ValueError as error:
-            raise ValueError(f"cannot use {self.path}: {error}") from None
+            raise ValueError(f"failed to load {self.path}: {error}") from None
 
     def changed(self) -> T | None:
         """Return the parsed contents if the file has changed, or None. An invalid file is logged once and ignored."""

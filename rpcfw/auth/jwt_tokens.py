@@ -31,7 +31,7 @@ KeySource = Key | Path | Callable[[], Key | Awaitable[Key]]
 _MAX_KNOWN: Final = 4096
 """Maximum number of verified tokens to cache."""
 _OLD_S: Final = 300.0
-"""Keys from a function are fetched again after this time."""
+"""The number of seconds after which verification keys are fetched again from the key function."""
 _UNKNOWN_S: Final = 10.0
 """Minimum interval between key fetches triggered by tokens with an unknown signing key."""
 _SCOPES: Final = ("scope", "scp")
@@ -165,7 +165,7 @@ class JwtTokens(TokenVerifier):
         self._known.clear()  # tokens of a removed key are no longer valid
 
     def _should_fetch(self, age_s: float) -> bool:
-        """Return whether to refresh the JWT verification keys: they are older than `age_s` and not recently requested.
+        """Return True if the verification keys are at least `age_s` seconds old and no fetch was started recently.
 
         If this returns True, the caller must start a fetch.
         """
@@ -227,7 +227,9 @@ class JwtTokens(TokenVerifier):
         if type(name) is int:
             name = str(name)
         if not isinstance(name, str) or not name:
-            raise refused(f"the token does not identify a caller: it lacks the claim {self._name!r}")
+            raise refused(
+                f"the token does not identify a caller: the {self._name!r} claim is missing or invalid"
+            )
         principal = Principal(name, self._roles_in(claims), claims, ends + self._leeway_s)
         if len(self._known) >= _MAX_KNOWN:
             del self._known[next(iter(self._known))]
@@ -265,7 +267,7 @@ def _accepted_values(claims: Mapping[str, Any]) -> dict[str, list[Any]]:
     for path, values in accepted.items():
         if not values or not all(isinstance(value, str | int | float) for value in values):
             raise TypeError(
-                f"claims[{path!r}] is {claims[path]!r}; expected a string, a number, a bool, or a list of those"
+                f"claims[{path!r}] must be a string, number or bool, or a non-empty list of them, got {claims[path]!r}"
             )
     return accepted
 
@@ -273,7 +275,7 @@ def _accepted_values(claims: Mapping[str, Any]) -> dict[str, list[Any]]:
 def _check_claim(claims: Mapping[str, Any], path: str, accepted: list[Any]) -> None:
     found = _claim(claims, path)
     if found is None:
-        raise refused(f"the token lacks the claim {path!r}")
+        raise refused(f"the token is missing the {path!r} claim")
     if isinstance(found, str) and path in _SCOPES:
         found = found.split()
     if not any(value in accepted for value in _as_list(found)):
@@ -287,9 +289,9 @@ def _expired() -> RpcError:
 def _rejection_message(error: jwt.PyJWTError) -> str:
     """Return the error message for a correctly signed but invalid token, without quoting its claims."""
     if isinstance(error, jwt.InvalidAudienceError):
-        return "the token is for another service: its audience does not match"
+        return "invalid token audience: the token was issued for another service"
     if isinstance(error, jwt.InvalidIssuerError):
         return UNKNOWN_ISSUER
     if isinstance(error, jwt.MissingRequiredClaimError):
-        return f"the token lacks the claim {error.claim!r}"
+        return f"the token is missing the {error.claim!r} claim"
     return "the token is not valid"

@@ -24,7 +24,7 @@ from rpcfw._core.text.text_input import TextError, hint_at, secret_text_of
 logger = get_logger("rpcfw.auth")
 
 Key = str | bytes | Mapping[str, Any]
-"""The text of a PEM file or a JSON Web Key Set, a secret, or a dict of these by key id."""
+"""Key material for verifying tokens: PEM text, a JSON Web Key Set, a secret, or a dict that maps key IDs to keys."""
 
 ASYMMETRIC: Final = frozenset(
     ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "ES256K", "EdDSA"]
@@ -61,8 +61,9 @@ def check_algorithms(algorithms: Sequence[str]) -> tuple[str, ...]:
     chosen = frozenset(algorithms)
     if not chosen or not (chosen <= ASYMMETRIC or chosen <= SYMMETRIC):
         raise ValueError(
-            f"algorithms={[*algorithms]!r} must be one or more of {', '.join(sorted(ASYMMETRIC))}, or of "
-            f"{', '.join(sorted(SYMMETRIC))}: mixing both kinds would allow a public key to be used as a secret"
+            f"algorithms must be either asymmetric ({', '.join(sorted(ASYMMETRIC))}) or symmetric "
+            f"({', '.join(sorted(SYMMETRIC))}), got {[*algorithms]!r}; "
+            "mixing both kinds would allow a public key to be used as a secret"
         )
     return tuple(algorithms)
 
@@ -84,12 +85,12 @@ def read_keys(given: Key, algorithms: Sequence[str]) -> list[VerifyingKey]:
         raise ValueError(problems[0])
     if not found and any(isinstance(entry, Mapping) for _, entry in entries):
         raise ValueError(
-            f"there is no key for {' or '.join(algorithms)}: every JSON Web Key in the set is malformed or for "
+            f"no usable key for {' or '.join(algorithms)}: every JSON Web Key in the set is malformed or uses "
             "another algorithm"
         )
     if not found:
         raise ValueError(
-            f"there is no key for {' or '.join(algorithms)}: pass a PEM public key or certificate, a JSON Web Key "
+            f"no usable key for {' or '.join(algorithms)}: pass a PEM public key or certificate, a JSON Web Key "
             "Set, or for HS256 a secret of at least 32 bytes; to read keys from a file, pass a pathlib.Path"
         )
     for problem in problems:

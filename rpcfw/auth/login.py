@@ -51,7 +51,7 @@ class Login:
     """
 
     handles: ClassVar[tuple[type[Marker], ...]] = (AccessRule,)
-    """The markers that this middleware implements."""
+    """The decorator types that this middleware enforces, which are those of ``@public`` and ``@requires``."""
 
     def __init__(
         self,
@@ -174,7 +174,7 @@ class Login:
         if stated is None:
             return caller
         if self._delegates is None or self._delegates not in caller.roles:
-            needed = "" if self._delegates is None else f": it lacks the role {self._delegates!r}"
+            needed = "" if self._delegates is None else f": the role {self._delegates!r} is required"
             raise RpcError(
                 Code.PERMISSION_DENIED,
                 f"{caller.name!r} is not allowed to call on behalf of other users{needed}",

@@ -20,7 +20,7 @@ logger = get_logger("rpcfw.auth")
 T = TypeVar("T")
 ATTEMPTS: Final = 3
 ATTEMPT_S: Final = 10.0
-"""The timeout of one attempt."""
+"""The timeout, in seconds, for one attempt to fetch a token or keys."""
 _FIRST_WAIT_S = 0.2
 _current: ContextVar[Refreshed[Any] | None] = ContextVar("rpcfw_refreshed", default=None)
 
@@ -49,7 +49,7 @@ class Refreshed(Generic[T]):
 
     @property
     def is_fetching_here(self) -> bool:
-        """Whether this code was called by the function that fetches the token or keys, so waiting would deadlock."""
+        """Whether the current code is running inside the fetch function. Waiting for the fetch there would deadlock."""
         return _current.get() is self
 
     @property
@@ -79,11 +79,11 @@ class Refreshed(Generic[T]):
                 failure = await asyncio.shield(task)
         except TimeoutError:
             raise RpcError(
-                Code.DEADLINE_EXCEEDED, f"{self._what} was not fetched before the deadline", executed=False
+                Code.DEADLINE_EXCEEDED, f"the deadline expired while fetching {self._what}", executed=False
             ) from None
         if failure is not None:
-            failed = f"{ATTEMPTS} attempts failed, the last with {failure.reason}"
-            message = f"{self._what} could not be fetched: {failed}"
+            failed = f"failed to fetch {self._what} after {ATTEMPTS} attempts"
+            message = f"{failed}: {failure.reason}"
             raise RpcError(Code.UNAVAILABLE, message, executed=False) from failure.error
 
     async def _run(self) -> _Failure | None:
@@ -93,7 +93,7 @@ class Refreshed(Generic[T]):
             failure = await self._attempt()
             if failure is None:
                 break
-            failed = f"attempt {attempt} of {ATTEMPTS} failed with {failure.reason}"
+            failed = f"attempt {attempt} of {ATTEMPTS} failed: {failure.reason}"
             logger.warning("%s could not be fetched: %s", self._what, failed)
             logger.debug("%s: %s", self._what, failed, exc_info=failure.error)  # may contain credentials
             if attempt == ATTEMPTS:
@@ -113,7 +113,7 @@ class Refreshed(Generic[T]):
         try:
             self._take(value)
         except ValueError as error:
-            return _Failure(error, f"an unusable result: {error}")
+            return _Failure(error, f"invalid result: {error}")
         return None
 
     async def _value(self) -> Any:

@@ -104,12 +104,12 @@ def _parse_token_file(data: bytes) -> Mapping[str, Principal]:
     try:
         written: Any = json_of(text)
     except RepeatedNameError:
-        raise ValueError("a token or a field is listed twice; keep one of them") from None
+        raise ValueError("a token or a field is listed twice; remove the duplicate") from None
     except TextError as error:
-        raise ValueError(f"line {error.line} is not JSON: {error.reason}") from None
+        raise ValueError(f"invalid JSON on line {error.line}: {error.reason}") from None
     if not isinstance(written, dict) or not all(map(_is_principal, written.values())):
         raise ValueError(
-            'the content must be an object such as {"sha256:...": {"name": "deployer", "roles": ["admin"]}}'
+            'the file must contain a JSON object such as {"sha256:...": {"name": "deployer", "roles": ["admin"]}}'
         )
     return {
         token: Principal(entry["name"], frozenset(entry.get("roles", ()))) for token, entry in written.items()

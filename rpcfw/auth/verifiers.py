@@ -15,9 +15,9 @@ from rpcfw.auth.credentials import bearer_token
 from rpcfw.errors import Code, RpcError
 
 UNKNOWN_ISSUER: Final = "the token comes from an issuer that this server does not trust"
-UNKNOWN_KEY: Final = "the token is not signed by a key and an algorithm that this server accepts"
+UNKNOWN_KEY: Final = "the token is not signed with a key and algorithm that this server accepts"
 _RELEVANCE: Final = {UNKNOWN_ISSUER: 0, UNKNOWN_KEY: 1}
-"""If all verifiers reject a token, the caller gets the error of the one that came closest to accepting it."""
+"""The priority of token errors. If all verifiers reject a token, the most specific error is sent to the caller."""
 
 _Authenticator = Callable[[Call], Principal | Awaitable[Principal | None] | None]
 

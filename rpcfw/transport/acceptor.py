@@ -86,13 +86,13 @@ class Acceptor:
                     if error.errno == errno.EMFILE
                     else ""
                 )
-                self._warn(f"cannot accept clients: {error.strerror}{advice}")
+                self._warn(f"cannot accept connections: {error.strerror}{advice}")
                 self._loop.remove_reader(self._listening)
                 self._paused = self._loop.call_later(_PAUSE_S, self._resume)
                 return
             scarce = is_among_last(link.fileno())
             if scarce and self._tls is not None:  # a handshake would occupy the descriptor for too long
-                self._warn("refusing clients: this process is running out of file descriptors")
+                self._warn("rejecting new connections: this process is running out of file descriptors")
                 link.close()
                 continue
             link.setblocking(False)

@@ -132,7 +132,7 @@ def _intended_option(name: str) -> str | None:
 
 
 _SHORT_NAME = 4
-"""Names up to this length are similar to too many others for a suggestion."""
+"""Option names up to this length are excluded from fuzzy matching, because they would cause false suggestions."""
 
 
 class FollowingContext(ssl.SSLContext):
@@ -156,7 +156,7 @@ class FollowingContext(ssl.SSLContext):
             ValueError: If a server has no certificate.
         """
         if side == "server" and config.certificate is None:
-            raise ValueError("a TLS server needs a certificate: set cert= and key= to PEM files")
+            raise ValueError("a TLS server requires a certificate: set cert= and key= to PEM files")
         self._config = config
         self._side = side
         self._files = [path for path in (config.certificate, config.key, config.ca) if path is not None]
@@ -164,8 +164,8 @@ class FollowingContext(ssl.SSLContext):
         self._context = self._build()
         if side == "server" and config.ca is not None and not config.require_client_certificate:
             _log.warning(
-                "%s: ca= is given, but no client is asked for a certificate: add verify_client=1 for mutual TLS, or "
-                "leave ca= out",
+                "%s: ca= has no effect because client certificates are not requested; add verify_client=1 to enable "
+                "mutual TLS, or omit ca=",
                 config.certificate,
             )
 
@@ -191,7 +191,7 @@ class FollowingContext(ssl.SSLContext):
                     self._refused = stamp
             else:
                 self._loaded = self._refused = stamp
-                _log.info("certificate files changed and were loaded: %s", ", ".join(map(str, self._files)))
+                _log.info("reloaded the changed certificate files: %s", ", ".join(map(str, self._files)))
         return self._context
 
     def _stamp(self) -> list[tuple[int, int, int, int] | None]:
@@ -205,7 +205,9 @@ class FollowingContext(ssl.SSLContext):
         if config.certificate is not None:
             _load_pair(context, config.certificate, config.key)
             if problem := invalid_now(config.certificate):
-                _log.warning("%s: peers will refuse it; renew it", problem)
+                _log.warning(
+                    "%s; peers will reject this certificate, so replace it with a valid one", problem
+                )
         if config.ca is not None:
             _load_roots(context, config.ca)
         elif not server:
@@ -279,8 +281,11 @@ def _load_pair(context: ssl.SSLContext, certificate: Path, key: Path | None) -> 
             context.load_cert_chain(chain, private, password=_no_password)
     except ssl.SSLError as error:
         check = pem_problem(certificate, *([] if key is None else [key]))
-        check = check or "both must be PEM, and the key must match the first certificate"
-        raise OSError(errno.EINVAL, f"cannot use {names}: {error.reason or error}; {check}") from error
+        check = (
+            check
+            or "the certificate and key must be in PEM format, and the key must match the first certificate"
+        )
+        raise OSError(errno.EINVAL, f"failed to load {names}: {error.reason or error}; {check}") from error
 
 
 def _load_roots(context: ssl.SSLContext, ca: Path) -> None:
@@ -289,12 +294,12 @@ def _load_roots(context: ssl.SSLContext, ca: Path) -> None:
         with for_openssl(ca) as roots:
             context.load_verify_locations(roots)
     except ssl.SSLError as error:
-        reason, check = error.reason or error, pem_problem(ca) or "they must be PEM certificates"
-        raise OSError(errno.EINVAL, f"cannot use roots {ca}: {reason}; {check}") from error
+        reason, check = error.reason or error, pem_problem(ca) or "expected certificates in PEM format"
+        raise OSError(errno.EINVAL, f"failed to load CA certificates from {ca}: {reason}; {check}") from error
 
 
 def _must_be_readable(*paths: Path) -> None:
-    """Check that a file is readable. Unlike errors from `ssl`, the OSError raised here includes the path."""
+    """Raise OSError if any of the files cannot be read. Unlike errors from `ssl`, the message includes the path."""
     for path in paths:
         try:
             path.open("rb").close()

@@ -132,7 +132,7 @@ def _check_size(data: bytes | bytearray | memoryview, endpoint: Endpoint) -> Non
     size = data.nbytes if isinstance(data, memoryview) else len(data)
     if size > MAX_DATAGRAM_BYTES:
         message = (
-            f"{endpoint.address}: a datagram carries at most {MAX_DATAGRAM_BYTES} bytes, got {size}; "
-            "send less, or use tcp://"
+            f"{endpoint.address}: a datagram must be at most {MAX_DATAGRAM_BYTES} bytes, got {size}; "
+            "send a smaller message, or use tcp://"
         )
         raise RpcError(Code.INVALID_ARGUMENT, message, origin=Origin.LOCAL, executed=False)

@@ -24,13 +24,13 @@ def descriptor_limit() -> int | None:
 
 
 def is_among_last(descriptor: int) -> bool:
-    """Return whether a file descriptor's number is so close to the open file limit that the process may run out."""
+    """Return whether a file descriptor number is close to the process's limit on open files."""
     limit = descriptor_limit()
     return limit is not None and descriptor >= limit - min(_MOST_KEPT, limit // 8)
 
 
 _ENDS = getattr(select, "POLLRDHUP", 0) | getattr(select, "POLLHUP", 0) | getattr(select, "POLLERR", 0)
-"""POLLRDHUP detects a half-closed connection on Linux. Other systems detect only a fully closed one."""
+"""The `poll` events that indicate a closed connection. Only Linux also reports a half-closed one (POLLRDHUP)."""
 
 
 def is_hung_up(link: Link) -> bool:

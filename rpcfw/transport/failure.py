@@ -20,19 +20,19 @@ from rpcfw.errors import Code, Origin, RpcError
 _CONNECT_CHECKS = {
     errno.ECONNREFUSED: "check that the server is running and listening on this address",
     errno.ENOENT: "no such socket file: check the path and that the server is running",
-    errno.EACCES: "check the permissions of the socket file and its folders",
+    errno.EACCES: "check the permissions of the socket file and its parent directories",
     errno.EPERM: "check the permissions of the socket file, or the firewall of this host",
     errno.ENETUNREACH: "check the address and this host's routes",
     errno.EHOSTUNREACH: "check the address and this host's routes",
     errno.ETIMEDOUT: "check the address, and that no firewall drops packets to it",
     errno.EMFILE: "this process has too many open files: raise `ulimit -n` or close unused connections",
-    errno.EAGAIN: "the server is not accepting connections fast enough: raise its backlog, or try again",
+    errno.EAGAIN: "the server is not accepting connections fast enough: increase its backlog, or try again",
 }
 _LISTEN_CHECKS = {
     errno.EADDRINUSE: "stop the server that is using it, or choose another address (port 0 selects a free port)",
-    errno.EADDRNOTAVAIL: "not an address of this host: use 127.0.0.1, 0.0.0.0 or one that `ip addr` shows",
-    errno.EACCES: "ports below 1024 need privileges, and a socket file needs a writable directory",
-    errno.ENOENT: "the folder does not exist: create it first",
+    errno.EADDRNOTAVAIL: "the address is not assigned to this host: use 127.0.0.1, 0.0.0.0 or one listed by `ip addr`",
+    errno.EACCES: "ports below 1024 require elevated privileges, and a socket file requires a writable directory",
+    errno.ENOENT: "the directory does not exist: create it first",
     errno.EMFILE: "this process has too many open files: raise `ulimit -n`",
 }
 _NAME_CHECK = "check the spelling of the host name and this host's resolver"
@@ -89,7 +89,7 @@ async def connecting(endpoint: Endpoint, timeout_s: float) -> AsyncIterator[None
     except TimeoutError as error:
         if not limit.expired():
             raise unreachable(endpoint, error) from error
-        late = TimeoutError(f"no answer within {timeout_s:g} s")
+        late = TimeoutError(f"timed out after {timeout_s:g} s")
         raise unreachable(endpoint, late, _CONNECT_CHECKS[errno.ETIMEDOUT]) from error
     except (OSError, UnicodeError) as error:
         raise unreachable(endpoint, error) from error
@@ -97,13 +97,13 @@ async def connecting(endpoint: Endpoint, timeout_s: float) -> AsyncIterator[None
 
 def _reason(error: BaseException) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"the server's certificate was refused: {error.verify_message}"
+        return f"the server's certificate was rejected: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
         return f"the TLS handshake failed: {error.reason or error}"
     if isinstance(error, socket.gaierror):
         return error.strerror or str(error)
     if isinstance(error, UnicodeError):
-        return f"the host name cannot be looked up ({error})"
+        return f"invalid host name ({error})"
     if _is_end_of_handshake(error):
         return "the server closed the connection during the TLS handshake"
     if isinstance(error, OSError) and error.errno:
@@ -119,7 +119,7 @@ def _connect_check(error: BaseException) -> str:
     if isinstance(error, (socket.gaierror, UnicodeError)):
         return _NAME_CHECK
     if _is_end_of_handshake(error):
-        return "check that the server speaks TLS on this port, and see the server's log"
+        return "check that the server uses TLS on this port, and see the server's log"
     if isinstance(error, OSError) and error.errno in _CONNECT_CHECKS:
         return _CONNECT_CHECKS[error.errno]
     return _DEFAULT_CHECK
@@ -135,11 +135,11 @@ def _certificate_check(verify_code: int) -> str:
     if verify_code in (_HOSTNAME_MISMATCH, _IP_MISMATCH):
         return "use a host name that the certificate lists, or set the expected name with hostname="
     if verify_code in (_EXPIRED, _NOT_YET_VALID):
-        return "renew the server's certificate, and check both clocks"
-    return "specify the root certificate that signed it with ca= or TlsConfig(ca=...)"
+        return "renew the server's certificate, and check the system time on the client and the server"
+    return "specify the CA certificate with ca= or TlsConfig(ca=...)"
 
 
 def _handshake_check(reason: str) -> str:
     if "ALERT" in reason:
         return "the server rejected this client: set cert= and key= to a certificate signed by a CA that it trusts"
-    return "check that the server speaks TLS on this port; without TLS the address starts with tcp://"
+    return "check that the server uses TLS on this port; to connect without TLS, use a tcp:// address"

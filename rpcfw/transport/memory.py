@@ -42,12 +42,12 @@ class MemoryTransport:
         """Connect to a ``mem://`` endpoint. Raises RpcError if the endpoint has no listener on this event loop."""
         listener = self._listeners.get(endpoint.host)
         if listener is None:
-            error = ConnectionRefusedError(errno.ECONNREFUSED, "nobody listens under that name")
+            error = ConnectionRefusedError(errno.ECONNREFUSED, "no server is listening on this name")
             check = "start the server first, and use the same MemoryTransport on both sides"
             raise unreachable(endpoint, error, check) from error
         loop = asyncio.get_running_loop()
         if loop is not listener.loop:
-            message = f"{endpoint.address} listens on another event loop: use tcp:// or unix:// between loops"
+            message = f"{endpoint.address} belongs to a different event loop; use tcp:// or unix:// instead"
             raise RpcError(Code.FAILED_PRECONDITION, message, origin=Origin.LOCAL, executed=False)
         near = MemoryLink(loop, endpoint, copy_context())
         far = MemoryLink(loop, endpoint, listener.context.copy())
@@ -64,8 +64,8 @@ class MemoryTransport:
         """Listen on a ``mem://`` endpoint. Raises OSError if the name is in use."""
         name = endpoint.host
         if name in self._listeners:
-            error = OSError(errno.EADDRINUSE, "the name is taken")
-            raise unlistenable(endpoint, error, "close the listener of that name, or choose another name")
+            error = OSError(errno.EADDRINUSE, "the name is already in use")
+            raise unlistenable(endpoint, error, "close the existing listener, or choose another name")
         listener = MemoryListener(endpoint, receiver, lambda: self._listeners.pop(name))
         self._listeners[name] = listener
         return listener
@@ -88,7 +88,7 @@ class MemoryListener:
         try:
             link.open(self._receiver)
         except Exception as error:
-            link.fail(error, "the receiver of an accepted link failed")
+            link.fail(error, "failed to create the protocol for an accepted connection")
 
     def close(self) -> None:
         """Stop listening and release the ``mem://`` name. Existing links stay open."""
@@ -102,12 +102,15 @@ class MemoryListener:
 
 
 class MemoryLink(asyncio.Transport):
-    """One end of an in-memory connection. Data that it has not yet read counts as the other end's write buffer."""
+    """An asyncio transport for one end of an in-memory connection.
+
+    Written data counts toward the write buffer size until the peer has read it.
+    """
 
     _peer: MemoryLink
 
     def __init__(self, loop: asyncio.AbstractEventLoop, endpoint: Endpoint, context: Context) -> None:
-        """Create one end of a connection. Its protocol callbacks run in `context`, separate from the other end's."""
+        """Create one end of an in-memory connection. Protocol callbacks run in the given `contextvars` context."""
         super().__init__({"peername": endpoint.address, "sockname": endpoint.address})
         self.context = context
         self._loop = loop
@@ -134,7 +137,7 @@ class MemoryLink(asyncio.Transport):
     # ------------------------------------------------------------------------------------------- writing
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Queue the data. Mutable buffers are copied."""
+        """Queue data for delivery to the peer. Mutable buffers are copied."""
         owned = data if isinstance(data, bytes) else memoryview(data).tobytes()
         if self._closing or self._peer._closing or not owned:
             return
@@ -143,7 +146,7 @@ class MemoryLink(asyncio.Transport):
             self._pause_writing()
 
     def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview]) -> None:
-        """Queue several buffers."""
+        """Queue several buffers for delivery to the peer."""
         for data in list_of_data:
             self.write(data)
 
@@ -158,7 +161,7 @@ class MemoryLink(asyncio.Transport):
         if low is None:
             low = high // 4
         if not high >= low >= 0:
-            raise ValueError(f"high={high} must be at least low={low}, and neither may be negative")
+            raise ValueError(f"high ({high}) must be >= low ({low}), and low must be >= 0")
         self._high, self._low = high, low
         if self._peer._inbox_bytes > high:
             self._pause_writing()
@@ -181,7 +184,7 @@ class MemoryLink(asyncio.Transport):
         try:
             callback()
         except Exception as error:
-            self._report(error, f"{callback.__name__}() of a link's receiver failed")
+            self._report(error, f"protocol.{callback.__name__}() failed")
 
     # ------------------------------------------------------------------------------------------- reading
 
@@ -228,7 +231,7 @@ class MemoryLink(asyncio.Transport):
                 if not receiver.eof_received():
                     self.close()
         except Exception as error:
-            self.fail(error, "the receiver of a link failed")
+            self.fail(error, "the protocol failed to process received data")
         self._wake()
 
     def _fill(self, buffer: memoryview, limit: int) -> int:
@@ -249,7 +252,7 @@ class MemoryLink(asyncio.Transport):
         self._inbox_bytes -= filled
         return filled
 
-    # ------------------------------------------------------------------------------------------- the end
+    # ------------------------------------------------------------------------------------------- closing
 
     def is_closing(self) -> bool:
         """Return whether either end has closed the link."""

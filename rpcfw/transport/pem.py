@@ -19,7 +19,7 @@ def pem_problem(*paths: Path) -> str:
         if not text.strip():
             return f"{path} is empty"
         if data.startswith(_DER):
-            return f"{path} is binary, DER or PKCS #12: convert it to PEM with openssl"
+            return f"{path} is in a binary format (DER or PKCS #12); convert it to PEM with openssl"
         if not any(line.startswith(_BEGIN) for line in text.split("\n")):
-            return f"{path} has no line that begins with {_BEGIN}: it must be PEM"
+            return f"{path} is not a PEM file: no line starts with {_BEGIN!r}"
     return ""

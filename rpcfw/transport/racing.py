@@ -16,12 +16,12 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
 Attempt = Callable[[str], Coroutine[Any, Any, None]]
-"""Connects to an address."""
+"""A coroutine function that connects to one IP address."""
 
 NEXT_ATTEMPT_S = 0.25
 """The "Connection Attempt Delay" that RFC 8305, section 8, recommends."""
 _UNINFORMATIVE = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
-"""Errors that are typical of a host without IPv6. Errors from other addresses are reported in preference."""
+"""The error numbers that are typical of a host without IPv6. They are only reported if no other error occurred."""
 
 
 async def connect_to_first(host: str, port: int, attempt: Attempt) -> None:

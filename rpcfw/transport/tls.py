@@ -112,14 +112,14 @@ class TlsTransport:
         return await sockets.listen(dataclasses.replace(endpoint, labels=MappingProxyType(public)), receiver)
 
     def _trust_check(self, verify_code: int) -> str | None:
-        """Return advice on configuring a CA if certificate verification failed on an untrusted issuer, or else None."""
+        """Return a hint on configuring the CA if `verify_code` indicates an untrusted issuer, or None otherwise."""
         if verify_code not in _UNTRUSTED:
             return None
         if self._config is not None:
-            return "specify the root certificate that signed it with TlsConfig(ca=...), or --ca on the command line"
+            return "specify the CA certificate with TlsConfig(ca=...), or with --ca on the command line"
         return (
-            "specify the root certificate that signed it with ca= in its URL; if the address comes from a registry, "
-            'with --ca, transports={"tls": TlsTransport(TlsConfig(ca=...))}, or the SSL_CERT_FILE environment variable'
+            "specify the CA certificate with ca= in the URL; if the address comes from a registry, "
+            'use --ca, transports={"tls": TlsTransport(TlsConfig(ca=...))}, or the SSL_CERT_FILE environment variable'
         )
 
     def _client_context(self, config: TlsConfig) -> FollowingContext:

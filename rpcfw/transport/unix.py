@@ -147,7 +147,7 @@ def _mode(endpoint: Endpoint, default: int | None) -> int | None:
     except ValueError:
         mode = -1
     if not 0 <= mode <= 0o777:
-        raise ValueError(f"{endpoint}: mode={label!r} must be permissions in octal, such as 660")
+        raise ValueError(f"{endpoint}: mode must be an octal file mode such as 660, got {label!r}")
     return mode
 
 

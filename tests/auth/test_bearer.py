@@ -106,9 +106,9 @@ async def test_a_failed_refresh_is_tried_again_and_then_told_without_its_text(
     await asyncio.sleep(601)
     issuer.fails = 3
     caplog.set_level(logging.INFO)
-    with pytest.raises(rpcfw.RpcError, match="3 attempts failed, the last with ConnectionError") as caught:
+    with pytest.raises(rpcfw.RpcError, match="after 3 attempts: ConnectionError") as caught:
         await send(call())
-    assert "attempt 3 of 3 failed with ConnectionError" in caplog.text
+    assert "attempt 3 of 3 failed: ConnectionError" in caplog.text
     assert (caught.value.code, caught.value.executed) == (rpcfw.Code.UNAVAILABLE, False)
     assert "hunter2" not in str(caught.value) + caplog.text
     assert await send(call()) == "7"
@@ -121,7 +121,7 @@ async def test_a_call_waits_for_its_token_no_longer_than_its_deadline_and_the_fe
     issuer.open.clear()
     send = BearerToken(issuer)(server)
     deadline = asyncio.get_running_loop().time() + 2
-    with pytest.raises(rpcfw.RpcError, match="was not fetched before the deadline") as caught:
+    with pytest.raises(rpcfw.RpcError, match="the deadline expired while fetching") as caught:
         await send(call(deadline=deadline))
     assert (caught.value.code, caught.value.executed) == (rpcfw.Code.DEADLINE_EXCEEDED, False)
     assert server.seen == []
@@ -157,7 +157,7 @@ async def test_a_token_is_used_for_its_lifetime_even_if_the_clock_is_wrong(
 @pytest.mark.parametrize(
     ("result", "explanation"),
     [
-        ({"access_token": "hunter2"}, "the function returned dict; return the token as str"),
+        ({"access_token": "hunter2"}, "must return str or rpcfw.auth.Token, got dict"),
         ("hunter2\nmore", "single, non-empty line of text"),
         (Token("hunter2", 0), "expires_in_s must be a positive number"),
         (ConnectionRefusedError(errno.ECONNREFUSED, "hunter2"), "ConnectionRefusedError: Connection refused"),

@@ -90,20 +90,20 @@ async def test_a_token_logs_in_with_its_name_roles_and_claims():
 
 WRONG = {
     "expired": (lambda: signed(exp=time.time() - 11), "has expired"),
-    "never expires": (lambda: signed(exp=None), "lacks the claim 'exp'"),
+    "never expires": (lambda: signed(exp=None), "missing the 'exp' claim"),
     "not yet valid": (lambda: signed(nbf=time.time() + 60), "not valid yet"),
     "endless": (lambda: signed(exp=1e999), "claims must be numbers"),
-    "wrong key": (lambda: signed(OTHER), "not signed by a key"),
+    "wrong key": (lambda: signed(OTHER), "not signed with a key"),
     "wrong audience": (lambda: signed(aud="billing"), "for another service"),
-    "no audience": (lambda: signed(aud=None), "lacks the claim 'aud'"),
+    "no audience": (lambda: signed(aud=None), "missing the 'aud' claim"),
     "wrong issuer": (lambda: signed(iss="https://evil.shop"), "does not trust"),
     "nobody": (lambda: signed(sub=None), "does not identify a caller"),
-    "alg none": (lambda: forged({"alg": "none"}, None), "not signed by a key"),
+    "alg none": (lambda: forged({"alg": "none"}, None), "not signed with a key"),
     "signed with the public key as a secret": (
         lambda: forged({"alg": "HS256"}, pem(OURS).encode()),
-        "not signed by a key",
+        "not signed with a key",
     ),
-    "another algorithm than the pinned one": (lambda: signed(ED, "EdDSA"), "not signed by a key"),
+    "another algorithm than the pinned one": (lambda: signed(ED, "EdDSA"), "not signed with a key"),
     "no token at all": (lambda: "a.b.c", "not a valid JSON Web Token"),
 }
 ED = ed25519.Ed25519PrivateKey.generate()
@@ -137,14 +137,14 @@ async def test_what_looks_like_a_token_and_is_none_is_refused():
 async def test_a_secret_checks_tokens_but_never_beside_public_keys():
     tokens = JwtTokens(SECRET, algorithms=["HS256"], **RULES)
     assert checked(tokens, signed(SECRET, "HS256")).name == "ada"
-    assert "not signed by a key" in await reason(tokens, signed(SECRET + "!", "HS256"))
+    assert "not signed with a key" in await reason(tokens, signed(SECRET + "!", "HS256"))
     with pytest.raises(ValueError, match="a public key to be used as a secret"):
         JwtTokens(pem(OURS), algorithms=["ES256", "HS256"], **RULES)
 
 
 @pytest.mark.parametrize("algorithms", [["none"], [], ["ES256", "none"]])
 def test_an_algorithm_that_checks_nothing_cannot_be_chosen(algorithms: list[str]):
-    with pytest.raises(ValueError, match="must be one or more of"):
+    with pytest.raises(ValueError, match="must be either asymmetric .* or symmetric"):
         JwtTokens(pem(OURS), algorithms=algorithms, **RULES)
 
 
@@ -152,7 +152,7 @@ def test_an_algorithm_that_checks_nothing_cannot_be_chosen(algorithms: list[str]
     ("keys", "algorithm"), [("short", "HS256"), ("jwks.json", "ES256"), (pem(OURS), "HS256")]
 )
 def test_a_key_that_fits_no_algorithm_is_refused_without_being_shown(keys: str, algorithm: str):
-    with pytest.raises(ValueError, match=r"no key for|is \d+ bytes long") as caught:
+    with pytest.raises(ValueError, match=r"no usable key for|is \d+ bytes long") as caught:
         JwtTokens(keys, algorithms=[algorithm], **RULES)
     assert keys not in str(caught.value)
 
@@ -163,12 +163,12 @@ async def test_keys_in_a_file_are_rotated_by_their_ids(tmp_path: Path):
     tokens = JwtTokens(path, algorithms=["ES256"], **RULES)
     old, new = signed(name="1"), signed(OTHER, name="2")
     assert checked(tokens, old).name == "ada"
-    assert "not signed by a key" in await reason(tokens, new)
+    assert "not signed with a key" in await reason(tokens, new)
     path.write_text(json.dumps({"keys": [jwk(OTHER, "2")]}))
     assert tokens._file is not None
     tokens._file.force_check()
     assert checked(tokens, new).name == "ada"
-    assert "not signed by a key" in await reason(tokens, old)  # though it was known
+    assert "not signed with a key" in await reason(tokens, old)  # though it was known
 
 
 async def test_a_function_is_asked_for_keys_at_first_and_for_a_key_that_is_new():
@@ -184,7 +184,7 @@ async def test_a_function_is_asked_for_keys_at_first_and_for_a_key_that_is_new()
     assert checked(tokens, signed(name="1", sub="bob")).name == "bob"
     keys.append(jwk(OTHER, "2"))
     new = signed(OTHER, name="2")
-    assert "not signed by a key" in await reason(tokens, new)  # it was asked just now
+    assert "not signed with a key" in await reason(tokens, new)  # it was asked just now
     tokens._fetched_at = tokens._requested_at = loop.time() - 11
     assert (await checked(tokens, new)).name == "ada"
     assert len(asked) == 2
@@ -242,8 +242,8 @@ async def test_further_claims_are_required():
     good: dict[str, Any] = {"token_use": "access", "client_id": "app", "scope": "read write"}
     assert checked(tokens, signed(**good)).name == "ada"
     assert "claim 'token_use' has a value" in await reason(tokens, signed(**good | {"token_use": "acc"}))
-    assert "lacks the claim 'client_id'" in await reason(tokens, signed(**good | {"client_id": None}))
-    with pytest.raises(TypeError, match=r"claims\['client_id'\] is None"):
+    assert "missing the 'client_id' claim" in await reason(tokens, signed(**good | {"client_id": None}))
+    with pytest.raises(TypeError, match=r"claims\['client_id'\] must be a string, .* got None"):
         JwtTokens(pem(OURS), algorithms=["ES256"], claims={"client_id": None}, **RULES)
 
 
@@ -271,9 +271,9 @@ async def test_fetched_keys_that_cannot_be_used_are_explained(caplog: pytest.Log
     async def fetch() -> Any:
         return {"keys": []}
 
-    with pytest.raises(rpcfw.RpcError, match="there is no key for ES256"):
+    with pytest.raises(rpcfw.RpcError, match="no usable key for ES256"):
         await admitted(Login(JwtTokens(fetch, algorithms=["ES256"], **RULES)), signed())
-    assert "there is no key for ES256" in caplog.text
+    assert "no usable key for ES256" in caplog.text
 
 
 async def test_unusable_keys_of_a_set_are_ignored(caplog: pytest.LogCaptureFixture):
@@ -308,7 +308,7 @@ async def test_a_token_is_accepted_by_any_of_several_verifiers():
         assert (await admitted(login, token)).name == "ada"
     assert (await admitted(login, "opaque")).name == "guest"
     for token, message in [
-        (signed(iss="https://staff.shop"), "not signed by a key"),
+        (signed(iss="https://staff.shop"), "not signed with a key"),
         (signed(iss="https://evil.shop"), "does not trust"),
         (signed(SECRET, "HS256", exp=1), "has expired"),
     ]:
@@ -327,7 +327,7 @@ async def test_keys_are_read_from_certificates_but_not_from_their_authorities():
         tokens = JwtTokens(keys, algorithms=["ES256"], **RULES)
         assert checked(tokens, signed(leaf.private_key_pem.bytes(), name="1")).name == "ada"
         assert "not signed" in await reason(tokens, signed(authority.private_key_pem.bytes(), name="1"))
-        with pytest.raises(ValueError, match="no key for HS256"):
+        with pytest.raises(ValueError, match="no usable key for HS256"):
             JwtTokens(keys, algorithms=["HS256"], **RULES)
 
 
@@ -354,8 +354,8 @@ async def test_a_binary_secret_file_is_used_as_it_is(tmp_path: Path, secret: byt
     ("text", "cause"),
     [
         ("\n", "the file is empty"),
-        ('// our keys\n{"keys": [{"kty": "oct", "k": "c2VjcmV0"}]}', "line 1: .*leave out the comment"),
-        ('{"keys": [{"kty": "oct"}]}', "malformed or for another algorithm"),
+        ('// our keys\n{"keys": [{"kty": "oct", "k": "c2VjcmV0"}]}', "line 1: .*remove the comment"),
+        ('{"keys": [{"kty": "oct"}]}', "malformed or uses another algorithm"),
     ],
 )
 def test_an_unusable_key_file_is_rejected_with_the_cause(tmp_path: Path, text: str, cause: str):

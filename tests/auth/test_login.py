@@ -253,8 +253,8 @@ async def test_tokens_in_a_file_count_from_when_it_changes(tmp_path: Path):
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        ("{'a", "line 1 is not JSON"),
-        ('{"hunter2": "ada"}', "must be an object such as"),
+        ("{'a", "invalid JSON on line 1"),
+        ('{"hunter2": "ada"}', "must contain a JSON object such as"),
         ('{"": {"name": "a"}}', "empty"),
     ],
 )

@@ -44,5 +44,5 @@ def test_a_principal_without_a_name_counts_as_none():
 
 
 def test_one_role_given_as_text_is_refused_since_it_would_be_its_letters():
-    with pytest.raises(TypeError, match=r"write roles=\{'admin'\}"):
+    with pytest.raises(TypeError, match=r"use roles=\{'admin'\}"):
         rpcfw.Principal("ada", "admin")

@@ -171,7 +171,7 @@ async def test_a_call_ends_with_its_deadline_and_with_its_client() -> None:
         async with Peer(protocol) as peer:
             answer = await peer.ask("shop.Orders/wait", timeout_s=1.0)  # time for it to begin
             assert (
-                "DEADLINE_EXCEEDED: shop.Orders/wait: the handler was cancelled at its deadline"
+                "DEADLINE_EXCEEDED: shop.Orders/wait: the handler was cancelled because the deadline was exceeded"
                 in answer["error"]
             )
             assert [await orders.diary.get() for _ in range(2)] == ["begun", "cancelled"]

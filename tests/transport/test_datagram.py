@@ -84,7 +84,7 @@ async def test_a_datagram_arrives_whole_and_is_answered(host: str, post: Post) -
 
 async def test_a_datagram_too_long_is_refused_before_it_is_sent(post: Post) -> None:
     listener, link = await post.listen(), await post.connect()
-    said = rf"{listener.endpoint.address}: a datagram carries at most 65507 bytes, got 65508; .* tcp://"
+    said = rf"{listener.endpoint.address}: a datagram must be at most 65507 bytes, got 65508; .* tcp://"
     with pytest.raises(RpcError, match=said) as caught:
         link.send(bytes(MAX_DATAGRAM_BYTES + 1))
     assert (caught.value.code, caught.value.executed) == (Code.INVALID_ARGUMENT, False)
@@ -125,7 +125,7 @@ async def test_processes_may_share_a_port_when_both_ask_for_it(post: Post) -> No
 
 async def test_a_name_that_cannot_be_a_name_says_so() -> None:
     impossible = Endpoint.parse(f"udp://{'a' * 70}:1")
-    said = r"the host name cannot be looked up .*; check the spelling"
+    said = r"invalid host name .*; check the spelling"
     with pytest.raises(RpcError, match=said):
         await DatagramTransport().connect(impossible, Mailbox)
     with pytest.raises(OSError, match=said):

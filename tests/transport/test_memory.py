@@ -29,7 +29,7 @@ async def test_names_belong_to_the_transport_object(meet: Meet) -> None:
 async def test_a_taken_name_says_what_to_do(meet: Meet) -> None:
     transport = MemoryTransport()
     await meet(transport, "mem://shop").listen()
-    with pytest.raises(OSError, match="close the listener of that name, or choose another name"):
+    with pytest.raises(OSError, match="close the existing listener, or choose another name"):
         await transport.listen(SHOP, Recorder)
 
 
@@ -75,7 +75,7 @@ async def test_an_empty_buffer_breaks_the_link_as_with_sockets(meet: Meet) -> No
     link_of(client).write(b"x")
     assert isinstance(await server.lost, RuntimeError)
     assert isinstance(await client.lost, ConnectionResetError)
-    assert reports == ["the receiver of a link failed"]
+    assert reports == ["the protocol failed to process received data"]
 
 
 async def test_an_abort_is_a_reset_for_the_peer(meet: Meet) -> None:
@@ -99,7 +99,7 @@ async def test_a_server_whose_receiver_cannot_be_made_resets_the_client() -> Non
     client = Recorder()
     await transport.connect(SHOP, lambda: client)
     assert isinstance(await client.lost, ConnectionResetError)
-    assert reports == ["the receiver of an accepted link failed"]
+    assert reports == ["failed to create the protocol for an accepted connection"]
     listener.close()
 
 
@@ -143,7 +143,7 @@ async def test_a_pause_that_fails_is_reported_and_harms_nobody(meet: Meet) -> No
     link.set_write_buffer_limits(high=1)
     link.write(b"all of it")
     assert await server.until_received(9) == b"all of it"
-    assert reports == ["pause_writing() of a link's receiver failed"]
+    assert reports == ["protocol.pause_writing() failed"]
 
 
 async def test_a_link_between_two_loops_is_refused(meet: Meet) -> None:
@@ -152,7 +152,7 @@ async def test_a_link_between_two_loops_is_refused(meet: Meet) -> None:
     errors: list[RpcError] = []
 
     def connect_from_another_loop() -> None:
-        with pytest.raises(RpcError, match="another event loop: use tcp:// or unix://") as caught:
+        with pytest.raises(RpcError, match="a different event loop; use tcp:// or unix://") as caught:
             asyncio.run(transport.connect(SHOP, asyncio.BufferedProtocol))
         errors.append(caught.value)
 

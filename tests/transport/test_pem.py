@@ -30,10 +30,10 @@ FORMS: dict[str, Save] = {
 BROKEN: list[tuple[Save, str]] = [
     (
         lambda pem: ssl.PEM_cert_to_DER_cert(pem.decode()),
-        "is binary, DER or PKCS #12: convert it to PEM with openssl",
+        "is in a binary format (DER or PKCS #12); convert it to PEM with openssl",
     ),
     (lambda pem: b"\n", "is empty"),
-    (lambda pem: b"subject: CN=x\n", "has no line that begins with -----BEGIN : it must be PEM"),
+    (lambda pem: b"subject: CN=x\n", "is not a PEM file: no line starts with '-----BEGIN '"),
 ]
 
 
@@ -57,7 +57,7 @@ def test_certificates_and_keys_are_read_in_utf_16(
     assert is_own_root(certificate)
     options = {"ca": str(certificate), "cert": str(certificate), "key": str(key)}
     assert len(tls_context("etcd://127.0.0.1", options).get_ca_certs()) == 1
-    with pytest.raises(ValueError, match=r"save ca=.*cert\.pem as UTF-8"):
+    with pytest.raises(ValueError, match=r"ca=.*cert\.pem.*; save the files as UTF-8"):
         RedisRegistry.from_url(f"rediss://127.0.0.1?ca={certificate}")
 
 
@@ -66,7 +66,7 @@ def test_a_file_that_is_no_pem_is_told_with_the_cause(tmp_path: Path, save: Save
     path = tmp_path / "x.pem"
     path.write_bytes(save(trustme.CA().cert_pem.bytes()))
     for config, side in ((TlsConfig(ca=path), "client"), (TlsConfig(certificate=path), "server")):
-        with pytest.raises(OSError, match="cannot use") as caught:
+        with pytest.raises(OSError, match="failed to load") as caught:
             FollowingContext(config, side)
         assert f"{path} {cause}" in str(caught.value)
 

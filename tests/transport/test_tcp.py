@@ -187,7 +187,7 @@ async def test_links_are_accepted_again_once_there_are_descriptors(
     assert await server.until_received(1) == b"x"
     assert not refusals
     assert caplog.messages == [
-        "cannot accept clients: Too many open files; raise `ulimit -n`, or reduce the number of clients"
+        "cannot accept connections: Too many open files; raise `ulimit -n`, or reduce the number of clients"
     ]
     accepting.close()
     link_of(client).close()
@@ -196,7 +196,7 @@ async def test_links_are_accepted_again_once_there_are_descriptors(
 
 async def test_an_address_of_another_host_cannot_be_listened_on() -> None:
     elsewhere = Endpoint.parse("tcp://192.0.2.1:0")
-    with pytest.raises(OSError, match="not an address of this host") as caught:
+    with pytest.raises(OSError, match="not assigned to this host") as caught:
         await TcpTransport().listen(elsewhere, Recorder)
     assert caught.value.errno == errno.EADDRNOTAVAIL
 
@@ -213,7 +213,7 @@ async def test_processes_may_share_a_port_when_both_ask_for_it(meet: Meet) -> No
 
 async def test_a_connect_that_nobody_answers_ends_in_time(full: Endpoint) -> None:
     client = Recorder()
-    with pytest.raises(RpcError, match=r"no answer within 0\.02 s; check the address, and that no firewall"):
+    with pytest.raises(RpcError, match=r"timed out after 0\.02 s; check the address, and that no firewall"):
         await TcpTransport(connect_timeout_s=0.02).connect(full, lambda: client)
     assert client.link is None
 
@@ -264,7 +264,7 @@ async def test_a_name_that_does_not_resolve_says_so(monkeypatch: pytest.MonkeyPa
 
 async def test_a_name_that_cannot_be_a_name_says_so() -> None:
     impossible = Endpoint.parse(f"tcp://{'a' * 70}:1")
-    said = r"the host name cannot be looked up .*; check the spelling"
+    said = r"invalid host name .*; check the spelling"
     with pytest.raises(RpcError, match=said):
         await TcpTransport().connect(impossible, Recorder)
     with pytest.raises(OSError, match=said):

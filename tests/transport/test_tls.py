@@ -118,14 +118,14 @@ async def test_a_client_refuses_a_server_of_another_authority(
     other = write_certificate(trustme.CA(), tmp_path, "other")
     with pytest.raises(
         RpcError,
-        match=r"certificate was refused: .*; specify the root certificate that signed it with TlsConfig",
+        match=r"certificate was rejected: .*; specify the CA certificate with TlsConfig",
     ) as caught:
         await TlsTransport(trusting(other)).connect(endpoint, Recorder)
     assert caught.value.code is Code.UNAVAILABLE
-    with pytest.raises(RpcError, match=r"specify the root certificate that signed it with TlsConfig"):
+    with pytest.raises(RpcError, match=r"specify the CA certificate with TlsConfig"):
         await TlsTransport(TlsConfig()).connect(endpoint, Recorder)  # the system's roots
     with pytest.raises(
-        RpcError, match=r"with ca= in its URL; if the address comes from a registry.* TlsTransport\("
+        RpcError, match=r"with ca= in the URL; if the address comes from a registry.* TlsTransport\("
     ):
         await TlsTransport().connect(endpoint, Recorder)
 
@@ -259,7 +259,7 @@ async def test_labels_do_not_change_whom_a_configured_transport_trusts(
     endpoint = await meeting.listen()
     labels = MappingProxyType({"ca": str(false_server.ca), "hostname": "localhost"})
     false_endpoint = dataclasses.replace(endpoint, labels=labels)
-    with pytest.raises(RpcError, match="certificate was refused"):
+    with pytest.raises(RpcError, match="certificate was rejected"):
         await TlsTransport(trusting(server)).connect(false_endpoint, Recorder)
 
 
@@ -272,7 +272,7 @@ async def test_a_server_that_does_not_speak_tls_is_told_by_name(meet: Meet, serv
     talker = Talker()
     listener = await TcpTransport().listen(Endpoint.parse("tcp://127.0.0.1:0"), lambda: talker)
     endpoint = dataclasses.replace(listener.endpoint, scheme="tls")
-    with pytest.raises(RpcError, match="without TLS the address starts with tcp://") as caught:
+    with pytest.raises(RpcError, match="to connect without TLS, use a tcp:// address") as caught:
         await TlsTransport(trusting(server)).connect(endpoint, Recorder)
     assert isinstance(caught.value.__cause__, ssl.SSLError)
     await talker.lost
@@ -287,7 +287,7 @@ async def test_a_server_that_hangs_up_in_the_handshake_is_told_so(server: TlsCon
     curt = Curt()
     listener = await TcpTransport().listen(Endpoint.parse("tcp://127.0.0.1:0"), lambda: curt)
     endpoint = dataclasses.replace(listener.endpoint, scheme="tls")
-    said = "the server closed the connection during the TLS handshake; check that the server speaks TLS"
+    said = "the server closed the connection during the TLS handshake; check that the server uses TLS"
     with pytest.raises(RpcError, match=said):
         await TlsTransport(trusting(server)).connect(endpoint, Recorder)
     await curt.lost
@@ -306,7 +306,7 @@ async def test_a_server_silent_in_the_handshake_ends_the_connect_in_time(server:
     endpoint = dataclasses.replace(listener.endpoint, scheme="tls")
     client = Recorder()
     transport = TlsTransport(trusting(server), connect_timeout_s=0.02)
-    with pytest.raises(RpcError, match=r"no answer within 0\.02 s") as caught:
+    with pytest.raises(RpcError, match=r"timed out after 0\.02 s") as caught:
         await transport.connect(endpoint, lambda: client)
     assert caught.value.code is Code.UNAVAILABLE
     assert client.link is None
@@ -343,8 +343,8 @@ async def test_files_that_cannot_be_used_are_told_by_name(server: TlsConfig, tmp
     broken.write_text("not a certificate")
     for config, said in (
         (dataclasses.replace(server, key=missing), f"cannot read {missing}: No such file"),
-        (dataclasses.replace(server, certificate=broken), f"cannot use certificate {broken} with key"),
-        (dataclasses.replace(server, ca=broken), f"cannot use roots {broken}"),
+        (dataclasses.replace(server, certificate=broken), f"failed to load certificate {broken} with key"),
+        (dataclasses.replace(server, ca=broken), f"failed to load CA certificates from {broken}"),
     ):
         with pytest.raises(OSError, match=f"cannot listen on tls://127.0.0.1:0: {said}"):
             await TlsTransport(config).listen(listen_at, Recorder)
@@ -385,7 +385,7 @@ async def test_settings_that_cannot_be_meant_are_refused() -> None:
         TlsConfig.from_endpoint(Endpoint.parse("tls://h:1?verify_client=maybe"))
     with pytest.raises(ValueError, match=r"tls://h:1: key='k' requires a certificate"):
         TlsConfig.from_endpoint(Endpoint.parse("tls://h:1?key=k"))
-    with pytest.raises(ValueError, match="a TLS server needs a certificate: set cert= and key="):
+    with pytest.raises(ValueError, match="a TLS server requires a certificate: set cert= and key="):
         await TlsTransport().listen(Endpoint.parse(ANY_PORT), Recorder)
     with pytest.raises(RpcError, match="tls://h:1: verify_client='maybe'") as caught:
         await TlsTransport().connect(Endpoint.parse("tls://h:1?verify_client=maybe"), Recorder)
@@ -436,7 +436,7 @@ def test_a_server_that_has_roots_and_asks_no_client_says_so(server, caplog):
     FollowingContext(mutual(server), "server")
     assert not caplog.records
     FollowingContext(server, "server")
-    assert "no client is asked for a certificate: add verify_client=1" in caplog.text
+    assert "client certificates are not requested; add verify_client=1" in caplog.text
 
 
 @pytest.mark.parametrize(

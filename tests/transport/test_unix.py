@@ -90,14 +90,14 @@ async def test_the_permissions_of_the_file_can_be_chosen(meet: Meet, path: Path)
         assert permissions() == mode
         listener.close()
     for label in ("rw-rw----", "888", "7777", "-1"):
-        with pytest.raises(ValueError, match=f"mode='{label}' must be permissions in octal, such as 660"):
+        with pytest.raises(ValueError, match=f"mode must be an octal file mode such as 660, got '{label}'"):
             await UnixTransport().listen(Endpoint.parse(f"{endpoint}?mode={label}"), Recorder)
     assert not exists(path)
 
 
 async def test_a_missing_folder_is_named_with_the_fix(tmp_path: Path) -> None:
     endpoint = Endpoint.parse(f"unix://{tmp_path}/missing/shop.sock")
-    with pytest.raises(OSError, match="no such file or directory; the folder does not exist: create it"):
+    with pytest.raises(OSError, match="no such file or directory; the directory does not exist: create it"):
         await UnixTransport().listen(endpoint, Recorder)
 
 
@@ -136,7 +136,7 @@ async def test_a_server_that_accepts_too_slowly_is_an_error_and_not_a_dead_link(
         waiting.connect(str(path))
         client = Recorder()
         with pytest.raises(
-            RpcError, match="the server is not accepting connections fast enough: raise its backlog"
+            RpcError, match="the server is not accepting connections fast enough: increase its backlog"
         ) as caught:
             await UnixTransport().connect(Endpoint.parse(f"unix://{path}"), lambda: client)
         assert caught.value.code is Code.UNAVAILABLE

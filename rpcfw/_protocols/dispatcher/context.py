@@ -108,7 +108,7 @@ class ServerContext(msgspec.Struct, kw_only=True, eq=False):
             self.observation.reply_bytes += size
 
     async def until_sent(self) -> None:
-        """Wait until a large reply has been sent. The reply counts against the memory budget until then."""
+        """Wait until a large reply has been sent, so that the memory reserved for it can be released."""
 
     def finish(self) -> None:
         """Release the call's resources. Called after the handler has ended, or if it never started."""

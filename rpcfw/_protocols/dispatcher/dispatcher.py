@@ -1,7 +1,7 @@
 """Runs a server's calls and manages their limits, tasks, deadlines, cancellation, memory and counters.
 
 The dispatcher is independent of frames and connections. `Dispatcher.run` runs every call except the small unary calls
-that the compiled core handles. The dispatcher also completes those calls, unless they return a small result.
+that the C extension handles. If such a call fails or returns a large result, the dispatcher completes it.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from rpcfw._protocols.dispatcher.tasks import HandlerTask, drop, has_begun, task
 from rpcfw.errors import Code, RpcError
 
 Read = Callable[[ServedMethod], Sequence[Any]]
-"""Returns the arguments for a method in signature order. If it raises, the call is rejected."""
+"""A function that returns a call's arguments in signature order. If the function raises, the call is rejected."""
 
 
 class Dispatcher(Counts):
@@ -95,7 +95,7 @@ class Dispatcher(Counts):
         timeout_s: float | None = None,
         metadata: Metadata | bytes = NO_METADATA,
     ) -> Task[None] | None:
-        """Start a call, or reject it. In both cases the outcome is sent through `context`.
+        """Start a task that runs a call's handler, or reject the call. The result or error is sent through `context`.
 
         Args:
             context: a new context for this call.
@@ -148,7 +148,9 @@ class Dispatcher(Counts):
         return task
 
     def cancel(self, context: ServerContext, *, insist: bool = False) -> None:
-        """Cancel a call's handler. Repeated calls are ignored, so that the handler's cleanup is not interrupted.
+        """Cancel the task that runs a call's handler.
+
+        By default, a handler is cancelled only once, so that its cleanup is not interrupted.
 
         Args:
             context: the call's context. The call may already have ended.
@@ -165,7 +167,7 @@ class Dispatcher(Counts):
             task.cancel()
 
     def hold(self, context: ServerContext, size: int) -> None:
-        """Count a large message against the server's memory budget until its call ends.
+        """Reserve `size` bytes of the server's memory budget for a large message. They are released when the call ends.
 
         Raises:
             RpcError: RESOURCE_EXHAUSTED if the budget has too little memory left.
@@ -177,7 +179,7 @@ class Dispatcher(Counts):
     def start(self) -> None:
         """Create the timer that enforces call deadlines. Called when the server starts listening.
 
-        The timer uses the server's context variables rather than those of a call.
+        Creating the timer here prevents it from inheriting the context variables of the first call.
         """
         self._timers()
 
@@ -192,7 +194,10 @@ class Dispatcher(Counts):
             await asyncio.wait([context.task for context in self._calls.values() if context.task])
 
     def cut_off(self) -> None:
-        """Cancel all calls started by `dispatch` when the grace period ends. Their callers receive UNAVAILABLE."""
+        """Cancel all running calls at the end of the shutdown grace period.
+
+        This applies to the calls started by `dispatch`. Their clients receive an UNAVAILABLE error.
+        """
         self.stopped = True
         for context in list(self._calls.values()):
             self.cancel(context, insist=True)
@@ -219,7 +224,7 @@ class Dispatcher(Counts):
         error: RpcError,
         send: Callable[[RpcError], None],
     ) -> None:
-        """Reject a request with `error`, or with an authentication error if the caller may not see the reason.
+        """Reject a request with `error`. Unauthorized callers get an authentication error if `error` exposes the API.
 
         `asked` is the requested method, or the requested name if no such method exists. Observers receive the same
         error as the caller.
@@ -238,14 +243,15 @@ class Dispatcher(Counts):
 
     def overload(self) -> RpcError:
         """Return the error that rejects a call because the server is already running `max_running` handlers."""
-        what = f"{self.max_running:,} handlers are running, which is this server's limit"
+        what = f"the server has reached its limit of {self.max_running:,} concurrent calls"
         return _refusal(f"{what}; try again later or use another server")
 
     def no_memory(self) -> RpcError:
         """Return the error for a message that exceeds the server's memory budget."""
         budget = self.budget
         return _refusal(
-            f"large messages hold {budget.used:,} of the {budget.limit:,} bytes allowed on this server; try again later"
+            "the server does not have enough memory for this message "
+            f"({budget.used:,} of {budget.limit:,} bytes in use); try again later"
         )
 
     def observe(self, context: ServerContext, call: Call) -> None:
@@ -286,7 +292,7 @@ class Dispatcher(Counts):
             self.finish(context)
 
     def failed(self, context: ServerContext, method: ServedMethod, error: BaseException) -> bool:
-        """Send a handler's exception to the caller. Returns whether the exception must be re-raised."""
+        """Send an error reply for an exception raised by a handler. Return True if the exception must be re-raised."""
         is_refused = method.guarded and not context.begun and is_refusal(error)
         self.refused += is_refused
         is_refused = is_refused or is_redirect(error)
@@ -295,7 +301,7 @@ class Dispatcher(Counts):
         if is_refused and isinstance(error, RpcError):
             answer: Exception = outward(method.spec.path, error, error, dev=self.dev)
         elif is_late:
-            message = f"{method.spec.path}: the handler was cancelled at its deadline"
+            message = f"{method.spec.path}: the handler was cancelled because the deadline was exceeded"
             answer = RpcError(Code.DEADLINE_EXCEEDED, message, executed=True)
         elif self.stopped and isinstance(error, asyncio.CancelledError):
             answer = RpcError(
@@ -362,7 +368,8 @@ class Dispatcher(Counts):
         limit = self.settings.max_metadata_bytes
         if len(packed) > limit:
             raise RpcError(
-                Code.RESOURCE_EXHAUSTED, f"metadata of {len(packed):,} bytes is over the limit of {limit:,}"
+                Code.RESOURCE_EXHAUSTED,
+                f"the metadata is {len(packed):,} bytes, which exceeds the limit of {limit:,} bytes",
             )
         return packed
 

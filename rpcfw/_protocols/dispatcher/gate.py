@@ -14,17 +14,17 @@ from rpcfw._core.call import Call
 from rpcfw.errors import Code, RpcError
 
 Admit = Callable[[Call], Awaitable[Any]]
-"""Raises RpcError if the caller may not make the call. Authentication middleware provides this as `admit`."""
+"""The type of an authentication middleware's `admit` method, which raises RpcError if a call is not authorized."""
 
 _REVEALING_CODES: Final = (Code.INVALID_ARGUMENT, Code.UNIMPLEMENTED)
 """The error codes that reveal information about the server's methods."""
-_MAX_ASKED: Final = 1000
+_MAX_CHECKS: Final = 1000
 """The maximum number of concurrent authentication checks."""
-_PATIENCE_S: Final = 10.0
+_AUTH_TIMEOUT_S: Final = 10.0
 
 
 class Gate:
-    """Authenticates a caller before revealing why its request was rejected, since the reason may expose the API.
+    """Hides "unknown method" and "invalid argument" errors from unauthorized callers, because they expose the API.
 
     Args:
         middleware: the server's middleware. The first one that has an `admit` method is used.
@@ -34,7 +34,7 @@ class Gate:
         self._admit: Admit | None = next(
             (wrap.admit for wrap in middleware if callable(getattr(wrap, "admit", None))), None
         )
-        self._asked: set[asyncio.Task[RpcError]] = set()
+        self._checks: set[asyncio.Task[RpcError]] = set()
 
     def is_open_to(self, error: RpcError) -> bool:
         """Return whether an error is safe to send without authenticating the caller first."""
@@ -48,17 +48,17 @@ class Gate:
             error: an error for which `is_open_to` returns False.
             send: the function that sends the error. It is called exactly once, possibly before this method returns.
         """
-        if len(self._asked) >= _MAX_ASKED:
+        if len(self._checks) >= _MAX_CHECKS:
             busy = "too many rejected requests are waiting for authentication; try again later"
             send(RpcError(Code.RESOURCE_EXHAUSTED, busy, executed=False))
             return
-        task = asyncio.get_running_loop().create_task(self._ask(call, error))
-        self._asked.add(task)
+        task = asyncio.get_running_loop().create_task(self._authenticate(call, error))
+        self._checks.add(task)
 
         def answer(task: asyncio.Task[RpcError]) -> None:
-            if task not in self._asked:  # the server has stopped
+            if task not in self._checks:  # the server has stopped
                 return
-            self._asked.remove(task)
+            self._checks.remove(task)
             if task.cancelled():  # perhaps by a handler that cancels all tasks
                 send(RpcError(Code.CANCELLED, "authentication was cancelled", executed=False))
             else:
@@ -68,15 +68,15 @@ class Gate:
 
     def close(self) -> None:
         """Cancel all pending authentication checks."""
-        asked, self._asked = self._asked, set()
-        for task in asked:
+        checks, self._checks = self._checks, set()
+        for task in checks:
             task.cancel()
 
-    async def _ask(self, call: Call, error: RpcError) -> RpcError:
+    async def _authenticate(self, call: Call, error: RpcError) -> RpcError:
         """Run the authentication middleware for a rejected request, and return the error that the caller may see."""
         assert self._admit is not None
         try:
-            async with asyncio.timeout(_PATIENCE_S):
+            async with asyncio.timeout(_AUTH_TIMEOUT_S):
                 await self._admit(call)
         except RpcError as refusal:
             return refusal

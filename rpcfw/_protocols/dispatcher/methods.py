@@ -91,7 +91,7 @@ class ServedMethod:
     async def plain_items(self, result: Any) -> AsyncIterator[Any]:
         """Yield the items of a streamed result as built-in types. Wrap the iterator in `contextlib.aclosing`."""
         plan = self.codec.items_out
-        assert plan is not None, f"{self.spec.path} does not reply with a stream"
+        assert plan is not None, f"{self.spec.path} does not return a stream"
         if not hasattr(result, "__aiter__"):
             raise no_stream_error(self.codec, self.written, result)
         try:
@@ -134,7 +134,7 @@ class _Items:
 
 
 def _with_start_marker(handler: Handler) -> Handler:
-    """Wrap a handler to record that it has started. A call that middleware rejects before then counts as not run.
+    """Wrap a handler so that the server can detect whether a call reached it or was rejected by middleware.
 
     The wrapper also converts `SystemExit`, which would stop the event loop if middleware runs the handler in its own
     task.

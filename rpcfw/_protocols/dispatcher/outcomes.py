@@ -25,10 +25,10 @@ _FOR_RETRIES = ("retry_after_s", "waited_s")
 
 
 def is_refusal(error: BaseException) -> TypeGuard[RpcError]:
-    """Return whether a call that failed with this error before reaching its handler is safe to retry.
+    """Return whether an error raised by server middleware means that the call was not executed and is safe to retry.
 
-    It is not safe if middleware reports that it executed the call itself, or if a downstream call made by middleware
-    failed, because that call may have run.
+    The result is False if the middleware reports that it executed the call. It is also False if the error comes from a
+    downstream call that may have run.
     """
     if not isinstance(error, RpcError):
         return False
@@ -52,7 +52,7 @@ def caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exce
 
 
 def unreadable_exception(codec: MethodCodec, error: BaseException, problem: Exception) -> RpcError:
-    """Return the error to send for an exception whose message or fields cannot be read."""
+    """Log that a handler's exception could not be serialized, and return an INTERNAL error to send instead."""
     what = f"{codec.path} failed with {type(error).__name__}, which cannot be serialized: {type(problem).__name__}"
     logger.error("%s", what, exc_info=problem)
     return RpcError(Code.INTERNAL, what)
@@ -79,7 +79,7 @@ def _caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exc
         "%s failed: %s: %s%s", codec.path, type(error).__name__, error, how_to_declare(error), exc_info=error
     )
     if not dev:
-        message = f"{codec.path} failed with {type(error).__name__}; the server's log has the traceback"
+        message = f"{codec.path} failed with {type(error).__name__}; see the server's log for the traceback"
         return RpcError(Code.UNKNOWN, message)
     failure = RpcError(Code.UNKNOWN, f"{codec.path} failed: {type(error).__name__}: {error}")
     failure.remote_traceback = "".join(traceback.format_exception(error))
@@ -122,7 +122,7 @@ def declared_as(codec: MethodCodec, error: BaseException) -> ErrorCodec | None:
 
 
 def how_to_declare(error: BaseException) -> str:
-    """Return advice on declaring `error`, for the log, if it is a `ServiceError` that the method does not declare."""
+    """Return a log hint that shows how to add a `ServiceError` to `raises=[...]`, or "" for any other exception."""
     if not isinstance(error, ServiceError):
         return ""
     name = type(error).__name__

@@ -1,4 +1,4 @@
-"""The interface through which a server starts and stops an additional protocol."""
+"""The interface for serving RPC methods over an additional protocol, such as HTTP."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class ServerProtocol(Protocol):
         """
 
     async def drain(self) -> None:
-        """Stop listening and ask clients to send new calls elsewhere.
+        """Begin a graceful shutdown: stop accepting connections, and ask clients to send new calls to another server.
 
         The server waits for this method and then for the calls in progress. When the grace period ends, the server
         cancels this method and the remaining calls.

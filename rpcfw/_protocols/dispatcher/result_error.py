@@ -28,16 +28,16 @@ def result_error(codec: MethodCodec, handler: Handler, error: Exception, result:
     """
     plan, declared = codec.items_out or codec.result, label(codec.spec.result)
     problem = plan.encoding_error(error, result)
-    hint = "; does the method end without a `return`?" if result is None else ""
+    hint = "; is a `return` statement missing?" if result is None else ""
     _log(codec, handler, f"{problem}{hint}", declared)
-    message = f"{codec.path}: the result does not fit {declared}: {problem.summary}{hint}"
+    message = f"{codec.path}: the result does not match the declared type {declared}: {problem.summary}{hint}"
     return RpcError(Code.INTERNAL, message)
 
 
 def no_stream_error(codec: MethodCodec, handler: Handler, result: Any) -> RpcError:
     """Return the error for a streaming method that did not return an async iterator."""
     problem = (
-        f"the result must be an async iterator, not {type(result).__name__}; write `async def` with a `yield`"
+        f"the result must be an async iterator, not {type(result).__name__}; use `async def` with `yield`"
     )
     _log(codec, handler, problem, "a stream")
     return RpcError(Code.INTERNAL, f"{codec.path}: {problem}")
@@ -46,7 +46,7 @@ def no_stream_error(codec: MethodCodec, handler: Handler, result: Any) -> RpcErr
 def _log(codec: MethodCodec, handler: Handler, problem: str, declared: str) -> None:
     error = MessageError(problem)
     error.add_note(f"returned by {_source_of(handler)}")
-    logger.error("%s returned a value that does not fit %s", codec.path, declared, exc_info=error)
+    logger.error("%s returned an invalid value; expected %s", codec.path, declared, exc_info=error)
 
 
 def _source_of(handler: Any) -> str:

@@ -1,4 +1,4 @@
-"""The tasks that handlers run in."""
+"""Helpers for creating and cancelling the asyncio tasks that run request handlers."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ STARTS_AT_ONCE: Final = sys.version_info >= (3, 12)
 
 
 class HandlerTask(asyncio.Task[T]):
-    """A task that starts its handler even if it is cancelled first.
+    """An asyncio task that defers cancellation until its coroutine has started, so that `finally` blocks always run.
 
     If a task is cancelled before its first step, asyncio never enters the coroutine, so no `finally` block runs. If one
     handler cancelled all tasks, calls from the same batch would never be answered and would count as running forever.
     """
 
     def cancel(self, msg: Any | None = None) -> bool:
-        """Cancel the task. A handler that has not started is cancelled when it first suspends."""
+        """Cancel the task. If its coroutine has not started yet, cancellation is deferred until it first suspends."""
         if self.done() or has_begun(self):
             return super().cancel(msg)
         self.get_loop().call_soon(self.cancel, msg, context=self._context_to_wait_in())
@@ -50,7 +50,7 @@ if sys.version_info >= (3, 12):
     start_task: Callable[..., asyncio.Task[Any]] = functools.partial(asyncio.Task, eager_start=True)
 else:
     start_task: Callable[..., asyncio.Task[Any]] = HandlerTask
-"""Starts a handler's task. Takes the coroutine, `loop`, `name` and `context`."""
+"""A function that creates the task for a handler, given the coroutine, `loop`, `name` and `context`."""
 
 
 def may_nest() -> bool:

@@ -24,23 +24,26 @@ DEFAULT_TURNS = 64
 _MIN_FRAMES = 8
 """The minimum number of frames that a polling period must receive to count as worthwhile."""
 _SAMPLES = 32
-"""The number of waits to time in each mode before comparing their medians."""
+"""The number of latency samples to collect with and without busy polling before comparing their medians."""
 _FEWEST_SAMPLES = 8
 _MAX_TIME_RATIO = 0.8
-"""Polling keeps a core busy, so it must reduce the wait time to less than this fraction."""
+"""Busy polling is only used if the wait time with polling is less than this fraction of the time without it."""
 _MOST_WORK = 1.3
 """The maximum CPU time per frame with polling, as a multiple of the time without it."""
 _COMPARED_EVERY = 16_384
-"""The number of frames after which polling is compared with sleeping again."""
+"""The number of frames after which latency is measured again with and without busy polling."""
 _FIRST_PAUSE, _LONGEST_PAUSE = 64, 65_536
-"""The number of writes before polling is tried again. It doubles each time that polling does not help."""
+"""The initial and maximum number of writes between busy polling attempts. The interval doubles after each failure."""
 _LONG_YIELD_S = 10e-6
-"""A longer yield means that another process wants the core. An uncontended yield takes a tenth of this."""
+"""If `os.sched_yield` takes longer than this, another process is using the CPU. It normally takes 1 microsecond."""
 _LARGE_FOLD = 4
 _LARGE_WRITES = 8
 """Polling lasts `_LARGE_FOLD` times longer during large messages, and for `_LARGE_WRITES` writes after them."""
 _MAX_LONG_YIELDS, _FORGOTTEN_EVERY = 3, 32
-"""The number of long yields that stop polling (an interrupt may cause one), and the frames between count resets."""
+"""The number of slow `os.sched_yield` calls that stop polling, and the number of frames between resets of that count.
+
+A single slow call is tolerated, because an interrupt may have caused it.
+"""
 
 
 def _no_yield() -> None:
@@ -79,7 +82,7 @@ class _Record:
             self.work_asleep_s, self.work_from = now - self.work_from, now
 
     def is_worth_it(self) -> bool:
-        """Return whether polling shortens waits at little extra CPU cost.
+        """Return whether busy polling reduces latency without using much more CPU time.
 
         Returns True if there are not enough samples yet.
         """
@@ -130,7 +133,7 @@ class BusyPoller(PollPause):
 
     def __init__(self, turns: int) -> None:
         if turns < 0:
-            raise ValueError(f"busy_poll_turns={turns} must be 0 or more; 0 disables polling")
+            raise ValueError(f"busy_poll_turns must be non-negative, got {turns}; use 0 to disable polling")
         self._turns = turns
         self.left = 0 if turns else sys.maxsize
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -150,7 +153,7 @@ class BusyPoller(PollPause):
         self._charged = self._small  # the record of the current polling period
 
     def expect(self) -> None:
-        """Tell the poller that data was written to a socket, so that it can start polling for the response."""
+        """Record that data was written to a socket, and start busy polling for the response if that reduces latency."""
         if self.left:
             self.left -= 1
             return
@@ -186,7 +189,7 @@ class BusyPoller(PollPause):
             self._loop.call_soon(self._turn, context=self._context)
 
     def large(self) -> None:
-        """Record that part of a large message was written or read, so the next frame is expected to take longer."""
+        """Extend the busy polling period, because a large message is being sent or received."""
         if not self._turns:
             return
         self._record.pause += self.left
@@ -196,7 +199,7 @@ class BusyPoller(PollPause):
         self._left = self._limit
 
     def heard(self) -> None:
-        """Tell the poller that data has arrived from the peer, which ends the current wait."""
+        """Record that data was received from the peer, and measure the time since the last write."""
         if self._written_at:
             self._time_wait()
         if self._active:

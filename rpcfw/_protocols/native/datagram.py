@@ -103,7 +103,8 @@ class DatagramChannel:
         if not spec.oneway:
             raise RpcError(
                 Code.UNIMPLEMENTED,
-                f"{spec.path} expects a reply, but {self.endpoint.address} carries one-way calls only; use tcp://",
+                f"{spec.path} expects a reply, but {self.endpoint.address} supports only one-way calls; "
+                "use tcp:// instead",
                 executed=False,
             )
         link = await self._opened()
@@ -157,18 +158,20 @@ class DatagramServer(asyncio.DatagramProtocol):
             self._take(data, addr)
         except (ProtocolError, RpcError) as error:
             self._dispatcher.refused += 1
-            logger.debug("datagram from %s refused: %s", addr, error)
+            logger.debug("datagram from %s rejected: %s", addr, error)
 
     def error_received(self, exc: Exception) -> None:
         logger.debug("datagram not delivered: %s", exc)
 
     def _take(self, data: bytes, addr: Any) -> None:
         if len(data) < HEADER_BYTES:
-            raise ProtocolError(f"a datagram of {len(data)} bytes is shorter than a header")
+            raise ProtocolError(
+                f"datagram too short: expected at least {HEADER_BYTES} bytes, got {len(data)}"
+            )
         length, kind, flags, _, _, extra = HEADER.unpack_from(data)
         if length != len(data) - HEADER_BYTES:
             raise ProtocolError(
-                f"a datagram must hold exactly one frame, but has {len(data)} bytes while its header declares {length}"
+                f"invalid datagram length: expected a body of {length} bytes, got {len(data) - HEADER_BYTES}"
             )
         if kind == PING:
             assert self._transport is not None
@@ -186,7 +189,7 @@ class DatagramServer(asyncio.DatagramProtocol):
 
         def read(method: ServedMethod) -> Any:
             if not method.spec.oneway:
-                message = f"{method.spec.path} expects a reply, but datagrams carry one-way calls only"
+                message = f"{method.spec.path} expects a reply, but UDP supports only one-way calls"
                 raise RpcError(Code.UNIMPLEMENTED, message)
             if self._dispatcher.draining:
                 raise RpcError(Code.RESOURCE_EXHAUSTED, "the server is not accepting new calls")
@@ -239,7 +242,7 @@ class _Datagram(ServerContext):
         return f"{address[0]}:{address[1]}" if isinstance(address, tuple) else str(address)
 
     def set_reply_metadata(self, metadata: Metadata) -> None:
-        raise RpcError(Code.FAILED_PRECONDITION, "a one-way call has no reply to carry metadata")
+        raise RpcError(Code.FAILED_PRECONDITION, "cannot set reply metadata on a one-way call")
 
     async def reply(self, method: ServedMethod, result: Any) -> None:
         pass
@@ -247,6 +250,6 @@ class _Datagram(ServerContext):
     def fail(self, method: ServedMethod | None, error: Exception, *, refused: bool) -> None:
         path = method.spec.path if method is not None else "a call"
         if refused:
-            logger.debug("%s in a datagram from %s was refused: %s", path, self.peer, error)
+            logger.debug("%s in a datagram from %s was rejected: %s", path, self.peer, error)
         elif not isinstance(error, RpcError) or error.executed:  # otherwise it was logged already
             logger.error("%s failed: %s: %s", path, type(error).__name__, error, exc_info=error)

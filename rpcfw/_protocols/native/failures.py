@@ -47,7 +47,7 @@ def unpack_failure(codec: MethodCodec, body: bytes | memoryview, *, refused: boo
     try:
         check_containers(body, _MAX_CONTAINERS)
     except ContainersError as problem:
-        message = f"{codec.path}: its error cannot be read: {problem}"
+        message = f"{codec.path}: failed to decode the error reply: {problem}"
         return RpcError(Code.INTERNAL, message, origin=Origin.CONNECTION, executed=not refused)
     name, fields = _declared(body)
     declared = codec.errors.get(name)
@@ -55,7 +55,7 @@ def unpack_failure(codec: MethodCodec, body: bytes | memoryview, *, refused: boo
         try:
             return declared.decode(fields)
         except MessageError as problem:
-            message = f"{codec.path}: its declared error {name} cannot be read: {problem}"
+            message = f"{codec.path}: failed to decode the {name} error sent by the server: {problem}"
             return RpcError(Code.INTERNAL, message, origin=Origin.CONNECTION, executed=True)
     error = unpack_error(body)
     error.executed = not refused

@@ -24,13 +24,16 @@ from rpcfw.transport import Link, vectored_write
 
 _MAX_JOINED = 64
 _SIMILAR = 4
-"""With only unary calls, neither side sends more than this multiple of the other side's frames."""
+"""The maximum ratio between sent and received frames for unary calls. A higher ratio indicates streaming traffic."""
 COPIED_BYTES = 16 * 1024
 """Bodies below this size are copied into one buffer. Larger ones are passed to the link without copying."""
 _CHUNKS_PER_TURN = 4
-"""The maximum number of chunks per loop iteration. They share one write if the link has kept up with that before."""
+"""The maximum number of chunks to write per event loop iteration.
+
+The chunks are combined into one write if earlier writes did not fill the transport's buffer.
+"""
 _LARGEST_FRAME_BYTES = 256 * 1024
-"""Larger messages are chunked even if the peer accepts larger frames, so that they do not delay other calls."""
+"""The maximum size of an outgoing frame. Larger messages are split into chunks so as not to delay other calls."""
 _pack = HEADER.pack
 
 _Header = tuple[int, int, int, int, int]
@@ -117,7 +120,7 @@ class FrameWriter(WriteBatcher):
             self.schedule()
 
     def expect(self, frames: int, *, alone: bool = True) -> None:
-        """Choose the write batch size after reading `frames` frames, assuming that about as many will be sent soon.
+        """Adjust how many outgoing frames are batched per write, based on the number of frames just received.
 
         If several connections are in use, each writes once per loop iteration. The other connections keep both sides
         busy, and extra writes would cost more than the calls. A client detects this through its `WritePacer`. A server
@@ -163,7 +166,10 @@ class FrameWriter(WriteBatcher):
             await waiter
 
     def is_sending(self, stream: int) -> bool:
-        """Return whether a large message is being sent on a stream. If so, the stream's other frames must wait."""
+        """Return whether a chunked message is still being sent on a stream.
+
+        No other frame may be sent on that stream until the message is complete.
+        """
         return stream in self._bulk_of
 
     async def sent(self, stream: int) -> bool:
@@ -182,7 +188,10 @@ class FrameWriter(WriteBatcher):
         return done
 
     def drop(self, stream: int) -> bool:
-        """Discard a stream's large message. Returns True if it was partly sent, so the peer must be notified."""
+        """Discard the unsent part of a stream's chunked message.
+
+        Return True if some chunks were already sent, in which case the stream must be reset.
+        """
         bulk = self._bulk_of.pop(stream, None)
         if bulk is None:
             return False
@@ -247,7 +256,7 @@ class FrameWriter(WriteBatcher):
         self._pump()
 
     def _pump(self) -> None:
-        """Write the next few chunks of the queued large messages, in turn, while the transport accepts more data."""
+        """Write the next few chunks of the queued large messages, stopping if the transport's write buffer fills up."""
         if not self._bulk:
             return
         self.flush()

@@ -31,7 +31,7 @@ logger = get_logger("rpcfw")
 PING_S = "ping_s"
 """The key in a PONG's load report for the minimum ping interval that the peer allows."""
 MAX_PING_S = 60.0
-"""The maximum ping interval that a peer may request. With a longer one, a dead link would go unnoticed."""
+"""The maximum ping interval that a peer may request. The limit ensures that broken connections are detected."""
 _WRITE_HIGH_BYTES = 256 * 1024
 _LINGER_S = 5.0
 """How long a closed link may take to flush its buffered data."""
@@ -225,12 +225,12 @@ class Session(Receiver, asyncio.BufferedProtocol):
         """Whether a message has been partly received."""
         return self._reader.progress != 0
 
-    def is_stalled(self, patience_s: float) -> bool:
-        """Return whether an incoming message has made no progress for `patience_s` seconds. Call this periodically."""
+    def is_stalled(self, timeout_s: float) -> bool:
+        """Return whether an incoming message has made no progress for `timeout_s` seconds. Call this periodically."""
         progress, now = self._reader.progress, self._loop.time()
         if progress == 0 or progress != self._progress:
             self._progress, self._progress_at = progress, now
-        return progress != 0 and now - self._progress_at >= patience_s
+        return progress != 0 and now - self._progress_at >= timeout_s
 
     @property
     def head(self) -> bytes:
@@ -307,7 +307,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
             try:
                 load = msgpack.unpackb(body, max_map_len=64, max_array_len=64)
             except (ValueError, RecursionError, msgpack.UnpackException) as error:
-                raise ProtocolError(f"the load in a PONG cannot be read: {error}") from None
+                raise ProtocolError(f"invalid load report in PONG frame: {error}") from None
             self.peer_load = load if isinstance(load, dict) else {}
             least_s = self.peer_load.get(PING_S)
             if self._liveness is not None and isinstance(least_s, int | float):
@@ -320,11 +320,11 @@ class Session(Receiver, asyncio.BufferedProtocol):
 
     def _schedule_keepalive(self) -> None:
         assert self._liveness is not None
-        at = self._liveness.next_look()
+        at = self._liveness.next_check()
         if at != math.inf and not self.closed:
-            self._timer = self._loop.call_at(at, self._look)
+            self._timer = self._loop.call_at(at, self._check_keepalive)
 
-    def _look(self) -> None:
+    def _check_keepalive(self) -> None:
         liveness, now = self._liveness, self._loop.time()
         assert liveness is not None
         liveness.heard(self.heard_at)
@@ -352,7 +352,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self._handlers = []
         self._reader.close()
         reason = self._reason or (
-            f"the connection broke: {broken(exc)}" if exc else "the peer closed the connection"
+            f"connection error: {broken(exc)}" if exc else "the peer closed the connection"
         )
         self._reason = reason
         self.writer.close()

@@ -20,18 +20,21 @@ from rpcfw._protocols.native.wire.window import ReceiveWindow, SendWindow, cost_
 from rpcfw.errors import Code, ProtocolError, RpcError
 
 HELD_BYTES = 64 * 1024
-"""Messages of at least this size count against the memory budget while they are held."""
+"""The minimum size of a message that counts against the memory budget."""
 _BATCH_ITEMS = 64
 _ENOUGH_BYTES = 8 * 1024
 _MOST_ITEMS = 256
-"""The batch limit for tiny items. Other items are limited to `_BATCH_ITEMS`.
+"""The maximum number of very small stream items per batch. For larger items, the maximum is `_BATCH_ITEMS`.
 
 If each item has several objects, larger batches trigger the receiver's garbage collector, which runs after about 700
 new objects.
 """
 _BATCH_BYTES = 32 * 1024
 _BATCH_S = 0.005
-"""If the last batch is older than this, the next item is sent immediately, since the producer may never await."""
+"""The number of seconds after the previous batch at which the next stream item is sent without further batching.
+
+This keeps items flowing even if the producer never awaits.
+"""
 _ARRAY_HEAD_BYTES = 3
 _LENGTH_BYTES = {0xDC: 2, 0xDD: 4}
 """The size of the length field for each msgpack array type that has one."""
@@ -129,12 +132,13 @@ class ItemSender:
         if size > most:
             limit = most + _ARRAY_HEAD_BYTES
             message = (
-                f"a stream item of {size:,} bytes is over the {limit:,} that the peer accepts; split it up"
+                f"a stream item is {size:,} bytes, which exceeds the peer's limit of {limit:,} bytes; "
+                "send smaller items"
             )
             raise RpcError(Code.RESOURCE_EXHAUSTED, message)
 
     async def _send_batch(self) -> None:
-        """Send the current batch. A stream can only send one large message at a time."""
+        """Send the buffered stream items, after waiting for any large message on the same stream to be written."""
         writer, stream = self._writer, self._stream
         if writer.is_sending(stream):
             await writer.sent(stream)
@@ -221,7 +225,7 @@ class ItemReceiver:
         self._waiters = Notifier()
 
     def take(self, body: bytes | memoryview, count: int, *, kept: bool) -> RpcError | None:
-        """Buffer an incoming batch. Returns an error if the batch is unusable, and None otherwise.
+        """Buffer an incoming batch of stream items. Return an error if it is invalid or too large, or None otherwise.
 
         Small batches are decoded when they are consumed. Decoding a whole window here would trigger the garbage
         collector repeatedly, and the objects would leave the CPU cache before they are used.
@@ -243,8 +247,8 @@ class ItemReceiver:
         if not kept or (held and not self._budget.take(held)):
             used, limit = self._budget.used, self._budget.limit
             message = (
-                f"{self._path}: not enough memory for an item; large messages hold {used:,} of the {limit:,} bytes "
-                "of max_memory_bytes here"
+                f"{self._path}: not enough memory for a stream item ({used:,} of {limit:,} bytes in use); "
+                "increase max_memory_bytes on the receiving side"
             )
             return RpcError(Code.RESOURCE_EXHAUSTED, message)
         batch: Batch | bytes | memoryview = body
@@ -259,7 +263,7 @@ class ItemReceiver:
         length = _length_of(body) if batch is body else len(batch)
         if length != count:
             self._budget.give(held)
-            raise ProtocolError(f"{self._path}: a batch of {length:,} items declares a count of {count:,}")
+            raise ProtocolError(f"{self._path}: expected {count:,} items in the batch, got {length:,}")
         self.arrived += count
         if self.traffic is not None:
             self.traffic.items(count, size, is_sent=False)
@@ -280,14 +284,16 @@ class ItemReceiver:
     def drop(self) -> None:
         """Discard the buffered items because the call has ended. A waiting consumer receives CANCELLED."""
         self._discard()
-        self.end(RpcError(Code.CANCELLED, f"{self._path}: the call ended before its stream did"))
+        self.end(RpcError(Code.CANCELLED, f"{self._path}: the call ended before the stream was fully read"))
 
     def items(self) -> Items:
         """Return an async iterator over the items."""
         return Items(_Received(self))
 
     async def next_batch(self) -> Batch | None:
-        """Return the next batch, or None at the end of the stream. After None, call `raise_end` to get the outcome.
+        """Return the next batch of items, or None if the stream has ended.
+
+        If the result is None, call `raise_end` to raise the stream's error or StopAsyncIteration.
 
         A batch counts as consumed when the next one is requested. Cancelling this call loses no items.
         """
@@ -307,7 +313,7 @@ class ItemReceiver:
         return self._decoded(batch) if isinstance(batch, bytes | memoryview) else batch
 
     def raise_end(self) -> NoReturn:
-        """Raise the stream's error if it has one that was not raised yet. Otherwise raise StopAsyncIteration."""
+        """Raise the error that ended the stream, or StopAsyncIteration if there is none. An error is raised once."""
         # Clear the error to avoid a cycle, because its traceback will reference this receiver.
         error, self._error = self._error, None
         try:
@@ -337,7 +343,9 @@ class ItemReceiver:
 
     def _misfit(self, error: Exception, body: bytes | memoryview) -> RpcError:
         problem = self._plan.decoding_error(error, body)
-        return RpcError(Code.INVALID_ARGUMENT, f"{self._path}: an item does not fit: {problem}")
+        # Clients match the start of this message; see `DriftedCodec.explained`.
+        message = f"{self._path}: an item does not fit the stream's declared type: {problem}"
+        return RpcError(Code.INVALID_ARGUMENT, message)
 
     def _discard(self) -> None:
         for _, _, held in self._batches:

@@ -1,4 +1,4 @@
-"""Decides whether a busy client writes some calls early, or writes all calls of a loop iteration together.
+"""Chooses whether a busy client writes requests in several small batches or once per event loop iteration.
 
 If client and server each have a core, early writes are faster, because the server handles the first calls while the
 client prepares the rest. If they share a core, each early write only causes a context switch. A process cannot detect
@@ -13,13 +13,19 @@ from statistics import median
 from time import perf_counter
 
 _SETTLING_READS = 4
-"""The number of reads to ignore after a switch, because their replies belong to the previous strategy."""
+"""The number of reads to ignore after changing the write strategy, because they still reflect the previous one."""
 _TIMED_READS, _TIMINGS = 12, 8
 """The number of reads per sample, and the number of samples per strategy."""
 _MAX_TIME_RATIO = 0.93
-"""Batched writes must take less than this fraction of the time. The margin allows for measurement noise."""
+"""Batched writes are chosen if they take less than this fraction of the time that early writes take.
+
+The margin allows for measurement noise.
+"""
 _FIRST_PAUSE, _LONGEST_PAUSE = 4096, 262_144
-"""The number of replies between comparisons. It grows fourfold after each comparison with the same outcome."""
+"""The initial and maximum number of replies between two comparisons of the write strategies.
+
+The interval grows fourfold each time the same strategy is faster.
+"""
 
 
 class WritePacer:

@@ -273,7 +273,9 @@ async def test_zero_turns_never_spin_and_fewer_are_refused(core: Core) -> None:
     poller = BusyPoller(0)
     write(poller, 1000)
     assert await core.turns_until_rest() == 0
-    with pytest.raises(ValueError, match=r"busy_poll_turns=-1 must be 0 or more; 0 disables polling"):
+    with pytest.raises(
+        ValueError, match=r"busy_poll_turns must be non-negative, got -1; use 0 to disable polling"
+    ):
         BusyPoller(-1)
 
 

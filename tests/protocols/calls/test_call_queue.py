@@ -60,7 +60,7 @@ async def test_a_call_whose_turn_does_not_come_in_time_names_the_limit() -> None
     assert [error.code for error in late] == [Code.DEADLINE_EXCEEDED] * (STREAMS + 1)
     waited = late[-1]
     assert waited.executed is False
-    assert "8 calls are in progress" in waited.message
+    assert "limit of 8 concurrent calls" in waited.message
     assert "max_streams" in waited.message
     assert "pool_size" in waited.message
     assert desk.begun == list(range(2 * STREAMS))

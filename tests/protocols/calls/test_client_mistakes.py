@@ -17,7 +17,7 @@ def test_endpoints_given_as_a_list_and_stubs_of_instances_are_told_how_to_be_giv
     with pytest.raises(ValueError, match="pass each URL as a separate argument"):
         rpcfw.connect(["tcp://127.0.0.1:1", "tcp://127.0.0.1:2"])  # type: ignore[arg-type]  # on purpose
     client = rpcfw.connect("tcp://127.0.0.1:1")
-    with pytest.raises(InterfaceError, match=r"write stub\(Service\), without parentheses"):
+    with pytest.raises(InterfaceError, match=r"use stub\(Service\) instead of stub\(Service\(\)\)"):
         client.stub(Service())  # type: ignore[arg-type]  # on purpose
 
 

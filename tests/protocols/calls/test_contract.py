@@ -119,8 +119,8 @@ async def test_defaults_keywords_and_none_are_as_in_a_local_call(served: Served)
     ("arguments", "named", "complaint"),
     [
         ((), {}, "is missing the argument 'a'"),
-        ((1, 2, 3), {}, "takes 2 positional arguments, 3 were given"),
-        ((1,), {"a": 1}, "got 'a' twice"),
+        ((1, 2, 3), {}, "takes 2 positional arguments but 3 were given"),
+        ((1,), {"a": 1}, "got multiple values for argument 'a'"),
         ((1,), {"c": 1}, "has no parameter 'c'"),
     ],
 )
@@ -183,7 +183,7 @@ async def test_a_wrong_field_deep_inside_is_refused_with_its_path_and_value(plac
 
 
 async def test_an_argument_that_cannot_travel_is_refused_before_it_is_sent(served: Served) -> None:
-    with pytest.raises(RpcError, match="does not fit into 64 bits") as caught:
+    with pytest.raises(RpcError, match="out of range for a 64-bit integer") as caught:
         await served.stub.add(1 << 70)
     assert (caught.value.code, caught.value.origin) == (Code.INVALID_ARGUMENT, Origin.LOCAL)
     with pytest.raises(RpcError, match=r"add: label: .* cannot be serialized"):
@@ -199,7 +199,7 @@ async def test_a_wrong_result_is_refused_by_the_caller_with_its_path_and_value(s
 
 async def test_a_result_that_cannot_be_serialized_is_the_servers_error(served: Served) -> None:
     with pytest.raises(
-        RpcError, match=r"the result does not fit list\[int\]: \[1\]: a value cannot be"
+        RpcError, match=r"the result does not match the declared type list\[int\]: \[1\]: a value cannot be"
     ) as caught:
         await served.stub.wrong("travel")
     assert (caught.value.code, caught.value.origin) == (Code.INTERNAL, Origin.REMOTE)
@@ -215,7 +215,8 @@ async def test_a_wrong_item_of_the_server_is_told_where_it_was_made(
     served: Served, caplog: pytest.LogCaptureFixture
 ) -> None:
     with pytest.raises(
-        RpcError, match=r"the result does not fit int: the value: expected `int`, got `str`$"
+        RpcError,
+        match=r"the result does not match the declared type int: the value: expected `int`, got `str`$",
     ) as caught:
         async for _ in served.stub.wrong_items():
             pass
@@ -255,7 +256,7 @@ async def test_each_call_has_its_own_metadata_whatever_came_before(served: Serve
             assert await stubs[number].metadata() == kinds[number], (order, number)
         together = await asyncio.gather(*(stubs[number].metadata() for number in order))
         assert together == [kinds[number] for number in order]
-    with pytest.raises(RpcError, match=r"over the limit of 16,384"):
+    with pytest.raises(RpcError, match=r"exceeds the limit of 16,384"):
         await with_options(served.stub, metadata={"a": "1", "big": "x" * 20_000}).metadata()
     assert await stubs[1].metadata() == {"a": "1"}
 
@@ -270,10 +271,12 @@ async def test_metadata_that_cannot_travel_is_refused_by_name(served: Served, me
 async def test_too_much_metadata_is_refused_with_both_sizes_and_harms_no_other_call(served: Served) -> None:
     waiting = asyncio.create_task(served.stub.one(Step.WAIT))
     await served.service.diary.until("waiting")
-    with pytest.raises(RpcError, match=r"metadata of 20,0\d\d bytes is over the limit of 16,384") as caught:
+    with pytest.raises(
+        RpcError, match=r"metadata is 20,0\d\d bytes, which exceeds the limit of 16,384"
+    ) as caught:
         await with_options(served.stub, metadata={"big": "x" * 20_000}).metadata()
     assert (caught.value.code, caught.value.executed) == (Code.RESOURCE_EXHAUSTED, False)
-    with pytest.raises(RpcError, match=r"metadata.* over the .*16,384") as caught:
+    with pytest.raises(RpcError, match=r"metadata.* exceeds the .*16,384") as caught:
         await served.stub.metadata(size=20_000)
     assert caught.value.code is Code.RESOURCE_EXHAUSTED
     served.service.gate.set()
@@ -312,15 +315,15 @@ async def test_a_message_over_the_limit_is_refused_by_its_sender_and_harms_no_ot
 ) -> None:
     waiting = asyncio.create_task(served.stub.one(Step.WAIT))
     await served.service.diary.until("waiting")
-    over = r"message of 17,000,0\d\d bytes is over the 16,777,216"
+    over = r"request is 17,000,0\d\d bytes, which exceeds the limit of 16,777,216"
     with pytest.raises(RpcError, match=over) as caught:
         await served.stub.blob(bytes(17 * MB))
     assert (caught.value.code, caught.value.executed) == (Code.RESOURCE_EXHAUSTED, False)
-    with pytest.raises(RpcError, match="over the 16,777,216") as caught:
+    with pytest.raises(RpcError, match="limit of 16,777,216") as caught:
         async for _ in served.stub.blobs([10, 17 * MB]):
             pass
     assert caught.value.code is Code.RESOURCE_EXHAUSTED
-    with pytest.raises(RpcError, match="over the 16,777,216") as caught:
+    with pytest.raises(RpcError, match="limit of 16,777,216") as caught:
         await served.stub.upload(b"", blobs(10, 17 * MB))
     assert caught.value.code is Code.RESOURCE_EXHAUSTED
     served.service.gate.set()

@@ -64,7 +64,7 @@ def test_what_is_left_of_a_time_that_is_over_is_a_passed_deadline(kind: CallKind
         service = Service()
         client = place.connect(await place.serve(service))
         for _ in range(2):  # before there is a connection, and with one
-            with pytest.raises(RpcError, match="the deadline had passed before the call was sent") as caught:
+            with pytest.raises(RpcError, match="the deadline expired before the call was sent") as caught:
                 await call(within(client.stub(Contract), left_s), kind, Step.SUCCEED)
             assert caught.value.code is Code.DEADLINE_EXCEEDED
             await client.stub(Contract).nothing()
@@ -102,7 +102,7 @@ async def test_a_server_keeps_the_deadline_of_a_caller_that_does_not(here: Place
         peer.write(frame(REQUEST, END, peer.method(name), peer.last_stream, 2000, arguments))
         error = await peer.refusal(peer.last_stream)
         assert (error.code, error.executed) == (Code.DEADLINE_EXCEEDED, True)
-        assert "the handler was cancelled at its deadline" in error.message
+        assert "the handler was cancelled because the deadline was exceeded" in error.message
     assert service.diary.counts["cancelled"] == service.diary.counts["waiting"]
     await peer.close()
 
@@ -248,7 +248,7 @@ async def test_a_listener_that_says_nothing_is_given_up_after_the_handshake_time
     place = Place("mem")
     _, stub = await stranger(place)
     with pytest.raises(
-        RpcError, match=r"did not answer the handshake within 5 s; is it an rpcfw server\?"
+        RpcError, match=r"did not complete the handshake within 5 s; is it an rpcfw server\?"
     ) as caught:
         await stub.nothing()
     error = caught.value
@@ -329,7 +329,7 @@ async def test_a_client_that_never_says_hello_is_closed_with_the_reason() -> Non
     assert server.connections == 1
     await asyncio.sleep(4)
     assert server.connections == 0
-    assert b"no HELLO within 3 s" in heard
+    assert b"no handshake received within 3 s" in heard
     await place.close()
 
 

@@ -213,7 +213,7 @@ async def test_a_silent_listener_is_given_up_after_the_timeout_of_the_handshake(
     client = rpcfw.connect(f"tcp://127.0.0.1:{port}", middleware=[], options=options)
     async with client, asyncio.timeout(PATIENCE_S):
         with pytest.raises(
-            RpcError, match=r"did not answer the handshake within 0.05 s; is it an rpcfw server\?"
+            RpcError, match=r"did not complete the handshake within 0.05 s; is it an rpcfw server\?"
         ):
             await client.stub(Contract).nothing()
     server.close()

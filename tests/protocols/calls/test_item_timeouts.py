@@ -271,7 +271,7 @@ async def test_waits_cut_short_leave_nothing_behind() -> None:
 async def test_the_deadline_of_a_stream_tells_what_came() -> None:
     place = Place("mem")
     stub: Any = place.connect(await place.serve(Ticks())).stub(Ticks)
-    with pytest.raises(RpcError, match=r"had not ended before the deadline; 3 items were received"):
+    with pytest.raises(RpcError, match=r"did not finish before the deadline; 3 items were received"):
         _ = [number async for number in stub.with_options(timeout_s=3.5 * PAUSE_S).out(9)]
     with pytest.raises(RpcError, match=r"no reply from .* before the deadline"):
         await anext(stub.with_options(timeout_s=1).out(9))

@@ -190,7 +190,7 @@ async def test_a_length_of_four_gigabytes_is_refused_at_its_header(
     peer.write(header(U32, kind, stream=1, extra=U32))
     code, reason = await peer.farewell()
     assert code is Code.INVALID_ARGUMENT
-    assert "a frame of 4,294,967,295 bytes is over the limit of 262,144" in reason
+    assert "the frame is 4,294,967,295 bytes, which exceeds the limit of 262,144" in reason
     assert memory() < 5 * MB
 
 
@@ -199,7 +199,7 @@ async def test_a_message_of_four_gigabytes_is_refused_at_its_first_chunk(opened:
     peer = await shop.peer()
     peer.write(frame(CHUNK, 0, 0, 1, U32, bytes(10)))
     _, reason = await peer.farewell()
-    assert "a message of 4,294,967,295 bytes is over the limit of 16,777,216" in reason
+    assert "the message is 4,294,967,295 bytes, which exceeds the limit of 16,777,216" in reason
     assert memory() < 5 * MB
 
 
@@ -229,7 +229,7 @@ async def test_chunks_that_do_not_add_up_are_refused(opened: Opened, extra: str)
     kind, size = (CHUNK, 501) if extra == "too_much" else (REQUEST, 1)
     peer.write(frame(kind, 0, 1, 1, 1000, bytes(size)))
     _, reason = await peer.farewell()
-    assert "where 500 bytes of the message were left" in reason
+    assert "the message has 500 bytes remaining" in reason
 
 
 async def test_endless_metadata_is_refused_with_its_size(opened: Opened, memory: Any) -> None:
@@ -240,7 +240,7 @@ async def test_endless_metadata_is_refused_with_its_size(opened: Opened, memory:
     error = await peer.refusal(1)
     assert error.code is Code.RESOURCE_EXHAUSTED
     assert "metadata of 2" in error.message
-    assert "over the limit of 16,384" in error.message
+    assert "exceeds the limit of 16,384" in error.message
     # A length that the body does not hold, and one that says four gigabytes.
     peer.write(frame(REQUEST, END | 0x02, peer.method("metadata"), 9, 0, b"\xff\xff\xff\xff"))
     assert "metadata of 4,294,967,295 bytes" in (await peer.refusal(9)).message
@@ -262,7 +262,7 @@ async def test_memory_for_large_messages_is_refused_beyond_the_budget_and_given_
     peer.write(begun + peer.chunks("blob", blob))
     error = await peer.refusal(peer.last_stream)
     assert (error.code, error.executed) == (Code.RESOURCE_EXHAUSTED, False)
-    assert "of the 5,000,000 bytes allowed on this server" in error.message
+    assert "of 5,000,000 bytes in use" in error.message
     assert shop.server._resources.budget.used == 2_750_000  # what has come of the other message
     peer.write(frame(RESET, 0, 0, 77, int(Code.CANCELLED)) + peer.chunks("blob", blob))
     assert len(await peer.reply(peer.last_stream)) == 3 * MB
@@ -321,7 +321,7 @@ async def test_ten_thousand_open_streams_are_refused_beyond_the_limit(opened: Op
     refused = 0
     while refused < 10_000 - 2048:
         *_, body = await peer.until(lambda f: f[0] == REPLY)
-        assert b"2,048 calls are open on this connection, which is its limit" in bytes(body)
+        assert b"this connection has reached its limit of 2,048 concurrent calls" in bytes(body)
         refused += 1
     assert shop.server.running == 2048 + 1
     assert memory() < 60 * MB
@@ -337,7 +337,7 @@ async def test_running_handlers_are_limited_over_all_connections(opened: Opened)
             await peer.write_all(peer.request("one", {"step": "wait"}))
     errors = [await asyncio.wait_for(peers[2].refusal(stream), 5) for stream in (1, 2, 3, 4, 5)]
     assert {error.code for error in errors} == {Code.RESOURCE_EXHAUSTED}
-    assert "11 handlers are running, which is this server's limit" in errors[0].message
+    assert "the server has reached its limit of 11 concurrent calls" in errors[0].message
     await peers[0].close()
     await shop.service.diary.until("cancelled", 5)
 
@@ -347,7 +347,7 @@ async def test_connections_beyond_the_limit_are_refused_with_the_reason(opened: 
     await shop.peer()
     client = shop.place.connect(shop.server, middleware=[])
     with pytest.raises(
-        RpcError, match="this server has 2 connections, which is its limit; call another"
+        RpcError, match="the server has reached its limit of 2 connections; try another"
     ) as caught:
         await client.stub(Contract).nothing()
     assert (caught.value.code, caught.value.executed) == (Code.UNAVAILABLE, False)
@@ -460,7 +460,7 @@ RULES = {
             frame(REQUEST, 0, peer.method("swallow"), 5, 0, b"\x81\xa5taken\x01")
             + frame(ITEMS, 0, 0, 5, 1, b"\x91\xc5\xff\xff" + bytes(65535)) * 6
         ),
-        "without credit",
+        "flow control violation",
     ),
 }
 

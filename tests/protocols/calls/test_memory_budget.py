@@ -162,7 +162,7 @@ async def test_large_replies_that_nobody_reads_are_refused_beyond_the_budget(ope
     assert BUDGET // MB - 1 <= len(given) < ASKED / 2
     assert all(len(blob) == MB for blob in given)
     assert {(error.code, error.executed) for error in errors} == {(Code.RESOURCE_EXHAUSTED, True)}
-    assert "of the 12,000,000 bytes allowed on this server; try again later" in errors[0].message
+    assert "of 12,000,000 bytes in use); try again later" in errors[0].message
 
 
 @pytest.mark.parametrize("ending", ["read", "closed"])
@@ -189,7 +189,7 @@ async def test_a_request_and_its_reply_do_not_count_at_the_same_time(here: Place
     server = await here.serve(Echo(), limits=limits(max_memory_bytes=5 * MB))
     stub = here.connect(server).stub(Echo)
     assert len(await stub.double(bytes(2 * MB))) == 4 * MB
-    with pytest.raises(RpcError, match="large messages hold 0 of the 5,000,000 bytes") as caught:
+    with pytest.raises(RpcError, match="0 of 5,000,000 bytes in use") as caught:
         await stub.double(bytes(3 * MB))
     assert (caught.value.code, caught.value.executed) == (Code.RESOURCE_EXHAUSTED, True)
 
@@ -214,10 +214,10 @@ async def test_a_message_for_which_the_system_has_no_memory_fails_its_call_alone
 
     server = await here.serve(Echo())
     stub = here.connect(server, middleware=[]).stub(Echo)
-    with pytest.raises(RpcError, match="the system has no memory for a message") as caught:
+    with pytest.raises(RpcError, match="failed to allocate memory for the message") as caught:
         await stub.size(bytes(8 * MB))
     assert (caught.value.code, caught.value.executed) == (Code.RESOURCE_EXHAUSTED, False)
-    assert "refused a call of" in caplog.text
+    assert "rejected a call from" in caplog.text
     with pytest.raises(RpcError, match="the client's system is out of memory") as caught:
         await stub.give(8 * MB)
     assert caught.value.code is Code.RESOURCE_EXHAUSTED
@@ -248,7 +248,7 @@ async def test_items_that_no_handler_takes_are_refused_beyond_the_budget(opened:
     given, errors = await outcomes(peer, range(1, 21))
     assert given == [ITEM_BYTES] * 4
     assert {error.code for error in errors} == {Code.RESOURCE_EXHAUSTED}
-    hold = "not enough memory for an item; large messages hold 800,024 of the 1,000,000 bytes of max_memory_bytes"
+    hold = r"not enough memory for a stream item \(800,024 of 1,000,000 bytes in use\); increase max_memory_bytes"
     assert hold in errors[0].message
     assert await yard.is_free()
 
@@ -265,7 +265,7 @@ async def test_items_for_which_the_reader_had_no_memory_leave_no_trace(opened: O
     peer.write(peer.request("nothing", {}))
     assert await peer.reply(2) is None
     yard.service.gate.set()
-    with pytest.raises(RpcError, match="not enough memory for an item"):
+    with pytest.raises(RpcError, match="not enough memory for a stream item"):
         await peer.reply(1)
 
 
@@ -324,7 +324,7 @@ async def test_a_large_batch_that_lies_about_its_count_gives_its_memory_back(ope
         peer.write(peer.request("take_later", {}, flags=0))
         peer.write(items_frame(1, bytes(ITEM_BYTES), b"", count=1))
         _, reason = await peer.farewell()
-        assert "a batch of 2 items declares a count of 1" in reason
+        assert "expected 1 items in the batch, got 2" in reason
         await until(lambda: yard.server.running == 0)
     assert await yard.is_free()
 
@@ -339,9 +339,7 @@ async def test_a_client_refuses_items_it_does_not_take_beyond_its_budget(here: P
         assert len(await anext(streams[-1])) == 1
         for _ in range(3):
             await stub.nothing()  # meanwhile the large item comes
-    with pytest.raises(
-        RpcError, match="not enough memory for an item; large messages hold 400,012"
-    ) as caught:
+    with pytest.raises(RpcError, match=r"not enough memory for a stream item \(400,012 of") as caught:
         await anext(streams[2])
     assert caught.value.code is Code.RESOURCE_EXHAUSTED
     assert len(await anext(streams[1])) == ITEM_BYTES
@@ -381,7 +379,7 @@ async def test_a_stranger_gets_no_memory_for_a_long_hello_and_is_told_so(opened:
     writer.close()
     _, kind, _, _, _, code = HEADER.unpack_from(said)
     assert (kind, code) == (GOAWAY, Code.INVALID_ARGUMENT)
-    assert b"a HELLO of 4,097 bytes is over the limit of 4,096" in said
+    assert b"the handshake is 4,097 bytes, which exceeds the limit of 4,096" in said
 
 
 async def test_a_server_may_say_more_in_its_hello_than_a_stranger(here: Place) -> None:

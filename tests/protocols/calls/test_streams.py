@@ -129,7 +129,7 @@ async def test_a_stream_whose_call_is_over_ends_for_whoever_still_reads_it(place
     assert await stub.keep(endless()) == 7
     assert careless.reading is not None
     with pytest.raises(
-        RpcError, match="the call ended before its stream did"
+        RpcError, match="the call ended before the stream was fully read"
     ):  # not the end of an ordinary stream
         await careless.reading
 

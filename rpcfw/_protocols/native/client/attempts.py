@@ -1,4 +1,4 @@
-"""Errors for attempts that did not run, and the checks that raise them before a call is sent."""
+"""Errors for calls that were not sent or were abandoned, and the checks that run before a call is sent."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def next_attempt(
 
 def deadline_passed(call: Call) -> RpcError:
     """Return the error for a call whose deadline passed before it was sent."""
-    message = f"{call.method.path}: the deadline had passed before the call was sent"
+    message = f"{call.method.path}: the deadline expired before the call was sent"
     return RpcError(Code.DEADLINE_EXCEEDED, message, executed=False)
 
 
@@ -80,7 +80,7 @@ def check_server(call: Call, peer: str, memory: str) -> None:
     if known_to is not None and known_to != memory:
         raise RpcError(
             Code.ABORTED,
-            f"{call.method.path}: the outcome of the first attempt of this call is unknown: {peer} "
+            f"{call.method.path}: cannot determine whether the first attempt of this call succeeded: {peer} "
             "has been restarted or replaced, or has no IdempotencyCache middleware",
             {"outcome": "unknown"},
             origin=Origin.CONNECTION,
@@ -89,8 +89,8 @@ def check_server(call: Call, peer: str, memory: str) -> None:
     if isinstance(key, str) and not memory:
         raise RpcError(
             Code.FAILED_PRECONDITION,
-            f"{call.method.path}: {peer} has no idempotency cache, so the key {key!r} cannot stop this call "
-            "from running twice; pass `middleware=[IdempotencyCache()]` to the server",
+            f"{call.method.path}: {peer} has no idempotency cache, so the idempotency key {key!r} cannot "
+            "prevent duplicate calls; pass `middleware=[IdempotencyCache()]` to the server",
             origin=Origin.CONNECTION,
             executed=False,
         )

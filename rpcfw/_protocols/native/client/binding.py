@@ -36,11 +36,11 @@ _SCHEMA_DENIED_CODES: Final = (
     Code.UNIMPLEMENTED,
     Code.NOT_FOUND,
 )
-"""The codes with which a server declines to send its schema. The call then proceeds without a comparison."""
+"""The error codes that mean the server will not provide its schema. The compatibility check is then skipped."""
 _CREDENTIAL_CODES: Final = (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED)
-"""The codes that depend on the caller's credentials. A later call may have valid ones."""
+"""The error codes for rejected credentials. The schema is requested again, since later credentials may be valid."""
 _SCHEMA_RETRY_S: Final = 0.2
-"""How long to wait after such a rejection before requesting the schema again."""
+"""The number of seconds to wait before requesting a schema again after the server rejected the credentials."""
 
 
 class Binder:
@@ -87,7 +87,7 @@ class Binder:
             if error.code in _CREDENTIAL_CODES:
                 self._refused_at[spec.service] = now
             logger.info(
-                "%s differs from the one at %s, which did not provide its schema: %s",
+                "%s is defined differently on server %s, which did not provide its schema: %s",
                 spec.path,
                 self._peer,
                 error,
@@ -101,11 +101,11 @@ class Binder:
             raise RpcError(Code.FAILED_PRECONDITION, message, executed=False)
         refused = (*agreement.refused_by_server, *agreement.refused_by_client)
         if not refused:
-            logger.info("%s differs from the definition at %s, but is compatible", spec.path, self._peer)
+            logger.info("%s is defined differently on server %s, but is compatible", spec.path, self._peer)
             return entry.id, codec_of(spec)
         differences = "; ".join(refusal.text for refusal in refused)
         logger.info(
-            "%s differs from the one at %s, and some values will be rejected: %s",
+            "%s is defined differently on server %s, and some values will be rejected: %s",
             spec.path,
             self._peer,
             differences,
@@ -113,9 +113,9 @@ class Binder:
         return entry.id, DriftedCodec(codec_of(spec), agreement)
 
     def is_settled(self, spec: MethodSpec) -> bool:
-        """Return whether a method's compatibility check is final, and so also applies to calls with other credentials.
+        """Return whether the result of a method's compatibility check can be cached.
 
-        Returns False if the server rejected the request for the service's schema.
+        The result is False if the server rejected the credentials that were sent with the schema request.
         """
         return spec.service not in self._refused_at
 
@@ -145,7 +145,9 @@ class Binder:
                 async with asyncio.timeout_at(None if deadline == math.inf else deadline):
                     await asked.wait()
             except TimeoutError:
-                message = f"{spec.path}: {self._peer} did not describe {service} before the deadline"
+                message = (
+                    f"{spec.path}: {self._peer} did not send the schema of {service} before the deadline"
+                )
                 raise RpcError(Code.DEADLINE_EXCEEDED, message, executed=False) from None
         return self._described[service]
 
@@ -167,7 +169,7 @@ class Binder:
         except Exception as error:  # the schema comes from the peer and may be malformed
             problem = f"{type(error).__name__} {error}"
             message = (
-                f"{spec.path} differs at {self._peer}, whose description of it cannot be read: {problem}"
+                f"{spec.path} is defined differently on {self._peer}, which sent an invalid schema: {problem}"
             )
             raise RpcError(Code.FAILED_PRECONDITION, message, executed=False) from error
 

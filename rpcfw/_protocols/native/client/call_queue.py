@@ -41,9 +41,9 @@ class CallQueue:
         return 0 if self._waiting else max(0, self._left())
 
     async def turn(self, call: Call) -> bool:
-        """Wait until the connection is below its limit on concurrent calls. The call must then be sent immediately.
+        """Wait until the connection is below its limit on concurrent calls.
 
-        Returns False if the call should be sent on another connection instead.
+        Return True if the call must now be sent immediately, or False if it should be sent on another connection.
 
         Raises:
             RpcError: RESOURCE_EXHAUSTED if the queue is full, or DEADLINE_EXCEEDED if the deadline passes first.
@@ -91,7 +91,7 @@ class CallQueue:
 
     def _error(self, code: Code, call: Call, what: str) -> RpcError:
         message = (
-            f"{call.method.path}: {self.limit:,} calls are in progress on the connection to {self._peer}, which is its "
-            f"max_streams, and {what}; raise max_streams there, or pool_size of this client's ConnectionOptions"
+            f"{call.method.path}: the connection to {self._peer} has reached its limit of {self.limit:,} concurrent "
+            f"calls, and {what}; increase max_streams on the server or ConnectionOptions.pool_size on the client"
         )
         return RpcError(code, message, origin=Origin.LOCAL, executed=False)

@@ -25,7 +25,7 @@ from rpcfw.transport import Transport
 _LEFT_S = 1.0
 """How long idle connections stay open after their client was garbage collected without being closed."""
 _SPREAD_S = 0.25
-"""How long a call may wait for another connection if the open ones are busy and the pool is still opening."""
+"""The default time, in seconds, that a call waits for a new pooled connection if all open connections are busy."""
 
 
 class Channel(Pool, RetryableHandler):
@@ -150,7 +150,8 @@ class Channel(Pool, RetryableHandler):
             message = f"{call.method.path}: no connection to {self.endpoint.address} before the deadline"
             if self._connector.is_linked:
                 message += (
-                    "; connected, but no response: the server hangs, is not an rpcfw server, or requires TLS"
+                    "; the socket connected, but no handshake was received: "
+                    "the server may be unresponsive, may require TLS, or may not be an rpcfw server"
                 )
             error = RpcError(Code.DEADLINE_EXCEEDED, message, executed=False)
             error.names_nodes = True
@@ -169,7 +170,7 @@ class Channel(Pool, RetryableHandler):
         return self._next() if self._ready else await self._connector.connect()
 
     def _next(self) -> ClientConnection:
-        """Return the next connection in round-robin order. If it is full, return the least busy connection."""
+        """Return the next connection in round-robin order. If it is at its call limit, return the least busy one."""
         ready = self._ready
         self._turn += 1
         connection = ready[self._turn % len(ready)]

@@ -69,9 +69,9 @@ class ClientConnection(ClientRequests):
                 if is_last or not came_late(timeout):
                     break
             except asyncio.CancelledError:
-                self.session.abort("the caller cancelled while connecting")
+                self.session.abort("the connection attempt was cancelled")
                 raise
-        reason = f"{self.peer} did not answer the handshake within {timeout_s:g} s; is it an rpcfw server?"
+        reason = f"{self.peer} did not complete the handshake within {timeout_s:g} s; is it an rpcfw server?"
         self.session.abort(reason)
         raise _not_connected(reason)
 
@@ -85,7 +85,7 @@ class ClientConnection(ClientRequests):
         self.draining, self._look_at = True, 0
         self._queue.dismiss()
         if not self._pending:
-            self.session.close(f"the connection to {self.peer} was closed by this side")
+            self.session.close(f"the connection to {self.peer} was closed by the client")
 
     def _greet(self) -> None:
         self.session.link.write(Hello(self.session.settings).pack())
@@ -93,7 +93,7 @@ class ClientConnection(ClientRequests):
     def _lost(self, reason: str, error: BaseException | None) -> None:
         self.draining, self._look_at = True, 0
         if self.farewell and self.farewell not in reason:
-            reason = f"{reason}, saying: {self.farewell}"
+            reason = f"{reason} (server message: {self.farewell})"
         if not self._opened.done():
             self._opened.set_exception(_not_connected(f"no connection to {self.peer}: {reason}"))
             self._opened.exception()  # mark it as retrieved in case no task is waiting
@@ -119,7 +119,7 @@ class ClientConnection(ClientRequests):
             self.session.close(f"{self.peer} asked this client to disconnect: {self.farewell}")
 
     def _unexpected(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
-        raise ProtocolError("a server may not send this frame")
+        raise ProtocolError("unexpected frame type received from the server")
 
 
 def _not_connected(reason: str) -> RpcError:

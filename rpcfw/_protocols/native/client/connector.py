@@ -1,4 +1,4 @@
-"""Opens connections to one endpoint. Waiting calls share one attempt, and failures cause exponential backoff."""
+"""Opens connections to one endpoint, with exponential backoff. Concurrent calls share one connection attempt."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class Connector:
         self.is_linked = False
 
     async def connect(self) -> ClientConnection:
-        """Open a connection, or join the attempt in progress. Raises RpcError UNAVAILABLE on failure."""
+        """Open a connection, or wait for the attempt already in progress. Raise RpcError if connecting fails."""
         loop = asyncio.get_running_loop()
         if self._attempt is None:
             if loop.time() < self.retry_at:
@@ -120,7 +120,9 @@ class Connector:
         except TimeoutError:
             if again and came_late(attempt):
                 return await self.open(again=False)
-            error = _unavailable(f"{self._endpoint.address} did not answer within {options.attempt_s:g} s")
+            error = _unavailable(
+                f"connecting to {self._endpoint.address} timed out after {options.attempt_s:g} s"
+            )
             self._failed(error)
             raise error from None
         except RpcError as error:

@@ -64,5 +64,5 @@ class ConnectionOptions:
         resolve_aliases(self, spin_turns="busy_poll_turns")
         check_numbers(self, ConnectionOptions)
         if not self.pool_size:
-            raise ValueError("pool_size=0 must be 1 or more")
+            raise ValueError("pool_size must be at least 1, got 0")
         check_instance(self.settings, "settings", ConnectionLimits, "ConnectionLimits(...)")

@@ -136,7 +136,7 @@ class PendingCalls(Caller):
     # Calls that end without a reply
 
     def give_up(self, stream: int, code: Code, error: Exception | None = None) -> None:
-        """Stop waiting for a call's reply, and tell the server to cancel it. A waiting caller gets `error`."""
+        """Stop waiting for a reply and cancel the call on the server. If given, `error` is raised to the caller."""
         pending = self._pending.pop(stream, None)
         if pending is None:
             return
@@ -157,7 +157,7 @@ class PendingCalls(Caller):
         """Stop waiting for an unresponsive server, and fail the unary calls that match a predicate with `Abandoned`."""
         for stream, (_, codec, call) in list(self._pending.items()):
             if codec.is_unary and not codec.spec.oneway and which(call):
-                error = Abandoned(Code.UNAVAILABLE, f"{codec.path}: {self.peer} does not answer")
+                error = Abandoned(Code.UNAVAILABLE, f"{codec.path}: {self.peer} is not responding")
                 error.endpoint = self.peer
                 self.give_up(stream, Code.CANCELLED, error)
 
@@ -168,9 +168,7 @@ class PendingCalls(Caller):
         _, codec, _ = self._pending[stream]
         came = self._streams.items_of(stream)
         if came:
-            what = (
-                f"the stream from {self.peer} had not ended before the deadline; {came:,} items were received"
-            )
+            what = f"the stream from {self.peer} did not finish before the deadline; {came:,} items were received"
         else:
             what = f"no reply from {self.peer} before the deadline"
         message = f"{codec.path}: {what}"
@@ -204,7 +202,7 @@ class PendingCalls(Caller):
         self._on_closed()
 
     def _ended(self) -> None:
-        """Let queued calls use the capacity freed by a call that ended without a reply, for example by timing out."""
+        """Start queued calls after a call has ended without a reply, for example because it timed out."""
         self._queue.admit()
         if not self._pending:
             self._rest()

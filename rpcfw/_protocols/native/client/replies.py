@@ -26,7 +26,7 @@ from rpcfw._protocols.native.wire.frames import (
 )
 from rpcfw.errors import Code, Origin, RpcError
 
-_NO_MEMORY = "the client's system is out of memory"
+_NO_MEMORY = "the client host is out of memory"
 
 Pending = tuple["asyncio.Future[Any]", MethodCodec, Call]
 """A call in progress. Its future receives the outcome, or None if the result is a stream."""
@@ -49,7 +49,7 @@ def settle(pending: Pending, flags: int, body: bytes | memoryview, connection: R
     future, codec, call = pending
     session = connection.session
     if flags & UNKEPT:
-        what = _NO_MEMORY if body == UNALLOCATED else "raise max_memory_bytes of this client"
+        what = _NO_MEMORY if body == UNALLOCATED else "increase max_memory_bytes on the client"
         message = f"{codec.path}: not enough memory for the reply: {what}"
         future.set_exception(RpcError(Code.RESOURCE_EXHAUSTED, message, executed=True))
         return
@@ -59,7 +59,7 @@ def settle(pending: Pending, flags: int, body: bytes | memoryview, connection: R
             if call.reply_metadata is not None:
                 call.reply_metadata.update(unpack_metadata(metadata))
         except RpcError as error:
-            message = f"{codec.path}: the metadata of the reply cannot be read: {error.message}"
+            message = f"{codec.path}: failed to decode the reply metadata: {error.message}"
             future.set_exception(RpcError(Code.INTERNAL, message, origin=Origin.CONNECTION, executed=True))
             return
     if call.traffic is not None:
@@ -86,5 +86,7 @@ def settle(pending: Pending, flags: int, body: bytes | memoryview, connection: R
 def unreadable(codec: MethodCodec, error: Exception, body: bytes | memoryview) -> RpcError:
     """Return the error for a result that cannot be decoded."""
     problem = codec.result.decoding_error(error, body)
-    message = f"{codec.path}: the reply does not fit {label(codec.spec.result)}: {problem}"
+    message = (
+        f"{codec.path}: the reply does not match the declared type {label(codec.spec.result)}: {problem}"
+    )
     return RpcError(Code.INTERNAL, message, origin=Origin.CONNECTION, executed=True)

@@ -46,7 +46,10 @@ from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport import is_hung_up
 
 QUIET_S = 0.01
-"""After this much silence, check the link before sending. The peer may have closed it while this process was busy."""
+"""The idle time in seconds after which the client checks that a connection is still open before sending a request.
+
+The peer may have closed the connection while this process was busy.
+"""
 _SMALL_BYTES = 1024
 """Requests up to this size are within every peer's limits and are sent in one frame."""
 _DESCRIBE_TIMEOUT_S = 5.0
@@ -55,7 +58,7 @@ _pack_header = HEADER.pack
 
 
 class ClientRequests(PendingCalls):
-    """Sends the requests of one connection. Calls can be made once `hello` is set."""
+    """Sends requests over one client connection. Calls can be made once the server's handshake has been received."""
 
     def __init__(self, peer: str, session: Session, on_closed: Callable[[], None], max_waiting: int) -> None:
         """Initialize the connection's state. See `PendingCalls` for the arguments."""
@@ -155,7 +158,7 @@ class ClientRequests(PendingCalls):
             return future
 
     async def call_with_checks(self, call: Call) -> Any:
-        """Make a call that `begin` cannot send, because it is large, has streams, or may have to be queued."""
+        """Send a request and wait for its result. This is the slow path for large, streaming or queued calls."""
         body, self._encoded = self._encoded, None
         now = self.clock()
         found = self._methods.get(call.method)
@@ -215,7 +218,7 @@ class ClientRequests(PendingCalls):
             del future  # break the reference cycle, as in `call`
 
     async def _until_sent(self, call: Call, codec: MethodCodec, stream: int) -> None:
-        """Wait until a large one-way request has been written. Until then, the call is pending and may still fail."""
+        """Wait until a large one-way request has been written. Raise RpcError on a timeout or a lost connection."""
         future = self._expect(call, codec, stream)
         self.session.writer.when_sent(stream, lambda: _resolve(future))
         try:
@@ -287,8 +290,8 @@ class ClientRequests(PendingCalls):
         if size > limit:
             raise RpcError(
                 Code.RESOURCE_EXHAUSTED,
-                f"{codec.path}: a message of {size:,} bytes is over the {limit:,} that {self.peer} accepts; "
-                "send a stream, or increase `max_message_bytes` on the server",
+                f"{codec.path}: the request is {size:,} bytes, which exceeds the limit of {limit:,} bytes "
+                f"set by {self.peer}; send a stream, or increase `max_message_bytes` on the server",
                 executed=False,
             )
 

@@ -152,7 +152,7 @@ class ClientStreams:
         _stop(pump)
 
     def forget_soon(self, stream: int, receiver: ItemReceiver, pump: _Pump | None) -> None:
-        """Schedule `forget` on the event loop. The garbage collector may call this from any thread."""
+        """Schedule the cleanup of an abandoned stream on the event loop. Safe to call from any thread."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self.forget, stream, receiver, pump, context=self._context)
 

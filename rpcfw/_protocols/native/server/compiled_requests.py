@@ -1,6 +1,6 @@
 """The Python side of the compiled fast path for small unary requests.
 
-The core decodes a request, runs its handler and sends a small result. For anything else it calls `_SlowPath`, which
+The C extension decodes a request, runs its handler and sends a small result. Otherwise it calls `_SlowPath`, which
 ends the call with the same `ServerExchange` and `Dispatcher` methods that `Dispatcher.run` uses.
 """
 
@@ -85,7 +85,7 @@ class _SlowPath:
         return Call(entry.spec, arguments, deadline, metadata, None, exchange)
 
     def notify_observers(self, call: Call, size: int, context: Context) -> None:
-        """Notify the observers of a call that they have chosen to observe. This runs in the handler's context."""
+        """Notify the server's observers, such as tracing, that a call has started. Runs in the handler's context."""
         _exchange_of(call).context = context
         Observation.begin(self._observe(call, self._observers.clock(), size))
 
@@ -136,15 +136,15 @@ class _SlowPath:
             if exchange.held:
                 if exchange.observation is not None:
                     exchange.observation.replied()
-                # The context is entered now, so the task has to start in the next loop iteration.
+                # The context is already in use, so the task has to start in the next loop iteration.
                 exchange.task = HandlerTask(self._until_sent(exchange), name=entry.path, context=context)
             else:
                 connection.dispatcher.finish(exchange)
 
     def _observe(self, call: Call, began: float, size: int) -> CountedCall:
-        """Return the `Observation` that records a call for observers, without counting the call's start a second time.
+        """Return the `Observation` that records a call for metrics and logs, creating it if necessary.
 
-        The compiled extension has already counted it.
+        This does not increment the counter of started calls, because the C extension has already done so.
         """
         exchange, observers = _exchange_of(call), self._observers
         seen = exchange.observation

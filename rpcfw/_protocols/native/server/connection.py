@@ -21,11 +21,11 @@ from rpcfw.errors import Code, ProtocolError
 logger = get_logger("rpcfw")
 
 _MAX_HELLO_BYTES = 4096
-"""A client's HELLO holds only seven numbers. This limits the memory that an unknown peer can use."""
+"""The maximum size of a client's handshake. It is small to limit the memory that an unknown peer can use."""
 
 
 class ServerConnection(ServerRequests):
-    """One client's connection.
+    """The server side of a connection to one client.
 
     Args:
         table: the served methods.
@@ -83,7 +83,7 @@ class ServerConnection(ServerRequests):
             self._cancel(exchange, insist=True)
 
     def send_away(self, reason: str) -> None:
-        """Ask the client to send new calls elsewhere. The client closes the connection after its last call."""
+        """Send a GOAWAY frame, which asks the client to finish its current calls and then close the connection."""
         if self.greeted and not self._sent_away:  # no frame may precede HELLO; see _hello
             self._sent_away = True
             self.session.go_away(Code.UNAVAILABLE, reason)
@@ -104,7 +104,7 @@ class ServerConnection(ServerRequests):
         logger.info("client %s is disconnecting: %r", self.session.peer_name, reason)
 
     def _unexpected(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
-        raise ProtocolError("a client may not send this frame")
+        raise ProtocolError("unexpected frame type received from the client")
 
     def _lost(self, reason: str, error: BaseException | None) -> None:
         for exchange in list(self._exchanges.values()):

@@ -21,7 +21,7 @@ logger = get_logger("rpcfw")
 _LEAVING_S = 5.0
 """How long an idle client may take to close its connection after a GOAWAY."""
 _SILENCE_S = 1.0
-"""Data that arrives after this much silence may have been delayed by the network."""
+"""If a connection receives no data for this many seconds, the network may have stalled."""
 _WARNING_INTERVAL_S = 60.0
 
 
@@ -81,7 +81,7 @@ class ServerConnections:
             listener.close()
 
     def send_away(self) -> None:
-        """Ask all clients to send new calls elsewhere."""
+        """Notify all connected clients that the server is shutting down, so that they send new calls elsewhere."""
         for connection in list(self._open):
             connection.send_away("the server is shutting down")
 
@@ -99,7 +99,7 @@ class ServerConnections:
         for connection in cut_off:
             if connection.running:
                 logger.warning(
-                    "%d calls of %s were cancelled at the end of the grace period",
+                    "%d calls from %s were cancelled at the end of the grace period",
                     connection.running,
                     connection.session.peer_name,
                 )
@@ -137,16 +137,16 @@ class ServerConnections:
         connection.session.keep_alive(limits.keepalive_s, limits.keepalive_timeout_s)
         sock = connection.session.link.get_extra_info("socket")
         if len(self._open) > limits.max_connections:
-            self._refuse(connection, f"{limits.max_connections:,} connections, which is its limit")
+            self._refuse(connection, f"has reached its limit of {limits.max_connections:,} connections")
         elif sock is not None and is_among_last(sock.fileno()):
-            self._refuse(connection, f"almost none of its {descriptor_limit():,} file descriptors left")
+            self._refuse(connection, f"is running out of file descriptors (limit: {descriptor_limit():,})")
 
-    def _refuse(self, connection: ServerConnection, has: str) -> None:
-        connection.refuse(f"this server has {has}; call another one")
+    def _refuse(self, connection: ServerConnection, problem: str) -> None:
+        connection.refuse(f"the server {problem}; try another server")
         now = asyncio.get_running_loop().time()
         if self._refused_at is None or now - self._refused_at >= _WARNING_INTERVAL_S:
             self._refused_at = now
-            logger.warning("refusing clients: this server has %s", has)
+            logger.warning("rejecting new connections: the server %s", problem)
 
     def _gone(self, connection: ServerConnection) -> None:
         self._open.pop(connection, None)
@@ -168,17 +168,18 @@ class ServerConnections:
             if not connection.greeted:
                 if age_s >= limits.handshake_timeout_s:
                     connection.session.fail(
-                        Code.DEADLINE_EXCEEDED, f"no HELLO within {limits.handshake_timeout_s:g} s"
+                        Code.DEADLINE_EXCEEDED,
+                        f"no handshake received within {limits.handshake_timeout_s:g} s",
                     )
             elif connection.session.is_stalled(limits.stall_s):
-                reason = f"a message that was arriving stalled for {limits.stall_s:g} s"
+                reason = f"timed out while receiving a message: no data for {limits.stall_s:g} s"
                 connection.session.fail(Code.DEADLINE_EXCEEDED, reason)
             elif connection in self.leaving:
                 quiet = connection.running == 0 and not connection.session.receiving
                 if quiet and now - self.leaving[connection] >= _LEAVING_S:
                     connection.session.close("the client did not disconnect when asked to")
             elif limits.max_age_s is not None and age_s >= limits.max_age_s:
-                self._send_away(connection, "the connection has reached its age limit; connect again")
+                self._send_away(connection, "the connection has reached its maximum age; please reconnect")
             elif (
                 limits.idle_s is not None
                 and connection.running == 0

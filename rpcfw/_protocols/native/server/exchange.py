@@ -67,7 +67,7 @@ class Connection(Protocol):
     dispatcher: Dispatcher
 
     def forget(self, exchange: ServerExchange) -> None:
-        """Remove a call whose handler has ended."""
+        """Remove a finished call from the connection's active calls."""
 
 
 class ServerExchange(ServerContext, eq=False):
@@ -105,7 +105,7 @@ class ServerExchange(ServerContext, eq=False):
         if size > limit:
             raise RpcError(
                 Code.RESOURCE_EXHAUSTED,
-                f"reply metadata of {size:,} bytes is over the {limit:,} that the client accepts",
+                f"the reply metadata is {size:,} bytes, which exceeds the client's limit of {limit:,} bytes",
             )
         self.reply_metadata = merged
 
@@ -142,8 +142,8 @@ class ServerExchange(ServerContext, eq=False):
         if size > limit:
             raise RpcError(
                 Code.RESOURCE_EXHAUSTED,
-                f"{self.codec.path}: a result of {size:,} bytes is over the {limit:,} that the client "
-                "accepts; return a stream, or increase `max_message_bytes` on the client",
+                f"{self.codec.path}: the result is {size:,} bytes, which exceeds the client's limit of "
+                f"{limit:,} bytes; return a stream, or increase `max_message_bytes` on the client",
             )
         if size >= HELD_BYTES or self.reply_metadata:
             session.budget.give(self.held)  # release the request's memory, since its handler has ended
@@ -168,19 +168,21 @@ class ServerExchange(ServerContext, eq=False):
             return
         writer, body = self.connection.session.writer, pack_caller_error(self.codec, error)
         if writer.drop(self.stream):  # the client would misread a REPLY in the middle of a large item
-            self._reset(b"the handler was cancelled while it sent an item")
+            self._reset(b"the handler was cancelled while sending a stream item")
             return
         flags, limit = END | ERROR | (REFUSED if refused else 0), writer.limits.max_message_bytes
         if self.reply_metadata and len(body) <= limit:
             flags, body = flags | METADATA, _metadata_head(self.reply_metadata) + body
         if len(body) > limit:
             flags &= ~METADATA
-            message = f"an error of {len(body):,} bytes is over the {limit:,} that the client accepts"
+            message = (
+                f"the error reply is {len(body):,} bytes, which exceeds the client's limit of {limit:,} bytes"
+            )
             body = pack_error(RpcError(Code.RESOURCE_EXHAUSTED, f"{self.codec.path}: {message}"))
         writer.send(REPLY, flags, 0, self.stream, 0, body)
 
     async def until_sent(self) -> None:
-        """Wait until a large reply has been sent or dropped. The reply counts against the memory budget until then."""
+        """Wait until a large reply has been sent or discarded, so that the memory reserved for it can be released."""
         writer = self.connection.session.writer
         try:
             if writer.is_sending(self.stream):

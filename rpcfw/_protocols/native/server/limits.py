@@ -1,4 +1,4 @@
-"""The limits of a server."""
+"""Resource limits and timeouts for a server."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class Limits:
 
     def __post_init__(self) -> None:
         resolve_aliases(self, spin_turns="busy_poll_turns")
-        # None leaves the size of a pool to its executor.
+        # If a pool size is None, the executor's default is used.
         check_numbers(
             self, Limits, max_connections=sys.maxsize, min_ping_interval_s=0.0, threads=None, processes=None
         )

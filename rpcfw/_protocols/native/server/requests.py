@@ -93,10 +93,10 @@ class ServerRequests:
         return self._rested_at if self._compiled is None else max(self._compiled.last, self._rested_at)
 
     def expect_late(self) -> None:
-        """Start the next handlers one event loop iteration late, because the connection has been silent for a while.
+        """Delay the next handlers by one event loop iteration. Called when no data has been received for a while.
 
-        The next data may have been delayed by the network, so a request may be followed directly by its RESET. With the
-        delay, the handler of such a call never runs.
+        After a network stall, a request and its cancellation (a RESET frame) may arrive together. The delay lets the
+        server process the cancellation before the handler starts.
         """
         self._start_task = self._start_later
         if self._compiled is not None:
@@ -117,7 +117,7 @@ class ServerRequests:
         """Handle a REQUEST frame by starting or rejecting its call."""
         exchanges, dispatcher = self._exchanges, self.dispatcher
         if stream in exchanges:
-            raise ProtocolError(f"stream {stream} is in use; each new stream ID must be higher than the last")
+            raise ProtocolError(f"stream {stream} is in use; stream IDs must be strictly increasing")
         entry = self._entries[method] if method < len(self._entries) else None
         metadata, name, size = b"", "", len(body)
         is_parted = is_oneway = 0
@@ -224,7 +224,7 @@ class ServerRequests:
         exchange.silent = True
 
     def _orphan(self, exchange: ServerExchange) -> None:
-        """Record that the client's connection was lost while this call was running."""
+        """Mark a running call as having lost its client connection, so that no reply is sent."""
         self._silence(exchange)
         exchange.orphaned = True
 
@@ -236,20 +236,22 @@ class ServerRequests:
         """
         most, silent = self._max_streams, self._silent
         if len(self._exchanges) - min(silent, most) >= most or (flags & ONEWAY and silent >= most):
-            message = f"{most:,} calls are open on this connection, which is its limit"
+            message = f"this connection has reached its limit of {most:,} concurrent calls"
             raise RpcError(
                 Code.RESOURCE_EXHAUSTED, f"{message}; try again later or use another server", executed=False
             )
 
     def _out_of_memory(self) -> RpcError:
-        message = "the system has no memory for a message of this size; try again later or use another server"
-        logger.warning("refused a call of %s: %s", self.session.peer_name, message)
+        message = (
+            "the server failed to allocate memory for the message; try again later or use another server"
+        )
+        logger.warning("rejected a call from %s: %s", self.session.peer_name, message)
         return RpcError(Code.RESOURCE_EXHAUSTED, message, executed=False)
 
     # Call completion
 
     def forget(self, exchange: ServerExchange) -> None:
-        """Remove a call whose handler has ended."""
+        """Remove a finished call from the connection's active calls."""
         del self._exchanges[exchange.stream]
         if exchange.silent:
             self._silent -= 1

@@ -76,10 +76,11 @@ class Assemblies:
             ProtocolError: the message is too large, or too many are in progress.
         """
         if stream == 0:
-            raise ProtocolError("received a CHUNK on stream 0, which carries no messages")
+            raise ProtocolError("invalid stream ID 0 in CHUNK frame")
         if total > self._max_message_bytes:
             raise ProtocolError(
-                f"stream {stream}: a message of {total:,} bytes is over the limit of {self._max_message_bytes:,}"
+                f"stream {stream}: the message is {total:,} bytes, "
+                f"which exceeds the limit of {self._max_message_bytes:,} bytes"
             )
         if len(self.by_stream) >= self._most:
             raise ProtocolError(f"the peer sent more than {self._most} chunked messages at a time")
@@ -100,7 +101,7 @@ class Assemblies:
         return assembly
 
     def place(self, stream: int, kind: int, length: int) -> tuple[memoryview, int]:
-        """Return the part of a message's buffer that its next chunk belongs in, and how many leading bytes to skip.
+        """Return the buffer slice for a message's next chunk, and the number of leading bytes of the chunk to skip.
 
         Raises ProtocolError if the frame has the wrong length.
         """
@@ -109,7 +110,8 @@ class Assemblies:
         if (length >= left) if kind == CHUNK else (length != left):
             name = FRAME_NAMES[kind] if kind < len(FRAME_NAMES) else str(kind)
             raise ProtocolError(
-                f"stream {stream}: received a {name} of {length:,} bytes where {left:,} bytes of the message were left"
+                f"stream {stream}: invalid {name} frame length of {length:,} bytes; "
+                f"the message has {left:,} bytes remaining"
             )
         body = assembly.body
         if body is None or not (body.taken or self._hold(assembly, length)):

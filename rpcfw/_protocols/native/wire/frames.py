@@ -45,23 +45,26 @@ FRAME_NAMES: Final = (
 
 # Flags
 END: Final = plain.END
-"""The sender sends nothing more on this stream."""
+"""The flag that marks the sender's last frame on a stream."""
 METADATA: Final = 0x02
-"""The body begins with metadata: its length in four bytes, then a msgpack map."""
+"""The flag for a body that starts with metadata, encoded as a 4-byte length followed by a msgpack map."""
 END_METADATA: Final = END | METADATA
 """The flags of a unary request with metadata."""
 ERROR: Final = 0x04
-"""A REPLY that carries an error instead of a result."""
+"""The flag for a REPLY frame that contains an error instead of a result."""
 ONEWAY: Final = 0x08
-"""A REQUEST that expects no reply."""
+"""The flag for a REQUEST frame that expects no reply."""
 REFUSED: Final = 0x10
-"""Combined with ERROR: the handler did not run, so the call is safe to retry."""
+"""The flag, set together with ERROR, for a call whose handler did not run. Such a call is safe to retry."""
 PARTED: Final = 0x100
-"""Set by the reader if it received the body in parts. This flag does not fit in the header and is never sent."""
+"""An internal flag for a frame whose trailing binary value was received into a separate buffer. Never sent."""
 UNKEPT: Final = 0x200
-"""Set by the reader if it had no memory for the message, and never sent. The body is empty or `UNALLOCATED`."""
+"""An internal flag for a message that was discarded for lack of memory. Never sent.
+
+The body of such a frame is empty or `UNALLOCATED`.
+"""
 UNALLOCATED: Final = b"unallocated"
-"""The body of an UNKEPT frame if the budget allowed the message but the system was out of memory."""
+"""The placeholder body of a message that was within the memory budget but was discarded because allocation failed."""
 
 MAGIC: Final = 0x46435052
 """The bytes "RPCF" in the extra field of a HELLO. They identify the protocol in the first frame."""
@@ -71,7 +74,10 @@ BY_NAME: Final = 0
 """The method ID of a request that names its method in the metadata entry `METHOD_NAME`."""
 METHOD_NAME: Final = ":method"
 MAX_STREAM_ID: Final = 2**30 - 1
-"""After this stream ID, a client opens a new connection. The header allows 32 bits, but Python is faster with 30."""
+"""The highest stream ID. A client opens a new connection after using it.
+
+The header has room for 32 bits, but CPython handles integers of up to 30 bits faster.
+"""
 TICKS_PER_S: Final = 100_000.0
 _U32 = struct.Struct("<I")
 
@@ -85,12 +91,15 @@ def frame(kind: int, flags: int, method: int, stream: int, extra: int, body: byt
 
 
 def ticks_of(remaining_s: float) -> int:
-    """Convert a timeout to the header's units of 10 microseconds, rounding down so that forwarding never extends it."""
+    """Convert a timeout in seconds to units of 10 microseconds, for the frame header. Return 0 for no timeout.
+
+    The value is rounded down (to at least 1), so that forwarding a call does not extend its deadline.
+    """
     return 0 if remaining_s == math.inf else max(1, min(int(remaining_s * TICKS_PER_S), 0xFFFF_FFFF))
 
 
 def seconds_of(ticks: int) -> float:
-    """Convert a header's timeout to seconds. 0 means no deadline."""
+    """Convert the timeout field of a frame header to seconds. Return `math.inf` if the field is 0."""
     return ticks / TICKS_PER_S if ticks else math.inf
 
 
@@ -109,23 +118,23 @@ def split_metadata(body: bytes | memoryview, limit: int) -> tuple[bytes, bytes |
     Raises RpcError RESOURCE_EXHAUSTED if the metadata exceeds `limit`, or INVALID_ARGUMENT if it is truncated.
     """
     if len(body) < 4:
-        message = "a body with metadata must begin with the four bytes of its length"
+        message = "invalid metadata: the 4-byte length prefix is missing"
         raise RpcError(Code.INVALID_ARGUMENT, message, executed=False)
     (size,) = _U32.unpack_from(body)
     if size > limit:
         raise RpcError(
             Code.RESOURCE_EXHAUSTED,
-            f"metadata of {size:,} bytes is over the limit of {limit:,}",
+            f"the metadata is {size:,} bytes, which exceeds the limit of {limit:,} bytes",
             executed=False,
         )
     if size > len(body) - 4:
-        message = f"metadata of {size:,} bytes does not fit into a body of {len(body):,}"
+        message = f"truncated metadata: expected {size:,} bytes, got {len(body) - 4:,}"
         raise RpcError(Code.INVALID_ARGUMENT, message, executed=False)
     return bytes(body[4 : 4 + size]), body[4 + size :]
 
 
 def pack_error(error: RpcError) -> bytes:
-    """Encode the body of an error REPLY. Details that cannot be serialized are omitted, and the message says so."""
+    """Encode the body of an error REPLY. Unserializable details are replaced by a note in the message."""
     try:
         return _pack_error(error)
     except (TypeError, ValueError, OverflowError, RecursionError) as problem:
@@ -147,7 +156,7 @@ def _pack_error(error: RpcError) -> bytes:
 
 
 def unpack_error(body: bytes | memoryview) -> RpcError:
-    """Decode an error reply. A malformed body results in an INTERNAL error instead of an exception."""
+    """Decode the body of an error reply into an `RpcError`. If the body is malformed, return an INTERNAL error."""
     try:
         fields = msgpack.unpackb(body, max_array_len=10_000, max_map_len=10_000)
         code, message, details = Code(fields["code"]), fields["message"], fields.get("details")
@@ -167,6 +176,6 @@ def unpack_error(body: bytes | memoryview) -> RpcError:
         msgpack.UnpackException,
     ) as problem:
         return RpcError(
-            Code.INTERNAL, f"the peer sent an error that cannot be read: {problem}", origin=Origin.CONNECTION
+            Code.INTERNAL, f"failed to decode the peer's error reply: {problem}", origin=Origin.CONNECTION
         )
     return error

@@ -73,9 +73,7 @@ class Hello:
             fields = msgpack.unpackb(body, max_map_len=10_000, max_array_len=16)
             version = fields["version"]
             if version != VERSION:
-                raise ProtocolError(
-                    f"the peer speaks version {version!r} of the protocol; this side speaks {VERSION}"
-                )
+                raise ProtocolError(f"unsupported protocol version: expected {VERSION}, got {version!r}")
             settings = ConnectionLimits(
                 **{
                     field.name: checked_size(field.name, fields[field.name])
@@ -97,7 +95,7 @@ class Hello:
             RecursionError,
             msgpack.UnpackException,
         ) as error:
-            raise ProtocolError(f"the handshake cannot be read: {type(error).__name__} {error}") from None
+            raise ProtocolError(f"failed to decode the handshake: {type(error).__name__} {error}") from None
         return cls(settings, services, memory)
 
 

@@ -60,7 +60,10 @@ class LargeBody:
             self.view = memoryview(_allocators()[1](size)) if taken else lazy_buffer(size)
 
     def whole(self) -> memoryview:
-        """Return the received data, backed by a `bytes` object if `head` is set. Do not write to `view` afterwards."""
+        """Return a memoryview of the received data. Do not write to the buffer after calling this.
+
+        If `head` is set, the view is backed by a `bytes` object.
+        """
         if self._store is None:
             return self.view
         self.view.release()  # BytesIO returns a copy while a view exists
@@ -86,7 +89,10 @@ _Allocators = tuple[Callable[[int], bytes], Callable[[int], bytearray]]
 
 @functools.cache
 def _allocators() -> _Allocators:
-    """Return allocators for `bytes` and `bytearray`. The caller must overwrite the whole buffer before exposing it."""
+    """Return functions that allocate `bytes` and `bytearray` buffers of a given size.
+
+    The buffers may be uninitialized, so fill them completely before use.
+    """
     _keep_memory()
     return _unfilled() or (bytes, bytearray)
 

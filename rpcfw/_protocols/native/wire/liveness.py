@@ -1,7 +1,7 @@
-"""Keepalive logic that decides from pings whether a peer is alive. The caller passes in the time.
+"""Keepalive logic that uses pings to determine whether a peer is still reachable.
 
-It detects half-open connections, and peers that ping too often (like gRPC's keepalive enforcement). It performs no I/O:
-the connection sends the pings and closes the link.
+This module detects half-open connections, and peers that ping too often (like gRPC's keepalive enforcement). It
+performs no I/O: the caller supplies the current time, sends the pings and closes the connection.
 """
 
 from __future__ import annotations
@@ -12,7 +12,10 @@ import math
 _LATE = 0.1
 """If a check is late by more than this fraction of the timeout, this process is assumed to have been paused."""
 _MAX_LATE_CHECKS = 3
-"""The number of consecutive late checks to tolerate. The limit lets an overloaded loop still detect a lost peer."""
+"""The maximum number of times in a row that the ping timeout is restarted because the keepalive timer fired late.
+
+Without a limit, an overloaded event loop would never detect a lost peer.
+"""
 
 SLOWER = 1.02
 """The safety factor for a peer's minimum ping interval, since network jitter may bring two pings closer together."""
@@ -40,7 +43,7 @@ class Liveness:
         self.timeout_s = timeout_s
         self._heard_at = now
         self._pinged_at = math.inf
-        self._excuses = 0
+        self._late_checks = 0
         self.round_trip_s = math.nan
 
     def ping_no_more_than(self, every_s: float) -> None:
@@ -52,28 +55,30 @@ class Liveness:
         self._heard_at = max(at, self._heard_at)
         if at >= self._pinged_at:
             self.round_trip_s = at - self._pinged_at
-            self._pinged_at, self._excuses = math.inf, 0
+            self._pinged_at, self._late_checks = math.inf, 0
 
     def look(self, now: float) -> Verdict:
-        """Return the keepalive action to take now. If the result is PING, the timeout starts and you must send a ping.
+        """Return whether to ping the peer, treat the connection as lost, or do nothing.
+
+        If the result is `Verdict.PING`, the caller must send a ping, because the ping timeout starts now.
 
         If the check is very late, this process was paused and could not read a response, so the peer is pinged again.
         """
         if self._pinged_at != math.inf:
-            late_s = now - self.next_look()
-            if late_s > _LATE * self.timeout_s and self._excuses < _MAX_LATE_CHECKS:
-                self._excuses += 1
+            late_s = now - self.next_check()
+            if late_s > _LATE * self.timeout_s and self._late_checks < _MAX_LATE_CHECKS:
+                self._late_checks += 1
                 self._pinged_at = now
                 return Verdict.PING
             return Verdict.LOST if late_s >= 0 else Verdict.QUIET
         # Compare with the same sum as the timer, because a difference could be rounded down every time.
-        if now >= self.next_look():
+        if now >= self.next_check():
             self._pinged_at = now
             return Verdict.PING
         return Verdict.QUIET
 
-    def next_look(self) -> float:
-        """Return the time of the next check, or `math.inf` if none is needed."""
+    def next_check(self) -> float:
+        """Return the time of the next keepalive check, or `math.inf` if none is needed."""
         if self._pinged_at != math.inf:
             return self._pinged_at + self.timeout_s
         return self._heard_at + self.interval_s

@@ -33,9 +33,12 @@ from rpcfw.errors import ProtocolError
 
 SCRATCH_BYTES = 64 * 1024
 _PEEK_BYTES = 4096
-"""The read size between chunks and after a large message. It is small, so that the next body can be read in place."""
+"""The number of bytes to read between chunks and after a large message.
+
+A small read lets most of the next frame body be read directly into its final buffer.
+"""
 _TAIL_BYTES = 256
-"""The size of the tail of a multipart body, which is read separately.
+"""The number of bytes at the end of a large binary value that are read into the shared read buffer.
 
 The caller holds a view of the buffer that it reads into, and `bytes` cannot be returned without a copy while a view of
 them exists.
@@ -43,7 +46,7 @@ them exists.
 _MESSAGE_FRAMES = frozenset((CHUNK, REQUEST, REPLY, ITEMS))
 """The frame types that carry all or part of a message. Other types may arrive between a message's chunks."""
 _PARTED = frozenset((REQUEST, REPLY))
-"""The frame types whose body may be received in parts, unless it starts with metadata or is an error."""
+"""The frame types whose trailing binary value may get a separate buffer. Errors and frames with metadata never do."""
 _UNPARTED_FLAGS = METADATA | ERROR
 
 _Header = Header
@@ -147,7 +150,7 @@ class FrameReader(Splitter):
         self.close()
 
     def feed(self, data: bytes) -> list[Frame]:
-        """Process `data` through `target` and `received`, and return the frames. Used by tests and for datagrams."""
+        """Parse `data` as if it had been read from the socket, and return the complete frames."""
         frames: list[Frame] = []
         collect = _Collector(frames)
         view = memoryview(data)
@@ -165,9 +168,9 @@ class FrameReader(Splitter):
 
     @property
     def progress(self) -> int:
-        """A value that changes while a message or large frame is arriving, and is 0 otherwise.
+        """A counter that changes as a partly received message grows, or 0 if no message is being received.
 
-        Used to detect stalls.
+        The server uses this counter to detect stalled transfers.
         """
         if self._body is not None:
             return 1 + self._body_filled + self._messages.filled
@@ -187,11 +190,12 @@ class FrameReader(Splitter):
 
     def _too_long(self, length: int) -> None:
         raise ProtocolError(
-            f"a frame of {length:,} bytes is over the limit of {self.max_frame_bytes:,}; send larger messages in chunks"
+            f"the frame is {length:,} bytes, which exceeds the limit of {self.max_frame_bytes:,} bytes; "
+            "send larger messages in chunks"
         )
 
     def _within(self, header: _Header, body: bytes, handlers: OnFrames) -> int:
-        """Copy a frame into the chunked message that it belongs to, or pass it to its handler if it belongs to none."""
+        """Append a frame to a partly received message, or call its handler if the frame is not part of one."""
         _, kind, flags, method, stream, extra = header
         if kind == CHUNK or (stream in self._assemblies and kind in _MESSAGE_FRAMES):
             place, skipped = self._destination(header, body)
@@ -204,10 +208,11 @@ class FrameReader(Splitter):
         return 1
 
     def _greet(self, data: bytes) -> None:
-        """Validate the peer's first bytes. TLS is detected first, because a TLS alert is shorter than a header."""
+        """Raise ProtocolError if the first bytes received from the peer are not the start of an rpcfw handshake."""
+        # Check for TLS first, because a TLS alert is shorter than a frame header.
         if data[:2] in _TLS_RECORDS and len(data) > _TYPE_PLACE and data[_TYPE_PLACE] != HELLO:
             raise ProtocolError(
-                "the peer speaks TLS, but this connection does not use TLS; use a tls:// address on both sides"
+                "received TLS data on a plaintext connection; use a tls:// address on both sides"
             )
         if len(data) < HEADER_BYTES:
             return
@@ -215,7 +220,9 @@ class FrameReader(Splitter):
         if kind != HELLO or extra != MAGIC:
             raise ProtocolError(f"the peer does not speak rpcfw: its first bytes are {data[:16]!r}")
         if length > self._max_hello_bytes:
-            raise ProtocolError(f"a HELLO of {length:,} bytes is over the limit of {self._max_hello_bytes:,}")
+            raise ProtocolError(
+                f"the handshake is {length:,} bytes, which exceeds the limit of {self._max_hello_bytes:,} bytes"
+            )
         self._greeted = True
 
     def _begin_direct(self, header: _Header, first: memoryview) -> None:

@@ -31,7 +31,7 @@ class SendWindow:
         self.credit += credit
         if credit == 0 or self.credit > MAX_CREDIT:
             raise ProtocolError(
-                f"a credit of {credit:,} is invalid: it must be positive, "
+                f"invalid flow control credit {credit:,}: the credit must be positive, "
                 f"and the resulting window of {self.credit:,} must not exceed {MAX_CREDIT:,}"
             )
 
@@ -47,10 +47,10 @@ class ReceiveWindow:
         self.consumed = 0
 
     def arrive(self, cost: int) -> None:
-        """Deduct the cost of a received batch. Raises ProtocolError if the peer had no credit left."""
+        """Subtract received bytes from the flow control window. Raise ProtocolError if it was already exhausted."""
         if self.credit <= 0:
             raise ProtocolError(
-                f"{cost:,} bytes of items arrived without credit; the window is {self.size:,}"
+                f"flow control violation: received {cost:,} bytes after the {self.size:,}-byte window was exhausted"
             )
         self.credit -= cost
 

@@ -57,7 +57,7 @@ def test_a_length_of_four_gibibytes_is_refused_before_any_memory_is_taken() -> N
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert "a frame of 4,294,967,295 bytes is over the limit of 50,000" in str(reader.error)
+    assert "the frame is 4,294,967,295 bytes, which exceeds the limit of 50,000" in str(reader.error)
     assert peak < 20_000
 
 
@@ -71,15 +71,15 @@ def test_the_largest_frame_is_read_and_one_byte_more_is_not() -> None:
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
-        (chunk(1, 4 * LIMIT + 1, b"x"), "a message of 200,001 bytes is over the limit of 200,000"),
-        (chunk(1, 0xFFFF_FFFF, b"x"), "over the limit"),
+        (chunk(1, 4 * LIMIT + 1, b"x"), "the message is 200,001 bytes, which exceeds the limit of 200,000"),
+        (chunk(1, 0xFFFF_FFFF, b"x"), "exceeds the limit"),
         (b"".join(chunk(stream, 10, b"x") for stream in (1, 2, 3)), "more than 2 chunked messages at a time"),
-        (chunk(1, 3, b"abc"), "a CHUNK of 3 bytes where 3 bytes of the message were left"),
+        (chunk(1, 3, b"abc"), "CHUNK frame length of 3 bytes; the message has 3 bytes remaining"),
         (chunk(1, 0, b""), "a CHUNK of 0 bytes where 0 bytes"),
         (chunk(1, 3, b"a") + chunk(1, 3, b"bcd"), "a CHUNK of 3 bytes where 2 bytes"),
         (chunk(1, 3, b"a") + last(1, b"b"), "a REQUEST of 1 bytes where 2 bytes"),
         (chunk(1, 3, b"a") + last(1, b"bcd"), "a REQUEST of 3 bytes where 2 bytes"),
-        (chunk(0, 3, b"a"), "stream 0, which carries no messages"),
+        (chunk(0, 3, b"a"), "invalid stream ID 0 in CHUNK frame"),
     ],
 )
 def test_a_broken_rule_of_chunks_ends_the_connection_with_its_name(data: bytes, reason: str) -> None:

@@ -252,4 +252,4 @@ def test_random_bytes_are_no_greeting() -> None:
         read_by = reader()
         assert read_by.feed(data) == []
         # One run in thirty has bytes that begin as a record of TLS does, and are taken for one.
-        assert re.search("the peer does not speak rpcfw|the peer speaks TLS", str(read_by.error))
+        assert re.search("the peer does not speak rpcfw|received TLS data", str(read_by.error))

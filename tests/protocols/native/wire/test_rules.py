@@ -98,18 +98,18 @@ def request(method: int, stream: int, body: bytes = ARGUMENTS, flags: int = END,
     ("said", "reason"),
     [
         (GREETING, "received a second HELLO"),
-        (frame(REPLY, END, 0, 1, 0), "a client may not send this frame"),
+        (frame(REPLY, END, 0, 1, 0), "unexpected frame type received from the client"),
         (frame(11, 0, 0, 0, 0), "received a frame of an unknown type"),
         (frame(255, 0, 0, 0, 0), "received a frame of an unknown type"),
         (request(WAIT, 1, b"\x80") + request(WAIT, 1, b"\x80"), "stream 1 is in use"),
-        (frame(CHUNK, 0, 0, 1, 1 << 31, b"x"), "over the limit of 16,777,216"),
+        (frame(CHUNK, 0, 0, 1, 1 << 31, b"x"), "exceeds the limit of 16,777,216"),
         (
             request(TOTAL, 1, b"\x80", 0)
             + frame(ITEMS, 0, 0, 1, 2, b"\x91" + msgpack.packb({"id": 1, "item": "x"})),
-            "a batch of 1 items declares a count of 2",
+            "expected 2 items in the batch, got 1",
         ),
         (frame(PING, 0, 0, 0, 1) * 12, "too many pings: at most one every 1 s is allowed"),
-        (frame(PONG, 0, 0, 0, 1, b"\xc1"), "the load in a PONG cannot be read"),
+        (frame(PONG, 0, 0, 0, 1, b"\xc1"), "invalid load report in PONG frame"),
     ],
 )
 async def test_a_client_that_breaks_a_rule_is_told_which_and_cut_off(said: bytes, reason: str) -> None:
@@ -138,7 +138,7 @@ async def test_a_greeting_that_cannot_be_read_is_told_why() -> None:
     guest = Guest(greet=False)
     guest.say(frame(HELLO, 0, 0, 0, MAGIC, msgpack.packb({"version": 9})))
     ((kind, *_, body),) = await guest.answers()
-    assert (kind, bytes(body)) == (GOAWAY, b"the peer speaks version 9 of the protocol; this side speaks 1")
+    assert (kind, bytes(body)) == (GOAWAY, b"unsupported protocol version: expected 1, got 9")
     await guest.leave()
 
 
@@ -159,7 +159,11 @@ async def test_a_greeting_that_cannot_be_read_is_told_why() -> None:
             Code.UNIMPLEMENTED,
             "there is no method 'x' here",
         ),
-        (request(GET, 1, b"\x01", END | METADATA), Code.INVALID_ARGUMENT, "the four bytes of its length"),
+        (
+            request(GET, 1, b"\x01", END | METADATA),
+            Code.INVALID_ARGUMENT,
+            "the 4-byte length prefix is missing",
+        ),
         (
             request(GET, 1, b"\x09\0\0\0", END | METADATA),
             Code.INVALID_ARGUMENT,
@@ -168,7 +172,7 @@ async def test_a_greeting_that_cannot_be_read_is_told_why() -> None:
         (
             request(GET, 1, with_metadata(bytes(20_000), ARGUMENTS), END | METADATA),
             Code.RESOURCE_EXHAUSTED,
-            "metadata of 20,000 bytes is over the limit of 16,384",
+            "metadata is 20,000 bytes, which exceeds the limit of 16,384",
         ),
     ],
 )
@@ -203,7 +207,7 @@ async def test_a_large_message_that_finds_no_memory_is_refused_alone(metadata: b
     )
     answers = {stream: (flags, body) for _, flags, _, stream, _, body in await guest.answers()}
     assert answers[1][0] == END | ERROR | REFUSED
-    assert "large messages hold 0 of the 1,000 bytes" in unpack_error(answers[1][1]).message
+    assert "(0 of 1,000 bytes in use)" in unpack_error(answers[1][1]).message
     assert not answers[2][0] & ERROR
     await guest.leave()
 
@@ -265,7 +269,10 @@ async def test_an_item_that_does_not_fit_fails_its_call_and_what_follows_it_is_d
     assert flags == END | ERROR
     error = unpack_error(body)
     assert error.code is Code.INVALID_ARGUMENT
-    assert "an item does not fit: [0]: expected `Order`, got `int`: 5" in error.message
+    assert (
+        "an item does not fit the stream's declared type: [0]: expected `Order`, got `int`: 5"
+        in error.message
+    )
     await guest.leave()
 
 
@@ -300,7 +307,7 @@ async def test_items_without_credit_end_the_connection() -> None:
     item = frame(ITEMS, 0, 0, 1, 1, msgpack.packb([{"id": 1, "item": "x" * 200}]))
     guest.say(request(TOTAL, 1, b"\x80", 0), item, item)
     (*_, body) = (await guest.answers())[-1]
-    assert b"bytes of items arrived without credit; the window is 200" in bytes(body)
+    assert b"bytes after the 200-byte window was exhausted" in bytes(body)
     await guest.leave()
 
 
@@ -311,7 +318,7 @@ async def test_an_absurd_credit_ends_the_connection(credit: int) -> None:
         request(WATCH, 1, msgpack.packb({"first": 1, "count": 100_000})), frame(CREDIT, 0, 0, 1, credit)
     )
     (*_, body) = (await guest.answers())[-1]
-    assert b"a credit of" in bytes(body)
+    assert b"invalid flow control credit" in bytes(body)
     await guest.leave()
 
 
@@ -401,9 +408,9 @@ async def outcome(task: asyncio.Task[Any]) -> RpcError:
 @pytest.mark.parametrize(
     ("body", "reason"),
     [
-        (b"\x01", "must begin with the four bytes of its length"),
+        (b"\x01", "the 4-byte length prefix is missing"),
         (b"\xff\0\0\0", "metadata of 255 bytes does not fit"),
-        (with_metadata(bytes(20_000), b""), "over the limit of 16,384"),
+        (with_metadata(bytes(20_000), b""), "exceeds the limit of 16,384"),
         (with_metadata(b"\x90", b"\x80"), "the metadata cannot be read"),
     ],
 )
@@ -426,7 +433,7 @@ async def test_metadata_of_a_reply_that_cannot_be_read_fails_that_call_alone(
     ("said", "reason"),
     [
         (GREETING, "received a second HELLO"),
-        (request(GET, 1), "a server may not send this frame"),
+        (request(GET, 1), "unexpected frame type received from the server"),
         (frame(77, 0, 0, 0, 0), "unknown type"),
     ],
 )
@@ -454,7 +461,7 @@ async def test_a_batch_that_lies_about_its_items_ends_the_connection() -> None:
     host = Host()
     call = await host.asked(_all(host.orders().watch(1)))
     host.say(frame(ITEMS, 0, 0, 1, 0xFFFF_FFFF, msgpack.packb([{"id": 1, "item": "x"}])))
-    assert "a batch of 1 items declares a count of 4,294,967,295" in (await outcome(call)).message
+    assert "expected 4,294,967,295 items in the batch, got 1" in (await outcome(call)).message
 
 
 def batch_of(*values: object) -> bytes:
@@ -476,7 +483,8 @@ async def test_an_item_that_does_not_fit_comes_after_those_before_it_and_nothing
     host.heard()
     got: list[Order] = []
     with pytest.raises(
-        RpcError, match=r"an item does not fit: \[1\].id: expected `int`, got `str`"
+        RpcError,
+        match=r"an item does not fit the stream's declared type: \[1\].id: expected `int`, got `str`",
     ) as caught:
         async for order in stream:
             got.append(order)  # noqa: PERF401  # an extension by a comprehension would be lost with the error
@@ -568,7 +576,7 @@ async def test_a_description_that_drifted_is_asked_for_once_even_if_it_is_that_o
     host.say(frame(REPLY, END, 0, stream, 0, msgpack.packb({"methods": 5})))
     error = await outcome(call)
     assert (error.code, error.executed) == (Code.FAILED_PRECONDITION, False)
-    assert "whose description of it cannot be read" in error.message
+    assert "which sent an invalid schema" in error.message
 
 
 @pytest.mark.usefixtures("small_heap")

@@ -56,7 +56,7 @@ def test_credit_may_be_overdrawn_once() -> None:
     window = ReceiveWindow(100)
     window.arrive(99)
     window.arrive(5000)
-    with pytest.raises(ProtocolError, match="1 bytes of items arrived without credit; the window is 100"):
+    with pytest.raises(ProtocolError, match="received 1 bytes after the 100-byte window was exhausted"):
         window.arrive(1)
 
 
@@ -69,7 +69,7 @@ def test_credit_is_granted_when_half_the_window_was_consumed() -> None:
 
 @pytest.mark.parametrize("credit", [0, MAX_CREDIT])
 def test_an_empty_or_absurd_grant_is_a_violation(credit: int) -> None:
-    with pytest.raises(ProtocolError, match="a credit of"):
+    with pytest.raises(ProtocolError, match="invalid flow control credit"):
         SendWindow(1).grant(credit)
     SendWindow(0).grant(MAX_CREDIT)
 
@@ -79,10 +79,10 @@ def test_an_empty_or_absurd_grant_is_a_violation(credit: int) -> None:
 
 def test_a_silent_peer_is_pinged_and_then_lost() -> None:
     liveness = Liveness(10, 3, now=100)
-    assert liveness.next_look() == 110
+    assert liveness.next_check() == 110
     assert liveness.look(109) is Verdict.QUIET
     assert liveness.look(110) is Verdict.PING
-    assert liveness.next_look() == 113
+    assert liveness.next_check() == 113
     assert liveness.look(112) is Verdict.QUIET
     assert liveness.look(113) is Verdict.LOST
 
@@ -92,7 +92,7 @@ def test_a_pause_of_this_side_is_not_taken_for_the_silence_of_the_peer() -> None
     assert liveness.look(110) is Verdict.PING
     assert liveness.look(140) is Verdict.PING, "nothing could be heard meanwhile"
     liveness.heard(140.1)
-    assert liveness.next_look() == 150.1
+    assert liveness.next_check() == 150.1
     assert liveness.look(151) is Verdict.PING
     assert liveness.look(154.1) is Verdict.LOST, "a little late is no pause"
 
@@ -115,20 +115,20 @@ def test_any_byte_is_a_sign_of_life_and_measures_the_round_trip() -> None:
     liveness.heard(116.5)
     assert liveness.round_trip_s == 1.5
     assert liveness.look(118) is Verdict.QUIET
-    assert liveness.next_look() == 126.5
+    assert liveness.next_check() == 126.5
 
 
 def test_a_look_at_the_very_moment_that_was_asked_for_decides() -> None:
     for number in range(1_000):  # at some of these, (now + interval) - now is less than the interval
         liveness = Liveness(15, 5, now=1_000 + 0.0123 * number)
-        assert liveness.look(liveness.next_look()) is Verdict.PING
-        assert liveness.look(liveness.next_look()) is Verdict.LOST
+        assert liveness.look(liveness.next_check()) is Verdict.PING
+        assert liveness.look(liveness.next_check()) is Verdict.LOST
 
 
 def test_without_an_interval_nothing_is_ever_pinged() -> None:
     liveness = Liveness(math.inf, 3, now=0)
     assert liveness.look(1e9) is Verdict.QUIET
-    assert liveness.next_look() == math.inf
+    assert liveness.next_check() == math.inf
 
 
 def test_ten_early_pings_are_borne_and_the_eleventh_is_not() -> None:
@@ -181,7 +181,7 @@ def test_a_greeting_without_services_is_as_good_as_one_with_none() -> None:
         (b"\x80", "KeyError 'version'"),
         (b"\x91" * 2000, "cannot be read"),
         (b"\xdf\xff\xff\xff\xff", "cannot be read"),
-        (_hello(version=2), "the peer speaks version 2 of the protocol; this side speaks 1"),
+        (_hello(version=2), "unsupported protocol version: expected 1, got 2"),
         (_hello(version=[]), "version"),
         (_hello(max_streams=0), "max_streams=0 is not a size"),
         (_hello(max_streams=True), "max_streams=True is not a size"),
@@ -235,21 +235,21 @@ def test_metadata_stands_before_the_rest_of_the_body() -> None:
 @pytest.mark.parametrize(
     ("body", "code", "reason"),
     [
-        (b"\x01\0\0", Code.INVALID_ARGUMENT, "must begin with the four bytes of its length"),
+        (b"\x01\0\0", Code.INVALID_ARGUMENT, "the 4-byte length prefix is missing"),
         (
             with_metadata(b"abc", b"")[:-1],
             Code.INVALID_ARGUMENT,
-            "metadata of 3 bytes does not fit into a body of 6",
+            "truncated metadata: expected 3 bytes, got 2",
         ),
         (
             b"\xff\xff\xff\xff",
             Code.RESOURCE_EXHAUSTED,
-            "metadata of 4,294,967,295 bytes is over the limit of 100",
+            "metadata is 4,294,967,295 bytes, which exceeds the limit of 100",
         ),
         (
             with_metadata(bytes(101), b""),
             Code.RESOURCE_EXHAUSTED,
-            "metadata of 101 bytes is over the limit of 100",
+            "metadata is 101 bytes, which exceeds the limit of 100",
         ),
     ],
 )
@@ -300,7 +300,7 @@ def test_details_that_cannot_travel_are_left_out_and_the_rest_arrives(details: d
 def test_an_error_that_cannot_be_read_becomes_one_that_says_so(body: bytes) -> None:
     read = unpack_error(body)
     assert read.code is Code.INTERNAL
-    assert read.message.startswith("the peer sent an error that cannot be read: ")
+    assert read.message.startswith("failed to decode the peer's error reply: ")
 
 
 @given(st.binary(max_size=100))
