@@ -14,7 +14,7 @@ _OPTIONS = _TLS | {"tls", "timeout_s"}
 
 
 def endpoints_of(url: str) -> tuple[list[Endpoint], str, float]:
-    """Return the endpoints, the name in the path, and the timeout in seconds. Raises `ValueError` for a bad URL."""
+    """Parse a registry URL into `(endpoints, name, timeout_s)`. Raises `ValueError` if the URL is invalid."""
     parts, options = split_options(url, "rpcfw", _OPTIONS)
     if "@" in parts.netloc:
         raise ValueError("a registry URL cannot contain a user name; authenticate with TLS (ca, cert, key)")
@@ -24,7 +24,7 @@ def endpoints_of(url: str) -> tuple[list[Endpoint], str, float]:
     is_tls = options.get("tls", "1" if labels else "0") == "1"
     if labels and not is_tls:
         raise ValueError(
-            f"{url!r}: tls=0 contradicts {', '.join(sorted(labels))}; remove `tls=0` or the TLS options"
+            f"{url!r}: tls=0 cannot be combined with {', '.join(sorted(labels))}; remove `tls=0` or the TLS options"
         )
     endpoints = [
         _endpoint(url, host, "tls" if is_tls else "tcp", labels)
@@ -48,6 +48,7 @@ def _endpoint(url: str, text: str, scheme: str, labels: dict[str, str]) -> Endpo
     is_bad = not bare or (":" in bare and bare is host)
     if is_bad or not (port.isascii() and port.isdigit() and 0 < int(port) < 65536):
         raise ValueError(
-            f"{url!r}: {text!r} is not host:port; write rpcfw://10.0.0.5:{DEFAULT_PORT},10.0.0.6:{DEFAULT_PORT}"
+            f"invalid address {text!r} in {url!r}; expected host:port, "
+            f"as in rpcfw://10.0.0.5:{DEFAULT_PORT},10.0.0.6:{DEFAULT_PORT}"
         )
     return Endpoint(scheme, bare, int(port), labels=MappingProxyType(labels))

@@ -1,4 +1,4 @@
-"""The registrations and names that this process should have in its registries.
+"""Tracks the service registrations and name bindings that this process publishes to its registries.
 
 The `replica` module sends this state to a registry. Each change has a sequence number, which the registry confirms.
 A request replaces the whole content of a lease, so the state is split into shards with one lease each. After a change,
@@ -20,13 +20,13 @@ SHARD_SIZE = 16
 
 @dataclasses.dataclass(slots=True, eq=False)
 class DesiredEntry:
-    """A registration or name binding that lasts while its `register` or `bind` context manager is active.
+    """A service registration or name binding that is published while a `register` or `bind` block is active.
 
     Attributes:
         registration: the server to register, or to bind `name` to.
         name: the name of a binding, or empty for a registration.
         replace: whether the name may be taken from another process.
-        number: the number of the change that added this entry.
+        number: the sequence number of the change that added this entry.
         lost: the reason why this process no longer owns the name, or an empty string while the name is bound.
     """
 
@@ -47,8 +47,8 @@ class Shard:
     """A group of this process's registrations and name bindings that share a lease and are sent in one request.
 
     Attributes:
-        lease: the ID of the lease at all registries.
-        number: the number of the latest change to this shard.
+        lease: the lease ID, which is the same in every registry.
+        number: the sequence number of the latest change to this shard.
         held: the active entries for each key. The most recent entry takes precedence.
     """
 
@@ -70,13 +70,13 @@ class Shard:
 
 
 class DesiredState:
-    """The server registrations and name bindings that this process wants every registry to hold.
+    """The server registrations and name bindings that this process publishes to every registry.
 
     Args:
         lease: the ID of the first lease. It is also the prefix of all other lease IDs.
 
     Attributes:
-        number: the number of the latest change.
+        number: the sequence number of the latest change.
         shards: all shards, ordered by their latest change.
     """
 
@@ -123,7 +123,7 @@ class DesiredState:
         return was_wanted
 
     def lose(self, what: tuple[bool, str], message: str) -> None:
-        """Remove a name that a registry has given to another process."""
+        """Remove a name binding that this process no longer owns, and store `message` as the reason."""
         if what in self._shard_of:
             for entry in self._remove_key(what):
                 entry.lost = message

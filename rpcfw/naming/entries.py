@@ -1,4 +1,4 @@
-"""The parts of a `LeaseTable`: leases, the registrations of one service, and names."""
+"""The record types that a registry stores for leases, service registrations and name bindings."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from rpcfw.registry import Registration
 
 @dataclasses.dataclass(slots=True, eq=False)
 class Lease:
-    """A registry's record of the registrations and names that expire unless their process renews them."""
+    """A lease held by one process. Its registrations and name bindings are removed if it is not renewed in time."""
 
     id: str
     client: str
@@ -39,7 +39,7 @@ class ServiceEntries:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class NameEntry:
-    """A registry's record of a name: the server it refers to, when it was bound, and the lease that keeps it."""
+    """A name binding stored in the registry, with the server's registration, the bind time and the owning lease."""
 
     registration: str
     bound_at: float
@@ -47,5 +47,5 @@ class NameEntry:
 
 
 def lost_name(name: str, message: str) -> Refusal:
-    """Return the `Refusal` that reports that another process has taken over a name."""
+    """Return an ABORTED error for a name binding that another process has replaced or removed."""
     return Refusal(name, True, Code.ABORTED, message)

@@ -33,7 +33,7 @@ class Terms:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Claim:
-    """A request to bind a name.
+    """A request to bind a name to a server in the registry.
 
     Attributes:
         name: printable text of at most `MAX_NAME` characters.
@@ -67,7 +67,12 @@ class Refusal:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Granted:
-    """Confirms a lease of `lease_s` seconds for all registrations and names except those in `refused`."""
+    """The registry's response to a request that creates or renews a lease.
+
+    Attributes:
+        lease_s: the lease duration in seconds.
+        refused: the registrations and names that the registry rejected.
+    """
 
     lease_s: float
     refused: list[Refusal] = dataclasses.field(default_factory=list)
@@ -75,7 +80,7 @@ class Granted:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Listed:
-    """A registration in a snapshot.
+    """One entry in the list of servers that a registry returns for a service.
 
     Attributes:
         address: the server's address.
@@ -90,7 +95,7 @@ class Listed:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Snapshot:
-    """All registrations of a service.
+    """The list of servers registered for a service at one point in time.
 
     Attributes:
         revision: a number that changes whenever the registrations change. It is valid until the registry restarts.
@@ -119,7 +124,7 @@ class Bound:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Answer:
-    """The result of `find`.
+    """The result of looking up a name with `NameService.find`.
 
     `bound` is None if the name is not bound. If `settling_s` is above 0, the registry's data may be incomplete, and the
     name may still appear later.
@@ -134,14 +139,14 @@ class NameService(Protocol):
     """The RPC interface of the built-in registry. It stores registrations and names while their leases are renewed."""
 
     def session(self) -> AsyncIterator[Terms]:
-        """Yield the session terms once, then keep the stream open until the registry shuts down."""
+        """Yield the registry's instance ID and lease duration once, then keep the stream open until shutdown."""
         ...
 
     @idempotent
     async def register(
         self, lease: str, number: int, registrations: list[str], names: list[Claim]
     ) -> Granted:
-        """Replace all registrations and names under a lease.
+        """Replace all service registrations and name bindings that belong to a lease.
 
         Args:
             lease: the lease ID, which must be unguessable. The lease is created if it does not exist.
@@ -163,7 +168,7 @@ class NameService(Protocol):
 
     @idempotent
     async def withdraw(self, lease: str, number: int) -> None:
-        """Remove all registrations and names under a lease."""
+        """Remove all service registrations and name bindings that belong to a lease."""
         ...
 
     def watch(self, service: str, run: str = "", revision: int = -1) -> AsyncIterator[Snapshot]:

@@ -39,16 +39,16 @@ class RegistryLimits:
     def __post_init__(self) -> None:
         for field in dataclasses.fields(self):
             if field.name != "per_client" and getattr(self, field.name) < 1:
-                raise ValueError(f"{field.name}={getattr(self, field.name)!r} must be at least 1")
+                raise ValueError(f"{field.name} must be at least 1, got {getattr(self, field.name)!r}")
         if not 0 < self.per_client <= 1:
-            raise ValueError(f"per_client={self.per_client!r} must be above 0 and at most 1")
+            raise ValueError(f"per_client must be greater than 0 and at most 1, got {self.per_client!r}")
 
     def share(self, most: int) -> int:
         """Return how much of a registry-wide limit, such as `max_names`, a single client may use."""
         return max(1, int(most * self.per_client))
 
 
-Bounds = RegistryLimits  # the older name
+Bounds = RegistryLimits  # alias kept for backward compatibility
 
 
 def check_words(what: str, words: Iterable[str], most: int) -> None:
@@ -62,8 +62,8 @@ def check_words(what: str, words: Iterable[str], most: int) -> None:
 
 
 def check_room(what: str, number: int, most: int) -> None:
-    """Raise `RpcError` with RESOURCE_EXHAUSTED if the registry already holds the maximum number of an item."""
+    """Raise `RpcError` with RESOURCE_EXHAUSTED if the count `number` has reached the limit `most`."""
     if number >= most:
         raise RpcError(
-            Code.RESOURCE_EXHAUSTED, f"this registry has {most:,} {what}, which is its limit", executed=False
+            Code.RESOURCE_EXHAUSTED, f"the registry has reached its limit of {most:,} {what}", executed=False
         )

@@ -31,7 +31,7 @@ from rpcfw.transport import Transport
 S = TypeVar("S")
 
 _POLL_S = 0.25
-"""The polling interval while a registry has just started and may not know the name yet."""
+"""The polling interval for name lookups while a newly started registry may still have incomplete data."""
 _MAX_SUGGESTIONS = 3
 
 
@@ -64,7 +64,7 @@ class Binding:
 
     @property
     def lost(self) -> str:
-        """The reason why another process took or removed the name, or an empty string while it is bound."""
+        """A message explaining why the name is no longer bound to this server, or an empty string if it still is."""
         return self._held.lost if self._held is not None else ""
 
     async def __aenter__(self) -> Self:
@@ -84,7 +84,10 @@ class Binding:
         await self.leave()
 
     async def leave(self) -> None:
-        """Unbind the name. This is safe to call more than once, and is called when the server starts draining."""
+        """Unbind the name. Safe to call more than once.
+
+        This method is called automatically when the server starts a graceful shutdown.
+        """
         stack, self._stack = self._stack, contextlib.AsyncExitStack()
         await stack.aclose()
 
@@ -210,8 +213,8 @@ async def lookup(
     if found.service != spec.name:
         raise RpcError(
             Code.FAILED_PRECONDITION,
-            f"{name!r} is bound to {found.service} at {found.endpoint.address}, not to {spec.name}; look it up with "
-            "the interface of that service",
+            f"{name!r} is bound to {found.service} at {found.endpoint.address}, not to {spec.name}; "
+            f"pass the {found.service} interface to `lookup`",
             executed=False,
         )
     async with Client(
@@ -223,7 +226,7 @@ async def lookup(
 def _open_registry(url: str, transports: Mapping[str, Transport] | None = None) -> tuple[NamingRegistry, str]:
     endpoints, name, timeout_s = endpoints_of(url)
     if not name:
-        raise ValueError(f"{url!r} has no name; expected a URL like rpcfw://10.0.0.5:7400/orders")
+        raise ValueError(f"{url!r} has no name in its path; expected a URL like rpcfw://10.0.0.5:7400/orders")
     try:
         check_words("name", [name], MAX_NAME)
     except RpcError as error:
@@ -260,9 +263,11 @@ async def _not_found(registry: NamingRegistry, name: str, settling_s: float) -> 
     near = [folded[known] for known in difflib.get_close_matches(name.casefold(), folded, _MAX_SUGGESTIONS)]
     hint = f"; did you mean {', '.join(map(repr, near))}?" if near else ""
     if not there:
-        hint = "; there are no names"
+        hint = "; the registry has no bound names"
     if settling_s:
-        hint += f" (the registry has just started, and may not know all names for {settling_s:.0f} s more)"
+        hint += (
+            f" (the registry has just started, so its data may be incomplete for another {settling_s:.0f} s)"
+        )
     return RpcError(Code.NOT_FOUND, f"{name!r} is not bound{hint}", {"near": near}, executed=True)
 
 
@@ -288,7 +293,7 @@ def _select_service(server: Server, spec: ServiceSpec | None) -> ServiceSpec:
     if spec is None:
         if len(server.specs) != 1:
             raise ValueError(
-                f"specify which service to bind ({known}), for example with `bind(url, server, Orders)`"
+                f"specify which service to bind, as in `bind(url, server, Orders)`; available services: {known}"
             )
         return server.specs[0]
     for served in server.specs:

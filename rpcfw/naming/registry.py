@@ -85,7 +85,7 @@ class NamingRegistry:
         given = [registries] if isinstance(registries, str | Endpoint) else registries
         endpoints = {endpoint.address: endpoint for endpoint in map(Endpoint.parse, given)}
         if not endpoints:
-            raise ValueError("a registry needs an endpoint, such as tcp://127.0.0.1:7400")
+            raise ValueError("at least one registry endpoint is required, such as tcp://127.0.0.1:7400")
         self.problem = ""
         self._timeout_s = timeout_s
         rng = rng or new_rng()
@@ -121,8 +121,8 @@ class NamingRegistry:
         endpoints, name, timeout_s = endpoints_of(url)
         if name:
             raise ValueError(
-                f"{url!r} refers to a name, not a registry; use `rpcfw.naming.lookup(url, Interface)` to connect, "
-                "or remove the path to get the registry URL"
+                f"{url!r} is not a registry URL because it has a path; remove the path, "
+                "or use `rpcfw.naming.lookup(url, Interface)` to connect to a named server"
             )
         return cls(endpoints, timeout_s=timeout_s)
 
@@ -249,9 +249,10 @@ class NamingRegistry:
                 await self._until_confirmed()
 
     async def _until_kept(self, entry: DesiredEntry) -> None:
-        """Wait for one registry to accept a registration or name, then up to `SLOWER_S` seconds for the others.
+        """Wait until at least one registry has accepted a registration or name binding.
 
-        Raises `RpcError` if no registry accepts the entry.
+        After the first registry accepts the entry, the others get up to `SLOWER_S` seconds to respond. Raises
+        `RpcError` if no registry accepts the entry.
         """
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + self._timeout_s
@@ -275,14 +276,14 @@ class NamingRegistry:
 
     def _why_not_kept(self, entry: DesiredEntry, refusals: Sequence[Refusal]) -> str:
         if self._hub.closed:
-            return f"{entry.what[1]} was not registered: the registry was closed"
+            return f"failed to register {entry.what[1]}: the registry was closed"
         if refusals:
-            return f"{entry.what[1]} is not registered: {refusals[0].message}"
+            return f"failed to register {entry.what[1]}: {refusals[0].message}"
         reasons = [
-            replica.problem or replica.fault or f"the registry {replica.url} does not answer"
+            replica.problem or replica.fault or f"the registry {replica.url} did not respond"
             for replica in self._replicas
         ]
-        return f"{entry.what[1]} could not be registered within {self._timeout_s:g} s: {'; '.join(reasons)}"
+        return f"failed to register {entry.what[1]} within {self._timeout_s:g} s: {'; '.join(reasons)}"
 
     async def _until_confirmed(self) -> None:
         """Wait up to `LEAVING_S` seconds for all working registries to confirm this process's latest changes."""
@@ -348,7 +349,7 @@ class NamingRegistry:
         self._notifier.notify()
 
     def name_lost(self, refusal: Refusal) -> None:
-        """Record that another process has taken a name. Called by `RegistryReplica`."""
+        """Log and remove a name binding that another process has replaced or removed. Called by `RegistryReplica`."""
         log.warning("%s", refusal.message)
         self._desired.lose((True, refusal.what), refusal.message)
         self._desired_changed()
@@ -356,7 +357,7 @@ class NamingRegistry:
 
     # ------------------------------------------------------------------------------------- older names
 
-    # The first release had these callbacks under other names. Only its own code called them.
+    # Aliases for the callback names of the first release, which only rpcfw itself called.
 
     lost = name_lost
 

@@ -31,7 +31,7 @@ _MAX_RETRY_HINT_S, _MAX_TIME_S = 5.0, 86_400.0
 _FIRST_PAUSE_S, _PAUSE_S = 0.1, 0.5
 """The delay before a new session, reduced by up to half for jitter.
 
-The first delay is short because a call only waits 2 s for its first server.
+The first delay is short because a call only waits 2 s for a server to be discovered.
 """
 
 
@@ -46,7 +46,7 @@ class ReplicaObserver(Protocol):
         settled_at: float,
         is_alone: bool,
     ) -> None:
-        """Handle the registrations of a service. `entries` is None if they are unchanged. See `View.update`."""
+        """Handle a list of servers that a registry sent for a service. `entries` is None if the list is unchanged."""
         ...
 
     def registry_restarted(self, replica: RegistryReplica) -> None:
@@ -58,12 +58,12 @@ class ReplicaObserver(Protocol):
         ...
 
     def name_lost(self, refusal: Refusal) -> None:
-        """Handle another process taking over a registered name."""
+        """Handle a notification that another process has replaced or removed one of this process's name bindings."""
         ...
 
 
 class RegistryReplica:
-    """The connection to one registry.
+    """A client's connection to one registry server.
 
     Args:
         address: the registry's address.
@@ -117,7 +117,7 @@ class RegistryReplica:
 
     @property
     def fault(self) -> str:
-        """The reason why requests to this registry fail even though it is connected, or an empty string."""
+        """The error message if requests to this registry are failing while it is connected, or an empty string."""
         return next(iter(self._faults.values()), "")
 
     @property
@@ -131,7 +131,7 @@ class RegistryReplica:
             return f"the registry {self.url}: {error.message}"
         why = error.message
         if error.details.get("errno") == errno.ECONNREFUSED:
-            why = "connection refused; is rpcfw registry running there?"
+            why = "connection refused; check that `rpcfw registry` is running at that address"
         return f"the registry {self.url} cannot be reached: {why}"
 
     def start(self) -> None:
@@ -183,13 +183,15 @@ class RegistryReplica:
                 reason = self.describe(error) if was_tried or not self.problem else self.problem
             except Exception as error:  # a bug here must not end the registrations of this process
                 log.exception("the session with %s failed", self.address)
-                reason = f"{self.address}: the session failed with {error!r}: please report this"
+                reason = (
+                    f"unexpected error in the session with {self.address}: {error!r}; please report this bug"
+                )
             self._session_ended(reason)
             await asyncio.sleep(max(pause_s * self._rng.uniform(0.5, 1.0), retry_after_s))
             pause_s = _PAUSE_S
 
     def _session_began(self, terms: Terms) -> None:
-        self._stop_tasks()  # in case a registry sends its terms twice
+        self._stop_tasks()  # in case a registry sends the session parameters twice
         if terms.run != self._run:
             self._run = terms.run
             self._observer.registry_restarted(self)
@@ -215,7 +217,7 @@ class RegistryReplica:
             self._watches[service] = None
 
     def _task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        # In an empty context: the task outlives the call that happened to start it.
+        # Use an empty context, because the task outlives the call that happened to start it.
         return asyncio.get_running_loop().create_task(work, name=name, context=contextvars.Context())
 
     def _end(self, task: asyncio.Task[None] | None) -> None:
@@ -232,7 +234,9 @@ class RegistryReplica:
             self._set_fault(what, self.describe(error), is_unavailable=error.code is Code.UNAVAILABLE)
         except Exception as error:  # a bug here must not end the registrations of this process
             log.exception("%s at %s failed", what, self.address)
-            self._set_fault(what, f"{self.address}: {what} failed with {error!r}: please report this")
+            self._set_fault(
+                what, f"{self.address}: unexpected error ({what}): {error!r}; please report this bug"
+            )
         else:
             return True
         return False

@@ -26,7 +26,7 @@ def client_of_call() -> str:
 def check_lease(lease_s: float) -> None:
     """Raise `ValueError` if the lease duration is out of range."""
     if not 0.1 <= lease_s <= 86_400:
-        raise ValueError(f"lease_s={lease_s!r} must be from 0.1 to 86400 seconds")
+        raise ValueError(f"lease_s must be between 0.1 and 86400 seconds, got {lease_s!r}")
 
 
 def checked(
@@ -42,7 +42,8 @@ def checked(
         if len(given) > MAX_AT_ONCE:
             raise RpcError(
                 Code.RESOURCE_EXHAUSTED,
-                f"{len(given):,} {what} under one lease exceed the limit of {MAX_AT_ONCE:,}; use several leases",
+                f"too many {what} for one lease: got {len(given):,}, but the limit is {MAX_AT_ONCE:,}; "
+                "use several leases",
             )
     read = [(text, _read(text)) for text in registrations]
     for claim in names:

@@ -33,7 +33,7 @@ from rpcfw.naming.table import LeaseTable
 from rpcfw.transport import Transport
 
 _PAUSE_S = 0.2
-"""When a timer is late by more than this, the process was paused or blocked."""
+"""If a timer is late by more than this many seconds, the process is assumed to have been paused or blocked."""
 
 
 class NameServer(NameService):
@@ -83,7 +83,7 @@ class NameServer(NameService):
     async def register(
         self, lease: str, number: int, registrations: list[str], names: list[Claim]
     ) -> Granted:
-        """Replace all registrations and names under a lease; see `NameService.register`."""
+        """Replace all registrations and name bindings that belong to a lease; see `NameService.register`."""
         read = checked(lease, registrations, names)
         refused = self._table.register(self._begin(), client_of_call(), (lease, number), read, names)
         self._set_timer()
@@ -95,13 +95,16 @@ class NameServer(NameService):
         return Granted(self._lease_s, refused) if refused is not None else None
 
     async def withdraw(self, lease: str, number: int) -> None:
-        """Remove everything under a lease. The empty lease is kept until it expires, to reject delayed requests."""
+        """Remove all registrations and name bindings that belong to a lease.
+
+        The lease itself is kept until it expires, so that delayed requests can be rejected.
+        """
         await self.register(lease, number, [], [])
 
     # ------------------------------------------------------------------------------------------------ streams
 
     def session(self) -> AsyncIterator[Terms]:
-        """Yield the session terms once, then keep the stream open until the registry shuts down."""
+        """Yield the registry's instance ID and lease duration once, then keep the stream open until shutdown."""
         return self._streams.session(self._lease_s)
 
     def watch(self, service: str, run: str = "", revision: int = -1) -> AsyncIterator[Snapshot]:
@@ -126,20 +129,23 @@ class NameServer(NameService):
         return [bound(name, binding, now) for name, binding in sorted(self._table.names.items())]
 
     async def unbind(self, name: str) -> bool:
-        """Remove a name. Returns False if it was not bound."""
+        """Remove a name binding. Returns False if the name was not bound."""
         return self._table.unbind(name)
 
     # ------------------------------------------------------------------------------------------------ lifecycle
 
     async def end(self) -> None:
-        """End all streams so that they do not delay a graceful shutdown. Clients keep their last known servers."""
+        """Close all open streams so that they do not delay a graceful shutdown.
+
+        Clients continue to use the last list of servers that they received.
+        """
         self._streams.end()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def _begin(self) -> float:
-        """Return the event loop's time. The first call starts the period in which data is reported as incomplete."""
+        """Return the current event loop time. The first call also starts the registry's startup grace period."""
         now = asyncio.get_running_loop().time()
         if self._settled_at is None:
             self._settled_at = now + self._settling_s

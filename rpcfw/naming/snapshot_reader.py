@@ -1,4 +1,4 @@
-"""Reads the snapshots that a registry sends while a service is watched."""
+"""Parses the server lists that a registry streams to a client."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ _END = ""
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RegistryStatus:
-    """The registry's current time and whether its data may be incomplete, sent with every list of servers."""
+    """The status sent with each list of servers: the registry's current time and whether its data is complete."""
 
     now: float
     settling_s: float
@@ -56,7 +56,7 @@ class Streams:
         self._notifier = KeyedNotifier()
 
     async def session(self, lease_s: float) -> AsyncIterator[Terms]:
-        """See `NameService.session`."""
+        """Yield the registry's instance ID and lease duration once, then keep the stream open until shutdown."""
         with self._opened():
             yield Terms(self._run, lease_s)
             while not self.ended:
@@ -65,7 +65,10 @@ class Streams:
     async def watch(
         self, table: LeaseTable, service: str, run: str, revision: int
     ) -> AsyncIterator[Snapshot]:
-        """See `NameService.watch`. Changes within 50 ms, or while a watcher is slow, are sent as one snapshot."""
+        """Yield the list of servers for a service, immediately and after each change.
+
+        Changes are combined into one update if they occur within 50 ms or if the client reads slowly.
+        """
         check_words("service", [service], MAX_NAME)
         known, refreshed = revision if run == self._run else -1, -1
         with self._opened():
@@ -95,7 +98,10 @@ class Streams:
 
     @contextlib.contextmanager
     def _opened(self) -> Iterator[None]:
-        """Count an open watch or session towards the client's limit. Raises `RpcError` at the limit or on shutdown."""
+        """Track an open stream for the duration of a `with` block.
+
+        Raises `RpcError` if too many streams are open or the registry is shutting down.
+        """
         if self.ended:
             raise RpcError(
                 Code.UNAVAILABLE, "this registry is shutting down; use another one", executed=False

@@ -17,7 +17,7 @@ from rpcfw.naming.interface import Claim, Listed, Refusal
 from rpcfw.naming.limits import RegistryLimits, check_room
 from rpcfw.registry import Registration
 
-Bounds = RegistryLimits  # for programs that import it from here
+Bounds = RegistryLimits  # alias kept for backward compatibility
 
 
 class LeaseTable:
@@ -111,7 +111,10 @@ class LeaseTable:
         ]
 
     def renew(self, now: float, lease_id: str, number: int) -> list[Refusal] | None:
-        """Renew a lease and return the names it no longer owns, or None if the lease or sequence number is unknown."""
+        """Renew a lease, and return an error for each of its name bindings that has been replaced or removed.
+
+        Returns None if the lease ID or sequence number is unknown.
+        """
         lease = self._leases.get(lease_id)
         if lease is None or lease.number != number:
             return None
@@ -125,7 +128,7 @@ class LeaseTable:
         return lease.refusals()
 
     def unbind(self, name: str) -> bool:
-        """Remove a name. Returns False if it was not bound."""
+        """Remove a name binding. Returns False if the name was not bound."""
         binding = self._names.get(name)
         if binding is None:
             return False
@@ -138,7 +141,7 @@ class LeaseTable:
             self._end(lease_id)
 
     def prolong(self, now: float) -> None:
-        """Reset the expiry time of all leases after a pause during which the registry could not read renewals."""
+        """Extend all leases to their full duration. Call this if the registry was paused and missed renewals."""
         for lease in self._leases.values():
             lease.ends_at = now + self._lease_s
 
@@ -168,13 +171,16 @@ class LeaseTable:
         if lease is None:
             bounds = self._bounds
             check_room("leases", len(self._leases), bounds.max_leases)
-            check_room(f"leases of {client}", self._leases_of[client], bounds.share(bounds.max_leases))
+            check_room(
+                f"leases for client {client}", self._leases_of[client], bounds.share(bounds.max_leases)
+            )
             lease = Lease(lease_id, client, number, 0.0)
             self._leases_of[client] += 1
         elif number < lease.number:
             self._leases[lease_id] = lease
             raise RpcError(
-                Code.ABORTED, f"request {number} is outdated; the lease is already at request {lease.number}"
+                Code.ABORTED,
+                f"stale request: sequence number {number} is lower than the lease's current number {lease.number}",
             )
         self._leases[lease_id] = lease
         lease.number, lease.ends_at = number, now + self._lease_s
@@ -211,17 +217,17 @@ class LeaseTable:
     ) -> str:
         bounds = self._bounds
         if is_new and self._declared >= bounds.max_registrations:
-            return f"this registry holds {bounds.max_registrations:,} registrations, which is its limit"
+            return f"the registry has reached its limit of {bounds.max_registrations:,} registrations"
         share = bounds.share(bounds.max_registrations)
         if is_new and self._declared_of[lease.client] >= share:
-            return f"{lease.client} has {share:,} registrations here, which is the limit of a client"
+            return f"{lease.client} has reached the per-client limit of {share:,} registrations"
         if of_service is None:
             return ""
         if entry is None and len(of_service.entries) >= bounds.max_per_service:
-            return f"the service has {bounds.max_per_service:,} registrations here, which is the limit"
+            return f"the service has reached the limit of {bounds.max_per_service:,} registrations"
         before = len(entry[0].registration) if entry is not None else 0
         if of_service.size + size - before > bounds.max_service_bytes:
-            return f"the registrations of the service take {bounds.max_service_bytes:,} bytes, which is the limit"
+            return f"the service's registrations would exceed the limit of {bounds.max_service_bytes:,} bytes"
         return ""
 
     def _put(self, now: float, lease: Lease, text: str, registration: Registration) -> None:
@@ -271,10 +277,10 @@ class LeaseTable:
             return Refusal(name, True, Code.ALREADY_EXISTS, message)
         share = self._bounds.share(self._bounds.max_names)
         if binding is None and len(self._names) >= self._bounds.max_names:
-            message = f"this registry has {self._bounds.max_names:,} names, which is its limit"
+            message = f"the registry has reached its limit of {self._bounds.max_names:,} names"
             return Refusal(name, True, Code.RESOURCE_EXHAUSTED, message)
         if name not in lease.claims and self._names_of[lease.client] >= share:
-            message = f"{lease.client} has {share:,} names here, which is the limit of a client"
+            message = f"{lease.client} has reached the per-client limit of {share:,} names"
             return Refusal(name, True, Code.RESOURCE_EXHAUSTED, message)
         if binding is not None and binding.lease is not lease:
             self._take(name, binding, f"{name!r} was rebound to {_shown(claim.registration)}")
@@ -286,7 +292,7 @@ class LeaseTable:
         return None
 
     def _take(self, name: str, binding: NameEntry, message: str) -> None:
-        """Take a name away from its current owner. The owner is notified when it next renews its lease."""
+        """Remove a name binding. The previous owner is notified when it next renews its lease."""
         lease = binding.lease
         claim = lease.claims[name]
         self._release(lease, name)

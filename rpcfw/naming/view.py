@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from rpcfw.registry import Registration
 
 Entries = Mapping[str, tuple[Registration, float]]
-"""Each registration and its time on this loop's clock, by address."""
+"""Maps each address to its registration and the registration time on the event loop's clock."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -27,7 +27,7 @@ class _Source:
     settled_at: float = math.inf
     is_up: bool = False
     trusted_until: float = math.inf
-    """While the registry is down, the time until which its entries count even if another registry is up."""
+    """If the registry is down, its entries are used until this time, even if another registry is available."""
 
 
 class View:

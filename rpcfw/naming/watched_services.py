@@ -72,7 +72,7 @@ class WatchedServices:
             self._publish(service)
 
     def _publish(self, service: str) -> None:
-        """Publish the registrations of a service, and schedule an update for the next time they can change."""
+        """Publish a service's merged server list, and set a timer to publish it again when stale entries expire."""
         watched = self._services.get(service)
         if watched is None:
             return

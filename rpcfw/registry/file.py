@@ -31,7 +31,7 @@ from rpcfw.registry.static import named
 log = get_logger("rpcfw.registry")
 
 _State = tuple[int, bytes]
-"""Inode and digest of the content. Size and times are not enough to detect a change, since some tools preserve them."""
+"""The file's inode number and content hash. Size and timestamps are not used, because some tools preserve them."""
 
 
 class FileRegistry:
@@ -56,9 +56,9 @@ class FileRegistry:
     def __init__(self, path: str | os.PathLike[str], *, interval_s: float = 1.0) -> None:
         self._path = os.fspath(path)
         if not self._path.lower().endswith(SUFFIXES):
-            raise ValueError(f"{self._path!r} does not end in .toml or .json: rename the file")
+            raise ValueError(f"the registry file must have a .toml or .json extension, got {self._path!r}")
         if not interval_s > 0:
-            raise ValueError(f"interval_s={interval_s!r} must be above 0")
+            raise ValueError(f"interval_s must be a positive number, got {interval_s!r}")
         self._interval_s = interval_s
         self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
         self._task: asyncio.Task[None] | None = None
@@ -92,10 +92,11 @@ class FileRegistry:
             raise ValueError(f"{url!r}: {error}") from None
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
-        """Return a context manager that raises `FAILED_PRECONDITION`, because this registry is read-only."""
+        """Return a context manager that raises `RpcError` with `FAILED_PRECONDITION`, as this registry is read-only."""
         return RefusedRegistration(
-            f"{registration.endpoint.address} cannot be registered: add it to {self._path} under "
-            f'"{registration.service}", or use a writable registry, such as zeroconf://'
+            f"cannot register {registration.endpoint.address} because the file registry is read-only; "
+            f'add the address to {self._path} under "{registration.service}", '
+            "or use a writable registry, such as zeroconf://"
         )
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
@@ -156,7 +157,7 @@ class FileRegistry:
             self._set_problem(f"{self._path} does not exist")
             return
         except OSError as error:
-            self._set_problem(f"{self._path} cannot be read: {error.strerror or error}")
+            self._set_problem(f"failed to read {self._path}: {error.strerror or error}")
             return
         self._seen = found.state
         if found.read:
@@ -166,15 +167,17 @@ class FileRegistry:
         self._set_problem(self._fault)
 
     def _set_problem(self, problem: str) -> None:
-        # `services` without a watch raises the problem instead of logging it
+        # If nothing is watched and the file was never loaded, `services()` raises the error, so do not log it.
         if problem and problem != self.problem and (self._task is not None or self._listing is not None):
-            log.warning("%s%s", problem, "; its last valid content is still used" if self._listing else "")
+            log.warning(
+                "%s%s", problem, "; using the last valid version of the file" if self._listing else ""
+            )
         self.problem = problem
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _FileCheck:
-    """The result of checking the file. `fault` is the error message if the file could not be parsed."""
+    """The result of checking the registry file for changes. `fault` holds the parse error message, if any."""
 
     state: _State
     read: bool = False
@@ -183,9 +186,9 @@ class _FileCheck:
 
 
 def _check_file(path: str, taken: _State | None, seen: _State | None) -> _FileCheck:
-    """Read a file and parse it, unless it is unchanged or still being written. May raise `OSError`."""
+    """Read and parse the registry file, unless it is unchanged or still being written. May raise `OSError`."""
     if not stat.S_ISREG(os.stat(path).st_mode):
-        raise OSError(errno.EINVAL, "it is not a file")
+        raise OSError(errno.EINVAL, "not a regular file")
     with open(path, "rb") as file:
         before = os.fstat(file.fileno())
         data = file.read(MAX_FILE_BYTES + 1)

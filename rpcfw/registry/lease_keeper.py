@@ -23,7 +23,7 @@ log = get_logger("rpcfw.registry")
 
 RENEWALS_PER_LEASE = 3
 LEAVING_S = 1.0
-"""How long to wait for deregistration. After that, the entry is removed in the background or expires."""
+"""The deregistration timeout in seconds. After the timeout, the entry is removed in the background or expires."""
 
 
 class LeaseStore(Protocol):
@@ -34,11 +34,11 @@ class LeaseStore(Protocol):
         ...
 
     async def remove(self, registration: Registration) -> None:
-        """Remove the registration's key, unless another process has taken it over."""
+        """Delete a registration from the store, unless another process has overwritten it."""
         ...
 
     async def renew(self, registrations: Collection[Registration]) -> Iterable[str]:
-        """Renew the leases of the registrations, and return the keys of any that the store has lost."""
+        """Renew the leases of the registrations, and return the keys of those missing from the store."""
         ...
 
     async def end(self) -> None:
@@ -61,8 +61,8 @@ class LeaseKeeper:
 
     Args:
         store: The store that holds the registrations.
-        lease_s: The lease duration. Leases are renewed after a third of this time.
-        timeout_s: How long `register()` waits for the store.
+        lease_s: The lease duration in seconds. Leases are renewed after a third of this time.
+        timeout_s: The timeout for `register()`, in seconds.
         report: Called with each error message, and with an empty string on recovery.
         rng: The random number generator for jitter in renewals and retries.
         check: A function that raises `ValueError` for a registration that the store cannot hold.
@@ -87,7 +87,7 @@ class LeaseKeeper:
         self._backoff = Backoff(rng)
         self._held: dict[str, list[_Block]] = {}
         self._differing: OrderedDict[str, Registration] = OrderedDict()
-        """Keys whose state in the store may differ from the desired one, each with its last desired registration."""
+        """The registrations that still have to be written to or deleted from the store, by key."""
         self._leaving: dict[str, list[asyncio.Future[None]]] = {}
         self._task: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
@@ -127,12 +127,15 @@ class LeaseKeeper:
                 await self._until_removed(registration.key)
 
     def renew_now(self) -> None:
-        """Renew all leases without waiting for the interval, because the store may have lost registrations."""
+        """Schedule an immediate renewal of all leases. Call this if the store may have lost registrations."""
         self._renewal_requested = True
         self._changed.set()
 
     async def close(self) -> None:
-        """Remove all registrations and stop, waiting at most `LEAVING_S`. Safe to call more than once."""
+        """Remove all registrations and stop renewing their leases.
+
+        Waits up to `LEAVING_S` seconds for the store to respond. Safe to call more than once.
+        """
         self._closed = True
         for block in [block for stack in self._held.values() for block in stack]:
             self._drop(block)
@@ -176,7 +179,7 @@ class LeaseKeeper:
             self._task = asyncio.create_task(self._run(), name="rpcfw registrations")
 
     async def _until_removed(self, key: str) -> None:
-        """Wait up to `LEAVING_S` for the store to remove a registration."""
+        """Wait up to `LEAVING_S` seconds for the store to remove a registration."""
         waiter = asyncio.get_running_loop().create_future()
         self._leaving.setdefault(key, []).append(waiter)
         with contextlib.suppress(TimeoutError):
@@ -189,8 +192,8 @@ class LeaseKeeper:
                 waiter.set_result(None)
 
     def _why_not_registered(self, registration: Registration) -> str:
-        why = self._problem or "the store does not answer"
-        return f"{registration.key} could not be registered within {self._timeout_s:g} s: {why}"
+        why = self._problem or "the registry did not respond"
+        return f"failed to register {registration.key} within {self._timeout_s:g} s: {why}"
 
     # ------------------------------------------------------------------------------------ the task
 
@@ -205,9 +208,9 @@ class LeaseKeeper:
                 await self._change_until(loop.time() + self._backoff.next_s())
                 continue
             except Exception as error:  # a bug in a store must not end the registrations of this process
-                problem = f"keeping registrations failed with {error!r}: please report this"
+                problem = f"unexpected error while updating registrations: {error!r}; please report this bug"
                 if problem != self._problem:
-                    log.exception("keeping the registrations of this process failed")
+                    log.exception("unexpected error while updating registrations")
                 self._set_problem(problem)
                 await self._change_until(loop.time() + self._backoff.next_s())
                 continue
@@ -248,7 +251,7 @@ class LeaseKeeper:
             else:
                 await self._store.remove(last)
             if self._desired(key) is not block:
-                continue  # it changed during the request: send the new state too
+                continue  # the registration changed during the request, so send it again
             self._differing.pop(key, None)
             for waiting in self._held.get(key, ()):
                 if not waiting.known.done():

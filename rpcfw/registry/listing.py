@@ -17,7 +17,7 @@ ANY = "*"
 MAX_LISTED = 4096
 """Maximum number of endpoints per service."""
 ENTRY_MEMBERS = ("version", "endpoints")
-"""The keys that the table of a service may have."""
+"""The keys allowed in a service's configuration table."""
 
 
 class ListingError(CopiedError, ValueError):
@@ -62,7 +62,7 @@ class Listing:
         return frozenset(Registration(service, endpoint, version) for endpoint in endpoints)
 
     def services(self) -> frozenset[str]:
-        """Return the names of the services that have endpoints, excluding `ANY`."""
+        """Return the names of the services that have endpoints, excluding the `"*"` wildcard."""
         return frozenset(service for service, (_, endpoints) in self._of.items() if endpoints) - {ANY}
 
     @property
@@ -96,5 +96,7 @@ def _endpoints(service: str, urls: object) -> tuple[Endpoint, ...]:
             raise ListingError(service, f"{endpoint.address} is listed twice; remove one of the entries", url)
         endpoints[endpoint.address] = endpoint
     if len(endpoints) > MAX_LISTED:
-        raise ListingError(service, f"{len(endpoints):,} endpoints exceed the limit of {MAX_LISTED:,}")
+        raise ListingError(
+            service, f"too many endpoints: got {len(endpoints):,}, but the limit is {MAX_LISTED:,}"
+        )
     return tuple(endpoints.values())

@@ -25,7 +25,7 @@ _LONGEST_SAMPLE = 200
 
 
 class ListingFileError(Exception):
-    """Raised for an invalid file. The message includes the path and the line number."""
+    """Raised when a service discovery file is invalid. The message includes the path and the line number."""
 
 
 def read_listing(path: str, data: bytes) -> Listing:
@@ -34,7 +34,7 @@ def read_listing(path: str, data: bytes) -> Listing:
     The extension of `path` determines the format.
     """
     if len(data) > MAX_FILE_BYTES:
-        raise ListingFileError(f"{path} is larger than {MAX_FILE_BYTES:,} bytes")
+        raise ListingFileError(f"{path} is larger than the maximum size of {MAX_FILE_BYTES:,} bytes")
     try:
         text = text_of(data)
         content = json_of(text) if path.lower().endswith(".json") else _toml_of(text)
@@ -60,9 +60,8 @@ def _services(path: str, text: str, content: Any) -> dict[str, Any]:
     written = members.get("format", 0)
     if not isinstance(written, int) or written > FORMAT:
         raise ListingFileError(
-            f"{path}, line {_line(text, 'format')}: the file was written by a newer rpcfw: "
-            f"its format is {written!r}, and this "
-            f"version reads up to {FORMAT}; update rpcfw"
+            f"{path}, line {_line(text, 'format')}: the file was written by a newer rpcfw "
+            f"(format version {written!r}, but the latest supported version is {FORMAT}); upgrade rpcfw"
         )
     services = members.get("services")
     if not isinstance(services, dict):
@@ -73,7 +72,7 @@ def _services(path: str, text: str, content: Any) -> dict[str, Any]:
 
 
 def _toml_of(text: str) -> Any:
-    """Parse TOML, or raise `TextError`."""
+    """Parse a TOML document, or raise `TextError` if it is invalid."""
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -117,15 +116,15 @@ def _refuse_unquoted(path: str, text: str, name: str, value: Any) -> None:
     else:
         written = f"[services.{whole}]" if isinstance(value, Mapping) else f"{whole} = {sample}"
     raise ListingFileError(
-        f"{path}, line {_line(text, *parts)}: {'.'.join(parts)} is read as nested tables; "
+        f"{path}, line {_line(text, *parts)}: the service name {'.'.join(parts)} was parsed as nested tables; "
         f"quote the name: {written}"
     )
 
 
 def _line(text: str, *words: str) -> int:
-    """Find the line to report in an error by searching the text for each word in turn.
+    """Search the text for each word in order, and return the line number of the last match.
 
-    Words that are not found are skipped. Returns the line number of the last match.
+    Words that are not found are skipped. The result is used in error messages.
     """
     at = 0
     for word in words:

@@ -39,7 +39,7 @@ class MemoryStore:
 
     def __init__(self, *, lease_s: float = 10.0) -> None:
         if not lease_s > 0:
-            raise ValueError(f"lease_s={lease_s!r} must be above 0")
+            raise ValueError(f"lease_s must be a positive number, got {lease_s!r}")
         self.lease_s = lease_s
         self._stopped = ""
         self._entries: dict[str, _Entry] = {}
@@ -50,9 +50,9 @@ class MemoryStore:
     # ------------------------------------------------------------------------------------------- outages
 
     def stop(self, *, forget: bool = False) -> None:
-        """Simulate an outage until `start()`.
+        """Simulate a registry outage that lasts until `start()` is called.
 
-        Leases do not expire during the outage. Set `forget` to drop all registrations.
+        Leases do not expire during the outage. Pass `forget=True` to also delete all registrations.
         """
         self._stopped = "the in-memory store is stopped; call its start() method"
         for entry in self._entries.values():
@@ -64,7 +64,10 @@ class MemoryStore:
             registry.problem = self._stopped
 
     def start(self) -> None:
-        """End the outage. Remaining registrations get a new lease, and servers restore any that were lost."""
+        """End a simulated outage that was started with `stop()`.
+
+        Stored registrations get a new lease, and servers recreate any registrations that were deleted.
+        """
         if not self._stopped:
             return
         self._stopped = ""
@@ -87,7 +90,7 @@ class MemoryStore:
         return number
 
     def leave(self, number: int) -> None:
-        """Unsubscribe a registry from changes."""
+        """Unsubscribe a `MemoryRegistry` from this store, given the subscription ID returned by `join()`."""
         self._registries.pop(number, None)
 
     def put(self, registration: Registration, owner: object) -> None:
@@ -151,7 +154,7 @@ class MemoryStore:
         """Restart the timer that removes a registration when its lease expires."""
         entry = self._entries[key]
         entry.cancel_timer()
-        # In an empty context: in a simulation the timer then belongs to no host and survives their crashes.
+        # Use an empty context, so that the timer is not tied to a simulated host and survives host crashes.
         loop = asyncio.get_running_loop()
         entry.timer = contextvars.Context().run(loop.call_later, self.lease_s, self._remove, key)
 
@@ -249,7 +252,7 @@ class MemoryRegistry:
         return self.store.services()
 
     async def close(self) -> None:
-        """Remove this client's registrations and stop all watches. Safe to call more than once."""
+        """Remove this client's registrations and stop all `watch()` iterators. Safe to call more than once."""
         self._hub.close()
         self._stop_timer()
         for registration, owner in self._held.values():
@@ -267,7 +270,7 @@ class MemoryRegistry:
         asyncio.get_running_loop().call_soon(function, context=self._context)
 
     def renew(self) -> None:
-        """Renew this client's registrations, restoring any that were lost."""
+        """Renew the leases of this client's registrations, and recreate any that are missing from the store."""
         for registration, owner in self._held.values():
             self.store.renew(registration, owner)
 

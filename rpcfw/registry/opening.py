@@ -65,11 +65,11 @@ def open_registry(
         return opener(registry)
     known = registry_schemes(openers=openers)
     schemes = ", ".join(f"{scheme}://" for scheme in known)
-    message = f"{without_password(registry)!r} is not a registry: start it with one of {schemes}"
+    message = f"{without_password(registry)!r} is not a registry URL; supported schemes: {schemes}"
     if (near := near_scheme(registry, known)) and scheme not in SCHEMES:
         message += f"; did you mean {near}://?"
     if scheme in SCHEMES:
-        message += f"; {scheme}:// is the address of a single server"
+        message += f"; {scheme}:// is the address of a single server, not of a registry"
     elif scheme == "memory":
         message += "; for an in-memory registry, pass a MemoryRegistry(store) object instead of a URL"
     raise ValueError(message)
@@ -120,12 +120,12 @@ def _installed(scheme: str) -> Opener | None:
 
 def _loaded(entry: EntryPoint) -> Opener:
     """Load an entry point, wrapping its errors so that they identify the responsible package."""
-    brought_by = f" of {entry.dist.name}" if entry.dist is not None else ""
-    named = f"{entry.name}:// is opened by {entry.value!r}, an entry point{brought_by} in {GROUP}"
+    package = f" from the package {entry.dist.name}" if entry.dist is not None else ""
+    named = f"the {GROUP} entry point {entry.value!r}{package} for {entry.name}:// URLs"
     try:
         load: Opener = entry.load()
     except Exception as error:
-        raise ImportError(f"{named}, which cannot be loaded: {_reason(error)}") from error
+        raise ImportError(f"{named} failed to load: {_reason(error)}") from error
 
     def opener(url: str) -> Registry:
         try:
@@ -134,20 +134,24 @@ def _loaded(entry: EntryPoint) -> Opener:
             raise  # an invalid URL; see `Opener`
         except ImportError as error:
             raise ImportError(
-                f"{named}, which is missing a dependency: {_reason(error)}", name=error.name
+                f"{named} is missing a dependency: {_reason(error)}", name=error.name
             ) from error
         except Exception as error:
-            raise ValueError(f"{named}, which failed: {_reason(error)}") from error
+            raise ValueError(f"{named} raised an error: {_reason(error)}") from error
 
     return opener
 
 
 def _reason(error: Exception) -> str:
-    said = str(error)
-    return said if said and isinstance(error, ImportError) else f"{type(error).__name__}: {said}".rstrip(": ")
+    message = str(error)
+    return (
+        message
+        if message and isinstance(error, ImportError)
+        else f"{type(error).__name__}: {message}".rstrip(": ")
+    )
 
 
 def _entry_points() -> EntryPoints:
-    from importlib.metadata import entry_points  # takes 10 ms, so only when needed
+    from importlib.metadata import entry_points  # imported lazily, because the import takes 10 ms
 
     return entry_points(group=GROUP)

@@ -13,12 +13,12 @@ class Registry(Protocol):
     """The protocol for service discovery backends.
 
     A registry connects on first use and must be used from a single event loop. During an outage, watchers keep their
-    last known registrations, and registrations are restored once the backend recovers. An outage never ends a watch or
-    a registration, but `close()` does.
+    last known registrations, and registrations are restored once the backend recovers. Watches and registrations stay
+    active during an outage. Calling `close()` ends them.
 
-    A registry that polls may also define `def resolve_now(self, service: str) -> None`. Clients call it when they lose
-    a server, and once per second while a listed server is unavailable or no server is listed. The method must not
-    block, and it must rate-limit its own requests.
+    A registry that polls may also define `def resolve_now(self, service: str) -> None`. Clients call it when a
+    connection to a server is lost, and once per second while a listed server is unavailable or no server is listed.
+    The method must not block, and it must rate-limit its own requests.
 
     Example:
         ```python

@@ -25,4 +25,4 @@ class RefusedRegistration(AbstractAsyncContextManager[None]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Do nothing, because entering always raises."""
+        """Do nothing. This method is never reached, because `__aenter__` always raises an error."""

@@ -36,8 +36,8 @@ class Registration:
         instance: An ID for the server process, which changes on restart.
         started_at: The server's start time as a Unix timestamp, or 0 if unknown. It is mainly for display. Only the
             zeroconf registry uses it, to choose between duplicate registrations.
-        priority: Calls go to the reachable servers with the lowest number. Only DNS supports priorities, and other
-            registries discard them.
+        priority: The server's priority. Clients call the reachable servers with the lowest value. Only the DNS registry
+            supports priorities; other registries discard them.
 
     Example:
         ```python
@@ -89,20 +89,19 @@ class Registration:
         """Parse a stored registration, or raise `ValueError` if it is invalid."""
         if len(data) > MAX_REGISTRATION_BYTES:
             raise ValueError(
-                f"a registration of {len(data):,} bytes exceeds the limit of {MAX_REGISTRATION_BYTES:,}"
+                f"the registration is {len(data):,} bytes, which exceeds the limit of {MAX_REGISTRATION_BYTES:,} bytes"
             )
         try:
             wire = msgspec.json.decode(data, type=_Wire)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise ValueError(f"not a registration: {error}") from None
+            raise ValueError(f"invalid registration: {error}") from None
         if wire.format > FORMAT:
             raise ValueError(
-                f"the registration was written by a newer rpcfw: its format is {wire.format}, "
-                "and this version reads up to "
-                f"{FORMAT}; update rpcfw"
+                f"the registration was written by a newer rpcfw (format version {wire.format}, "
+                f"but the latest supported version is {FORMAT}); upgrade rpcfw"
             )
         if not wire.service:
-            raise ValueError("not a registration: the service name is missing")
+            raise ValueError("invalid registration: the service name is missing")
         endpoint = Endpoint.parse(wire.endpoint)
         if len(endpoint.labels) > MAX_LABELS:
             raise ValueError(
@@ -135,5 +134,7 @@ def from_network(data: bytes | str) -> Registration:
     """
     registration = Registration.from_json(data)
     if registration.endpoint.scheme not in NETWORK_SCHEMES:
-        raise ValueError(f"{registration.endpoint.address} is not a network address")
+        raise ValueError(
+            f"{registration.endpoint.address} is not a network address, so it cannot be used in a registry"
+        )
     return registration

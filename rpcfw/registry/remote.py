@@ -34,7 +34,7 @@ class StoreUnavailable(Exception):
 
 
 class Backoff:
-    """Exponential backoff from 50 ms to 2 s, with each delay randomly reduced by up to half."""
+    """Exponential backoff from 50 ms to 2 s. Each delay is reduced by a random jitter of up to 50%."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
@@ -52,14 +52,15 @@ class Backoff:
 
 
 class Problems:
-    """Tracks the current error of each of a registry's background tasks, and passes the first error to a callback.
+    """Tracks the current error message of each background task in a registry.
 
     Args:
-        tell: Called whenever the first error changes, with an empty string if there are no errors left.
+        on_change: Called with the oldest unresolved error whenever it changes, or with an empty string once all errors
+            are resolved.
     """
 
-    def __init__(self, tell: Callable[[str], None]) -> None:
-        self._tell = tell
+    def __init__(self, on_change: Callable[[str], None]) -> None:
+        self._on_change = on_change
         self._reported: dict[str, str] = {}
 
     def report(self, task: str, problem: str) -> None:
@@ -72,11 +73,11 @@ class Problems:
         elif self._reported.pop(task, None) is not None and not self._reported:
             log.info("the registry is available again")
         if self.first != before:
-            self._tell(self.first)
+            self._on_change(self.first)
 
     @property
     def first(self) -> str:
-        """The first current error message, or an empty string."""
+        """The oldest unresolved error message, or an empty string if there are no errors."""
         return next(iter(self._reported.values()), "")
 
 
@@ -92,7 +93,9 @@ class EntryReader:
         try:
             registration = from_network(value)
             if registration.service != service or registration.key != key:
-                raise ValueError(f"the entry contains the registration for {registration.key}")
+                raise ValueError(
+                    f"the key does not match the stored registration, which is for {registration.key}"
+                )
         except ValueError as error:
             self._log_once(key, str(error))
             return None
@@ -103,7 +106,7 @@ class EntryReader:
         if key in self._logged or len(self._logged) >= _MAX_LOGGED:
             return
         self._logged.add(key)
-        log.warning("%s: the entry %.200r is skipped: %.300s", self._store, key, why)
+        log.warning("%s: skipping invalid entry %.200r: %.300s", self._store, key, why)
         if len(self._logged) == _MAX_LOGGED:
             log.warning("%s: found %d invalid entries; further ones are not logged", self._store, _MAX_LOGGED)
 
@@ -113,7 +116,7 @@ def bytes_of(registration: Registration) -> bytes:
     host = registration.endpoint.host
     if host in _UNSPECIFIED:
         raise ValueError(
-            f"{registration.endpoint.address} is an address to listen on, not to connect to: "
+            f"cannot register {registration.endpoint.address} because clients cannot connect to a wildcard address; "
             "register a specific IP address or the host name instead"
         )
     data = registration.to_json()
@@ -122,7 +125,10 @@ def bytes_of(registration: Registration) -> bytes:
 
 
 async def end_all(tasks: Iterable[asyncio.Task[None]]) -> None:
-    """Cancel tasks and wait for them. Cancellation is repeated every second, since a library may swallow it."""
+    """Cancel the tasks and wait for them to finish.
+
+    Tasks that are still running are cancelled again every second, because a library may suppress `CancelledError`.
+    """
     left = {task for task in tasks if not task.done()}
     while left:
         for task in left:
@@ -142,12 +148,12 @@ def split_options(url: str, scheme: str, allowed: frozenset[str]) -> tuple[Split
     """Split a registry URL into its components and query options, or raise `ValueError` if it is invalid."""
     parts = split_url(url)
     if parts.scheme != scheme:
-        raise ValueError(f"{without_password(url)!r} does not begin with {scheme}://")
+        raise ValueError(f"expected a URL that starts with {scheme}://, got {without_password(url)!r}")
     options = dict(parse_qsl(parts.query, keep_blank_values=True))
     if unknown := sorted(options.keys() - allowed):
         known = ", ".join(sorted(allowed)) or "none"
         raise ValueError(
-            f"{without_password(url)!r} has the unknown option {', '.join(unknown)}; valid options: {known}"
+            f"unknown option {', '.join(unknown)} in {without_password(url)!r}; valid options: {known}"
         )
     return parts, options
 

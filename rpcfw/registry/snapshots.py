@@ -40,7 +40,7 @@ class SnapshotHub:
         limit: int = MAX_REGISTRATIONS,
     ) -> None:
         if limit < 1:
-            raise ValueError(f"limit={limit} must be at least 1")
+            raise ValueError(f"limit must be at least 1, got {limit}")
         self._first = first
         self._last = last
         self._limit = limit
@@ -68,9 +68,9 @@ class SnapshotHub:
         self._notifier.notify(service)
 
     def publish_view(self, service: str, view: Iterable[Registration]) -> None:
-        """Publish a service's registrations as a collection that the caller may keep updating.
+        """Publish a service's registrations without copying them.
 
-        The collection is only copied when a watcher needs the current registrations.
+        The caller may continue to modify `view`. A copy is made only when the registrations are read.
         """
         if not self.closed:
             self._views[service] = view
@@ -101,7 +101,10 @@ class SnapshotHub:
         self._too_many.discard(service)
 
     def close(self) -> None:
-        """End all current and future watches. Safe to call more than once."""
+        """Stop all `watch()` iterators. Safe to call more than once.
+
+        Iterators that are started afterwards end immediately.
+        """
         self.closed = True
         self._notifier.notify_all()
         self._known.clear()
@@ -139,7 +142,7 @@ class SnapshotHub:
         if service not in self._too_many:
             self._too_many.add(service)
             log.warning(
-                "%s has %d registrations, more than %d: the others are ignored",
+                "%s has %d registrations, which exceeds the limit of %d; ignoring the excess",
                 service,
                 len(snapshot),
                 self._limit,

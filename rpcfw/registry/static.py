@@ -51,7 +51,8 @@ class StaticRegistry:
         addresses, _, query = url.removeprefix("static://").partition("?")
         if not addresses or "/" in addresses:
             raise ValueError(
-                f"{url!r} is not a list of addresses: write static://10.0.0.1:7000,10.0.0.2:7000"
+                f"invalid static registry URL {url!r}; expected a list of addresses, "
+                "such as static://10.0.0.1:7000,10.0.0.2:7000"
             )
         options = [option for option in query.split("&") if option]
         schemes = [option.removeprefix("scheme=") for option in options if option.startswith("scheme=")]
@@ -60,10 +61,10 @@ class StaticRegistry:
         return cls([f"{scheme}://{address.strip()}?{kept}" for address in addresses.split(",")])
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
-        """Return a context manager that raises `FAILED_PRECONDITION`, because this registry is read-only."""
+        """Return a context manager that raises `RpcError` with `FAILED_PRECONDITION`, as this registry is read-only."""
         return RefusedRegistration(
-            f"{registration.endpoint.address} cannot be registered: this list is fixed. Add the URL to the list, "
-            "or use a writable registry, such as zeroconf://"
+            f"cannot register {registration.endpoint.address} because the static registry is read-only; "
+            "add the address to the endpoint list, or use a writable registry, such as zeroconf://"
         )
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
@@ -93,6 +94,8 @@ def named(listing: Listing) -> frozenset[str]:
     """Return the names of the configured services. Raise `RpcError` with `UNIMPLEMENTED` if there is a `"*"` entry."""
     if not listing.names_all:
         raise RpcError(
-            Code.UNIMPLEMENTED, "cannot list the services of wildcard endpoints; query a server directly"
+            Code.UNIMPLEMENTED,
+            "cannot list services because the registry has endpoints that are not assigned to a named service; "
+            "query a server directly",
         )
     return listing.services()

@@ -22,7 +22,7 @@ def tls_context(url: str, options: Mapping[str, str]) -> ssl.SSLContext:
     """Create an SSL context from the `ca`, `cert` and `key` options, or raise `ValueError` if a file is unusable."""
     ca, cert, key = (options.get(name) for name in TLS_OPTIONS)
     if key and not cert:
-        raise ValueError(f"{without_password(url)!r}: key requires a certificate: add cert=FILE")
+        raise ValueError(f"{without_password(url)!r}: the key option requires a certificate; add cert=FILE")
     with _naming_files(url, f"ca={ca}"), for_openssl(ca or "") as roots:
         context = ssl.create_default_context(cafile=roots or None)
     if cert:
@@ -33,7 +33,7 @@ def tls_context(url: str, options: Mapping[str, str]) -> ssl.SSLContext:
 
 
 def check_tls_files(url: str, options: Mapping[str, str]) -> None:
-    """Raise `ValueError` unless OpenSSL can read the TLS files as they are.
+    """Raise `ValueError` if OpenSSL cannot load the certificate and key files directly from disk.
 
     Use this for client libraries that pass the file paths directly to OpenSSL.
     """
@@ -46,8 +46,8 @@ def check_tls_files(url: str, options: Mapping[str, str]) -> None:
     except ssl.SSLError as error:
         files = ", ".join(f"{name}={options[name]}" for name in TLS_OPTIONS if name in options)
         raise ValueError(
-            f"{without_password(url)!r}: save {files} as UTF-8 with LF or CRLF line ends; this registry's client "
-            "library cannot read other encodings"
+            f"{without_password(url)!r}: the registry's client library cannot read {files}; "
+            "save the files as UTF-8 with LF or CRLF line endings"
         ) from error
 
 
@@ -58,7 +58,8 @@ def _naming_files(url: str, files: str) -> Iterator[None]:
         yield
     except OSError as error:
         raise ValueError(
-            f"{without_password(url)!r}: {files} cannot be used: {_reason(error)}; expected existing PEM files"
+            f"{without_password(url)!r}: failed to load {files}: {_reason(error)}; "
+            "check that the files exist and are in PEM format"
         ) from error
 
 
@@ -72,9 +73,10 @@ def system_error(error: BaseException | None) -> OSError | None:
 
 
 def connection_problem(error: OSError, check: str) -> str:
-    """Describe a socket, DNS or OpenSSL error, and append either a TLS hint or the advice given in `check`.
+    """Return an error message with a suggested fix for a socket, DNS or TLS error.
 
-    OpenSSL errors are handled separately because their numbers overlap with errno values.
+    `check` is the suggestion to use for errors other than TLS errors. TLS errors are handled separately because
+    OpenSSL's error numbers overlap with errno values.
     """
     if isinstance(error, ssl.SSLCertVerificationError):
         fix = (
@@ -82,7 +84,7 @@ def connection_problem(error: OSError, check: str) -> str:
             if error.verify_code in _OTHER_NAME
             else "pass the root certificate that signed it with ca="
         )
-        return f"its certificate was refused: {error.verify_message.rstrip('.')}; {fix}"
+        return f"certificate verification failed: {error.verify_message.rstrip('.')}; {fix}"
     if isinstance(error, ssl.SSLError):
         return (
             f"TLS failed: {_reason(error)}; check that the server uses TLS, and whether it requires a certificate "
@@ -100,15 +102,15 @@ def host_and_port(text: str, default_port: int) -> tuple[str, int]:
     if not colon or text.endswith("]"):
         host, port = text, str(default_port)
     if not host or not (port.isascii() and port.isdigit() and 0 < int(port) < 65536):
-        raise ValueError(f"{text!r} is not host:port: write 127.0.0.1:{default_port}")
+        raise ValueError(f"invalid address {text!r}; expected host:port, such as 127.0.0.1:{default_port}")
     return host.strip("[]"), int(port)
 
 
 def _reason(error: OSError) -> str:
     if isinstance(error, ssl.SSLError):
         return (error.reason or str(error)).replace("_", " ").lower()
-    said = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or str(error)
-    return said.lower()
+    message = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or str(error)
+    return message.lower()
 
 
 def _no_password() -> str:

@@ -68,7 +68,9 @@ async def test_the_client_of_a_stub_that_was_looked_up_is_closed_at_the_end(url:
 
 async def test_an_unknown_name_is_not_found_and_those_like_it_are_told(url: str) -> None:
     await refuses(
-        naming.lookup(f"{url}/orders", Shop), Code.NOT_FOUND, "'orders' is not bound; there are no names$"
+        naming.lookup(f"{url}/orders", Shop),
+        Code.NOT_FOUND,
+        "'orders' is not bound; the registry has no bound names$",
     )
     async with (
         rpcfw.serve(Shop()) as server,
@@ -192,7 +194,7 @@ async def test_an_endpoint_is_bound_with_its_interface(url: str) -> None:
 
 async def test_of_several_services_one_is_chosen(url: str) -> None:
     async with rpcfw.serve(Shop(), Stock()) as server:
-        with pytest.raises(ValueError, match=r"specify which service to bind \(shop\.Orders, shop\.Stock\)"):
+        with pytest.raises(ValueError, match=r"specify which service to bind.*: shop\.Orders, shop\.Stock$"):
             async with naming.bind(f"{url}/it", server):
                 pass
         async with naming.bind(f"{url}/it", server, Stock), naming.lookup(f"{url}/it", Stock) as stock:
@@ -214,7 +216,7 @@ async def test_a_server_that_listens_everywhere_is_bound_where_it_is_said_to_be(
         await refuses(
             naming.bind(f"{url}/orders", server),
             Code.INVALID_ARGUMENT,
-            "is an address to listen on, not to connect to",
+            "clients cannot connect to a wildcard address",
         )
         place = f"tcp://127.0.0.1:{server.endpoint.port}"
         bound, found = (
@@ -322,18 +324,18 @@ def test_who_lost_a_name_does_not_take_it_back_after_a_restart_of_the_registry(s
 @pytest.mark.parametrize(
     ("url", "why"),
     [
-        ("rpcfw://h:x/orders", "'h:x' is not host:port; write rpcfw://"),
-        ("rpcfw://h:70000/orders", "is not host:port"),
-        ("rpcfw://::1/orders", "is not host:port"),
-        ("rpcfw://a:1,/orders", "'' is not host:port"),
+        ("rpcfw://h:x/orders", "invalid address 'h:x' in .*; expected host:port, as in rpcfw://"),
+        ("rpcfw://h:70000/orders", "expected host:port"),
+        ("rpcfw://::1/orders", "expected host:port"),
+        ("rpcfw://a:1,/orders", "invalid address '' in .*; expected host:port"),
         ("rpcfw://h:1/orders?ttl=3", "unknown option ttl"),
         ("rpcfw://h:1/orders?timeout_s=0", "must be a number of seconds"),
         ("rpcfw://h:1/orders?tls=maybe", "tls='maybe' must be 1 or 0"),
-        ("rpcfw://h:1/orders?tls=0&ca=ca.pem", "tls=0 contradicts ca"),
+        ("rpcfw://h:1/orders?tls=0&ca=ca.pem", "tls=0 cannot be combined with ca"),
         ("rpcfw://ada:secret@h:1/orders", "cannot contain a user name"),
         ("rpcfw://h:1", "has no name"),
         ("rpcfw://h:1/a%0Ab", "must be printable text"),
-        ("tcp://h:1/orders", "does not begin with rpcfw://"),
+        ("tcp://h:1/orders", "expected a URL that starts with rpcfw://"),
     ],
 )
 def test_a_wrong_url_is_refused_by_name(url: str, why: str) -> None:
@@ -362,9 +364,9 @@ async def test_the_scheme_is_known_to_all_who_open_registries() -> None:
     registry = open_registry("rpcfw://127.0.0.1:7400")
     assert isinstance(registry, NamingRegistry)
     await registry.close()
-    with pytest.raises(ValueError, match="refers to a name, not a registry"):
+    with pytest.raises(ValueError, match="is not a registry URL because it has a path"):
         open_registry("rpcfw://127.0.0.1:7400/orders")
-    with pytest.raises(ValueError, match="needs an endpoint"):
+    with pytest.raises(ValueError, match="at least one registry endpoint is required"):
         NamingRegistry([])
 
 
@@ -379,5 +381,5 @@ async def test_a_registry_behind_tls_is_reached_with_its_authority(tmp_path: Pat
             await membership.registered.wait()
             async with rpcfw.connect(f"{url}?ca={tmp_path}/ca.pem") as client:
                 assert await client.stub(Shop).who() == "one"
-        async with refused(Code.UNAVAILABLE, rf"{url}\?tls=1 cannot be reached: .* with ca= in its URL"):
+        async with refused(Code.UNAVAILABLE, rf"{url}\?tls=1 cannot be reached: .* with ca= in the URL"):
             await naming.names(f"{url}?tls=1&timeout_s=2")

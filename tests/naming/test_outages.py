@@ -309,7 +309,7 @@ def test_a_full_registry_refuses_one_server_and_keeps_the_others() -> None:
         async with registry.register(first):
             leaving = contextlib.AsyncExitStack()
             await leaving.enter_async_context(registry.register(second))
-            with pytest.raises(rpcfw.RpcError, match="holds 2 registrations, which is its limit") as caught:
+            with pytest.raises(rpcfw.RpcError, match="has reached its limit of 2 registrations") as caught:
                 async with registry.register(third):
                     pass
             assert caught.value.code is rpcfw.Code.UNAVAILABLE

@@ -145,7 +145,9 @@ def test_a_member_that_has_lost_the_others_shows_an_old_list_and_changes_nothing
             async with rpcfw.connect(f"tcp://{name}:7400", retry=None) as client:
                 stub = client.stub(naming.NameService)
                 assert (await stub.find("x")).settling_s > 0
-                with pytest.raises(RpcError, match=r"has no leader.*: 2 of tcp://names1:7400") as caught:
+                with pytest.raises(
+                    RpcError, match=r"has no leader.*; at least 2 of tcp://names1:7400"
+                ) as caught:
                     await stub.register("a", 1, [registration().to_json().decode()], [])
                 assert caught.value.code is Code.UNAVAILABLE
                 simulation.heal()
@@ -251,13 +253,21 @@ async def test_a_member_that_cannot_follow_its_leader_answers_with_what_it_has(
     ("listen", "changes", "message"),
     [
         ("mem://d", {}, r"mem://d is not one of the peers \(mem://a, mem://b, mem://c\); add it"),
-        ("mem://d", {"advertise": "mem://e"}, r"mem://e is not one of the peers .*; advertise one of them"),
-        ("mem://a", {"lease_s": 0.0}, r"lease_s=0.0 must be from 0.1 to 86400 seconds"),
-        ("mem://b", {}, r"the folder has the data of mem://a, not of mem://b; use a separate folder"),
+        (
+            "mem://d",
+            {"advertise": "mem://e"},
+            r"the advertised address must be one of the peers .*, got mem://e",
+        ),
+        ("mem://a", {"lease_s": 0.0}, r"lease_s must be between 0.1 and 86400 seconds, got 0.0"),
+        (
+            "mem://b",
+            {},
+            r"the data directory belongs to member mem://a, not mem://b; use a separate directory",
+        ),
         (
             "mem://a",
             {"peers": ["mem://a"]},
-            r"the folder belongs to a registry with the peers mem://a, mem://b, mem://c",
+            r"the data directory was created with different peers \(mem://a, mem://b, mem://c\)",
         ),
     ],
 )

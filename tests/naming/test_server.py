@@ -169,14 +169,18 @@ async def test_what_is_not_known_any_more_is_not_remembered(virtual_clock: Virtu
 @pytest.mark.parametrize(
     ("arguments", "code", "why"),
     [
-        (("a", 1, ["{}"], []), Code.INVALID_ARGUMENT, "not a registration"),
-        (("a", 1, ["x" * 5000], []), Code.INVALID_ARGUMENT, "5,000 bytes exceeds the limit of 4,096"),
+        (("a", 1, ["{}"], []), Code.INVALID_ARGUMENT, "invalid registration"),
+        (("a", 1, ["x" * 5000], []), Code.INVALID_ARGUMENT, "5,000 bytes, which exceeds the limit of 4,096"),
         (("", 1, [], []), Code.INVALID_ARGUMENT, "lease '' must be printable text of 1 to 64"),
         (("x" * 65, 1, [], []), Code.INVALID_ARGUMENT, "must be printable text"),
         (("a", 1, [], [Claim("a\nb", 1, text())]), Code.INVALID_ARGUMENT, r"name 'a\\nb' must be printable"),
-        (("a", 1, [], [Claim("a", 1, "{}")]), Code.INVALID_ARGUMENT, "not a registration"),
+        (("a", 1, [], [Claim("a", 1, "{}")]), Code.INVALID_ARGUMENT, "invalid registration"),
         (("a", 1, [text(service="x" * 201)], []), Code.INVALID_ARGUMENT, "service 'x+' must be printable"),
-        (("a", 1, [text()] * (MAX_AT_ONCE + 1), []), Code.RESOURCE_EXHAUSTED, "1,001 registrations"),
+        (
+            ("a", 1, [text()] * (MAX_AT_ONCE + 1), []),
+            Code.RESOURCE_EXHAUSTED,
+            "registrations for one lease: got 1,001",
+        ),
         (
             ("a", 1, ['{"service": "shop.Orders", "endpoint": "unix:///run/x"}'], []),
             Code.INVALID_ARGUMENT,
@@ -214,7 +218,7 @@ async def test_a_drain_ends_watches_and_sessions_at_once() -> None:
 
 @pytest.mark.parametrize("lease_s", [0.0, -1.0, float("nan"), 1e6])
 def test_a_lease_that_cannot_be_is_refused(lease_s: float) -> None:
-    with pytest.raises(ValueError, match="to 86400 seconds"):
+    with pytest.raises(ValueError, match=r"between 0\.1 and 86400 seconds"):
         NameServer(lease_s=lease_s)
 
 

@@ -61,7 +61,7 @@ def test_a_rejected_lease_does_not_affect_the_others() -> None:
         registry = NamingRegistry("tcp://names1:7400", timeout_s=20.0)
         async with contextlib.AsyncExitStack() as stack:
             await fill(stack, registry, SHARD_SIZE)
-            with pytest.raises(RpcError, match="1 leases, which is its limit"):
+            with pytest.raises(RpcError, match="has reached its limit of 1 leases"):
                 await stack.enter_async_context(registry.register(registration(7001)))
             await asyncio.sleep(1.0)
             assert (await count_listed(), registry.problem) == (SHARD_SIZE, "")

@@ -221,7 +221,7 @@ def test_one_client_cannot_fill_a_registry() -> None:
     refused = place.register("a", *flood, client="10.0.0.66")
     assert len(refused) == 16
     assert refused[0].code == Code.RESOURCE_EXHAUSTED
-    assert "10.0.0.66 has 4 registrations" in refused[0].message
+    assert "10.0.0.66 has reached the per-client limit of 4 registrations" in refused[0].message
     assert place.register("b", registration(7101), client="10.0.0.2") == []
     assert len(place.table) == 5
 
@@ -254,7 +254,7 @@ def test_one_service_is_bounded_in_number_and_bytes() -> None:
     by_number, by_bytes = Place(max_per_service=2), Place(max_service_bytes=2 * size + 20)
     for place in (by_number, by_bytes):
         (refusal,) = place.register("a", ONE, OTHER, registration(7003))
-        assert "which is the limit" in refusal.message
+        assert "the limit of" in refusal.message
         assert place.register("a", LIGHTER, OTHER) == []  # one that is there may change, within the limit
         assert place.register("b", registration(7003, service=STOCK)) == []
 
@@ -265,7 +265,7 @@ def test_names_are_bounded_for_one_client_and_for_all() -> None:
     assert [refusal.what for refusal in refused] == ["2", "3", "4"]
     place.register("b", names=[claim("x", 7001), claim("y", 7001)], client="10.0.0.2")
     (refusal,) = place.register("c", names=[claim("z", 7001)], client="10.0.0.3")
-    assert "has 4 names" in refusal.message
+    assert "the registry has reached its limit of 4 names" in refusal.message
 
 
 def test_nothing_is_left_of_who_has_come_and_gone_in_any_order() -> None:

@@ -162,14 +162,14 @@ async def test_the_last_answer_holds_while_the_name_server_fails(
     after = asyncio.ensure_future(anext(watch))
     while not registry.problem:
         await asyncio.sleep(0.01)
-    assert "cannot look up A of shop.test" in registry.problem
+    assert "failed to look up A records for shop.test" in registry.problem
     assert "SERVFAIL" in registry.problem
     assert not after.done()
     await own.serve([("shop.test", "A", "127.0.0.2")])
     own.failing.clear()
     assert [entry.endpoint.address for entry in await after] == ["tcp://127.0.0.2:7000"]
     assert registry.problem == ""
-    assert [record.message for record in caplog.records if "the last answer is still used" in record.message]
+    assert [record.message for record in caplog.records if "using the previous result" in record.message]
     await registry.close()
 
 
@@ -217,7 +217,7 @@ async def test_services_of_one_name_share_its_questions_and_the_last_watcher_end
 
 async def test_dns_does_not_list_services() -> None:
     registry = DnsRegistry("shop.test", 7000, lookup=Planned())
-    with pytest.raises(RpcError, match="DNS does not list services") as caught:
+    with pytest.raises(RpcError, match="the DNS registry does not support listing services") as caught:
         await registry.services()
     assert caught.value.code is Code.UNIMPLEMENTED
 
@@ -376,18 +376,18 @@ async def test_the_same_failure_is_logged_once(
 @pytest.mark.parametrize(
     ("url", "message"),
     [
-        ("dns:///shop.test", "lacks a port: write shop.test:7000, or the name of an SRV record"),
+        ("dns:///shop.test", "missing port in 'shop.test'; use shop.test:7000, or an SRV record name"),
         ("dns://10.0.0.1", "expected a DNS name as the path"),
         ("dns:///a/b:1", "expected a DNS name as the path"),
-        ("dns:///shop.test:x", "port 'x' must be a number"),
-        ("dns:///shop.test:0", "port 0 must be from 1 to 65535"),
+        ("dns:///shop.test:x", "port must be an integer between 1 and 65535, got 'x'"),
+        ("dns:///shop.test:0", "port must be between 1 and 65535, got 0"),
         ("dns://ns.test/shop.test:7000", "the name server 'ns.test' must be an IP address"),
         ("dns:///shop.test:7000?scheme=unix", "scheme='unix' is not supported with DNS"),
         ("dns:///shop.test:7000?family=5", "family='5' must be one of auto, 4, 6, any"),
         ("dns:///shop.test:7000?min_ttl_s=0", "min_ttl_s=0 and max_ttl_s=300"),
-        ("dns:///shop.test:7000?min_ttl_s=soon", "min_ttl_s='soon' must be a number"),
-        ("dns:///shop.test:7000?timeout_s=0", "timeout_s=0 must be above 0"),
-        ("dns:///shop.test:7000?weight=1.5", "weight='1.5' must be a whole number"),
+        ("dns:///shop.test:7000?min_ttl_s=soon", "min_ttl_s must be a number, got 'soon'"),
+        ("dns:///shop.test:7000?timeout_s=0", "timeout_s must be a positive number, got 0"),
+        ("dns:///shop.test:7000?weight=1.5", "weight must be a non-negative integer, got '1.5'"),
     ],
 )
 def test_a_wrong_url_is_refused_with_the_fix(url: str, message: str) -> None:
@@ -410,5 +410,5 @@ async def test_without_name_servers_of_this_system_it_says_so(monkeypatch: pytes
 
     resolver = DnsResolver()
     monkeypatch.setattr(dns.resolver.BaseResolver, "read_resolv_conf", unconfigured)
-    with pytest.raises(LookupFailed, match="cannot look up A of shop: no nameservers"):
+    with pytest.raises(LookupFailed, match="failed to look up A records for shop: no nameservers"):
         await resolver.addresses("shop", "A")

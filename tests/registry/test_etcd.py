@@ -144,7 +144,7 @@ async def test_a_lease_that_was_revoked_is_made_again(
     ("endpoint", "why"),
     [
         ("unix:///run/shop.sock", "not a network address"),
-        ("tcp://0.0.0.0:7000", "an address to listen on, not to connect to"),
+        ("tcp://0.0.0.0:7000", "clients cannot connect to a wildcard address"),
         (f"tcp://127.0.0.1:7000?note={'x' * 5000}", "exceeds the limit of 4,096"),
     ],
 )
@@ -252,7 +252,9 @@ async def test_entries_that_are_none_are_left_out_and_told_once(
             async with registry.register(other):
                 await watch.until(registration(), other)
             await watch.close()
-    told = [record.getMessage() for record in caplog.records if "is skipped" in record.getMessage()]
+    told = [
+        record.getMessage() for record in caplog.records if "skipping invalid entry" in record.getMessage()
+    ]
     assert len(told) == 3, told
 
 
@@ -280,7 +282,7 @@ async def test_an_answer_that_is_too_long_is_not_read(
 ) -> None:
     async with opened(place) as registry:
         monkeypatch.setattr(etcd_gateway, "MAX_ANSWER_BYTES", 20)
-        with pytest.raises(RpcError, match="with more than 20 bytes") as caught:
+        with pytest.raises(RpcError, match="exceeds the limit of 20 bytes") as caught:
             await registry.services()
         assert caught.value.code is Code.UNAVAILABLE
 
@@ -312,12 +314,12 @@ async def test_what_is_not_etcd_is_named() -> None:
     ("url", "why"),
     [
         ("etcd://127.0.0.1:2379/p?ttl=3", "unknown option ttl"),
-        ("etcd://127.0.0.1:x/p", "is not host:port"),
-        ("etcd://127.0.0.1:2379,:2380/p", "is not host:port"),
+        ("etcd://127.0.0.1:x/p", "expected host:port"),
+        ("etcd://127.0.0.1:2379,:2380/p", "expected host:port"),
         ("etcd://127.0.0.1:2379?lease_s=0", "lease_s='0' must be a number of seconds"),
         ("etcd://127.0.0.1:2379?lease_s=nan", "lease_s='nan' must be a number of seconds"),
         ("etcd://ada:secret@127.0.0.1:2379?ttl=3", "unknown option ttl"),
-        ("etcd://ada@127.0.0.1:2379", "the user 'ada' lacks a password"),
+        ("etcd://ada@127.0.0.1:2379", "missing password for user 'ada'"),
     ],
 )
 def test_a_wrong_url_is_refused_by_name(url: str, why: str) -> None:

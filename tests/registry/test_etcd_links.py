@@ -198,8 +198,8 @@ async def test_a_failure_of_tls_is_told_as_one(certificates: Path) -> None:
     with tls_etcd(certificates, "elsewhere.example") as (etcd, port):
         await etcd.start()
         for at, why in {
-            port: "its certificate was refused: .*not valid for '127.0.0.1'; use the host name in the certificate",
-            etcd.port: "it closed the connection during the TLS handshake; check that it is etcd 3.4 or later",
+            port: "certificate verification failed: .*not valid for '127.0.0.1'; use the host name in the certificate",
+            etcd.port: "closed the connection during the TLS handshake; check that the server is etcd 3.4 or later",
         }.items():
             registry = open_registry(f"etcd://127.0.0.1:{at}?ca={certificates / 'ca.pem'}")
             with pytest.raises(RpcError, match=why):
@@ -214,7 +214,8 @@ async def test_a_server_that_ends_the_handshake_is_told_so_whether_it_closes_or_
     with hanging_up(reset=reset) as port:
         registry = open_registry(f"etcd://127.0.0.1:{port}?ca={certificates / 'ca.pem'}")
         with pytest.raises(
-            RpcError, match=r"it closed the connection during the TLS handshake; check that it is etcd 3\.4"
+            RpcError,
+            match=r"server closed the connection during the TLS handshake; check that the server is etcd 3\.4",
         ):
             await registry.services()
         await registry.close()
@@ -243,6 +244,6 @@ async def test_a_gateway_that_is_off_is_told_with_its_setting() -> None:
     with owned(EtcdOfFile("--enable-grpc-gateway", "false")) as etcd:
         await etcd.start()
         registry = open_registry(f"etcd://127.0.0.1:{etcd.port}")
-        with pytest.raises(RpcError, match="has no JSON gateway at /v3: set enable-grpc-gateway: true"):
+        with pytest.raises(RpcError, match=r"has no JSON gateway at /v3; .* set enable-grpc-gateway: true"):
             await registry.services()
         await registry.close()

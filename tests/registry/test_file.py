@@ -142,7 +142,7 @@ async def test_a_link_that_is_turned_to_another_file_is_followed(
         (
             "s.toml",
             '[services]\n"a" = []\n"b" = [\n"tcp://x"]',
-            "line 4: b: 'tcp://x' lacks a host or a port",
+            "line 4: b: invalid endpoint 'tcp://x': missing host or port",
         ),
         ("s.toml", '[services."a"]\nendpoint = []\n', "line 2: a: 'endpoint' is not a valid key"),
         ("s.toml", '[services."a"]\nversion = 2\n', "line 2: a: version 2 must be a string"),
@@ -152,7 +152,7 @@ async def test_a_link_that_is_turned_to_another_file_is_followed(
         (
             "s.toml",
             '[services]\nshop.Stock = ["tcp://x:1", "tcp://y:1"]\n',
-            "line 2: shop.Stock is read as nested tables; "
+            "line 2: the service name shop.Stock was parsed as nested tables; "
             'quote the name: "shop.Stock" = ["tcp://x:1", "tcp://y:1"]',
         ),
         ("s.toml", "[services.shop.Stock]\nendpoints = []\n", 'quote the name: [services."shop.Stock"]'),
@@ -160,7 +160,7 @@ async def test_a_link_that_is_turned_to_another_file_is_followed(
         (
             "s.json",
             '{"services": {"a": {"B": []}}}',
-            'a.B is read as nested tables; quote the name: "a.B": []',
+            'a.B was parsed as nested tables; quote the name: "a.B": []',
         ),
         (
             "s.toml",
@@ -173,9 +173,13 @@ async def test_a_link_that_is_turned_to_another_file_is_followed(
         (
             "s.toml",
             "format = 2\n[services]\n",
-            "line 1: the file was written by a newer rpcfw: its format is 2",
+            "line 1: the file was written by a newer rpcfw (format version 2",
         ),
-        ("s.toml", "#" * (MAX_FILE_BYTES + 1), f"is larger than {MAX_FILE_BYTES:,} bytes"),
+        (
+            "s.toml",
+            "#" * (MAX_FILE_BYTES + 1),
+            f"is larger than the maximum size of {MAX_FILE_BYTES:,} bytes",
+        ),
     ],
 )
 async def test_a_broken_file_keeps_what_was_known_and_names_the_line(
@@ -197,7 +201,7 @@ async def test_a_broken_file_keeps_what_was_known_and_names_the_line(
     assert problem in watched.registry.problem
     assert watched.shown == [[ONE]]
     messages = [record.message for record in caplog.records if record.name == "rpcfw.registry"]
-    assert messages == [f"{watched.registry.problem}; its last valid content is still used"]  # once
+    assert messages == [f"{watched.registry.problem}; using the last valid version of the file"]  # once
     put(path, good)
     await asyncio.sleep(1.0)
     assert (watched.registry.problem, watched.shown) == ("", [[ONE]])
@@ -271,7 +275,7 @@ async def test_a_folder_or_a_pipe_in_its_place_is_a_problem_and_no_hang(
     os.mkfifo(path)
     watched = Watched(path)
     await asyncio.sleep(0.5)
-    assert watched.registry.problem == f"{path} cannot be read: it is not a file"
+    assert watched.registry.problem == f"failed to read {path}: not a regular file"
     await watched.close()
 
 
@@ -342,15 +346,15 @@ async def test_a_refused_registration_names_the_file_and_the_service(tmp_path: P
     with pytest.raises(RpcError) as caught:
         async with FileRegistry(tmp_path / "s.toml").register(registration()):
             pass
-    assert f'add it to {tmp_path}/s.toml under "shop.Orders"' in caught.value.message
+    assert f'add the address to {tmp_path}/s.toml under "shop.Orders"' in caught.value.message
 
 
 @pytest.mark.parametrize(
     ("url", "message"),
     [
         ("file://services.toml", "expected an absolute path with three slashes"),
-        ("file:///etc/services.yaml", "does not end in .toml or .json"),
-        ("file:///etc/services.toml?interval_s=0", "interval_s=0.0 must be above 0"),
+        ("file:///etc/services.yaml", "must have a .toml or .json extension"),
+        ("file:///etc/services.toml?interval_s=0", "interval_s must be a positive number, got 0.0"),
         ("file:///etc/services.toml?interval_s=soon", "'soon'"),
         ("file:///etc/services.toml?every=1", "'every' is not a valid option; only interval_s is supported"),
     ],

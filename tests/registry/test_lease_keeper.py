@@ -138,7 +138,7 @@ async def test_who_registers_waits_no_longer_than_the_timeout(
 ) -> None:
     store.failure, store.hangs = StoreUnavailable("gone fishing"), hangs
     began_at = asyncio.get_running_loop().time()
-    with pytest.raises(RpcError, match="does not answer" if hangs else "gone fishing") as caught:
+    with pytest.raises(RpcError, match="did not respond" if hangs else "gone fishing") as caught:
         async with keeper.register(entry()):
             pass
     assert caught.value.code is Code.UNAVAILABLE

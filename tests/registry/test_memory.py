@@ -115,7 +115,7 @@ async def test_a_closed_registry_refuses_a_registration_and_says_why() -> None:
 
 
 async def test_a_lease_must_last() -> None:
-    with pytest.raises(ValueError, match="lease_s=0 must be above 0"):
+    with pytest.raises(ValueError, match="lease_s must be a positive number, got 0"):
         MemoryStore(lease_s=0)
 
 

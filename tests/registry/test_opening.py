@@ -65,7 +65,7 @@ async def test_another_distribution_adds_a_scheme_but_takes_none() -> None:
     assert not is_registry_url("tcp://10.0.0.1:7000")
     with pytest.raises(ValueError, match="tcp:// is the address of a single server"):
         open_registry("tcp://10.0.0.1:7000")
-    with pytest.raises(ValueError, match="start it with one of consul://, dns://"):
+    with pytest.raises(ValueError, match="supported schemes: consul://, dns://"):
         open_registry("nacos://10.0.0.1")
 
 
@@ -84,13 +84,13 @@ def test_a_fault_in_what_another_distribution_brings_names_its_entry_point(
     monkeypatch.setattr(
         importlib.metadata, "entry_points", lambda *, group: importlib.metadata.EntryPoints(points)
     )
-    named = rf"consul:// is opened by '{__name__}:lacking', an entry point in rpcfw.registries, which "
+    named = rf"the rpcfw.registries entry point '{__name__}:lacking' for consul:// URLs "
     with pytest.raises(ImportError, match=f"{named}is missing a dependency: No module named 'consul'"):
         open_registry("consul://import")
-    with pytest.raises(ValueError, match=f"{named}failed: TypeError: no lease"):
+    with pytest.raises(ValueError, match=f"{named}raised an error: TypeError: no lease"):
         open_registry("consul://type")
     with pytest.raises(
-        ImportError, match=r"nowhere:// .* cannot be loaded: No module named 'no_such_module'"
+        ImportError, match=r"nowhere:// URLs failed to load: No module named 'no_such_module'"
     ):
         open_registry("nowhere://x")
 
@@ -99,7 +99,7 @@ def test_a_fault_in_what_another_distribution_brings_names_its_entry_point(
     ("url", "message"),
     [
         ("zerconf://", "did you mean zeroconf://?"),
-        ("nacos://10.0.0.1", "start it with one of dns://, etcd://, file://, redis://"),
+        ("nacos://10.0.0.1", "supported schemes: dns://, etcd://, file://, redis://"),
         ("shop", "'shop' is not a registry"),
         ("tcp://10.0.0.1:7000", "tcp:// is the address of a single server"),
         ("memory://shop", "pass a MemoryRegistry(store) object instead of a URL"),

@@ -217,7 +217,9 @@ async def test_entries_that_are_none_are_left_out_and_told_once(
             async with registry.register(registration(7009)):
                 await watch.until(registration(), registration(7009))
             await watch.close()
-    told = [record.getMessage() for record in caplog.records if "is skipped" in record.getMessage()]
+    told = [
+        record.getMessage() for record in caplog.records if "skipping invalid entry" in record.getMessage()
+    ]
     assert len(told) == 3, told  # the fourth does not even cross the network
 
 
@@ -263,7 +265,7 @@ async def test_a_redis_that_is_away_or_is_no_redis_is_reported_with_the_fix() ->
     other = await asyncio.start_server(hang_up, "127.0.0.1", 0)
     port = other.sockets[0].getsockname()[1]
     registry = RedisRegistry(f"redis://127.0.0.1:{port}")
-    with pytest.raises(RpcError, match="check that it is a Redis server"):
+    with pytest.raises(RpcError, match="check that the server is Redis"):
         await registry.services()
     await registry.close()
     other.close()

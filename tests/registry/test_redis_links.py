@@ -110,7 +110,7 @@ async def test_a_certificate_for_another_host_is_refused_by_name(certificates: P
 async def test_a_certificate_of_an_unknown_authority_is_told_with_the_option(certificates: Path) -> None:
     async with tls_redis(certificates, "localhost") as port:
         registry = open_registry(f"rediss://localhost:{port}")
-        with pytest.raises(RpcError, match=r"its certificate was refused: .*; pass the root certificate"):
+        with pytest.raises(RpcError, match=r"certificate verification failed: .*; pass the root certificate"):
             await registry.services()
         await registry.close()
 
@@ -120,10 +120,10 @@ def test_a_file_that_tls_cannot_use_is_named(scheme: str, certificates: Path) ->
     (certificates / "no.pem").write_text("none")
     ca, client = certificates / "ca.pem", certificates / "client.pem"
     for options, why in {
-        "ca=gone.pem": "ca=gone.pem cannot be used: no such file or directory",
-        f"ca={certificates / 'no.pem'}": "no.pem cannot be used: no certificate or crl found",
-        f"cert={client}&key={ca}": f"cert={client} with key={ca} cannot be used: ",
-        f"key={client}": "key requires a certificate: add cert=FILE",
+        "ca=gone.pem": "failed to load ca=gone.pem: no such file or directory",
+        f"ca={certificates / 'no.pem'}": f"failed to load ca={certificates / 'no.pem'}: no certificate or crl found",
+        f"cert={client}&key={ca}": f"failed to load cert={client} with key={ca}: ",
+        f"key={client}": "key option requires a certificate; add cert=FILE",
     }.items():
         with pytest.raises(ValueError, match=re.escape(why)):
             open_registry(f"{scheme}://localhost?{options}")
@@ -344,10 +344,10 @@ async def test_a_registration_whose_lease_ran_out_in_an_outage_stays_known_until
     [
         (
             "~shop:* &shop:changes",
-            f"denies this user access to commands: .*eval.*ACL SETUSER NAME {re.escape(COMMANDS)}",
+            f"denied access to commands: .*eval.*ACL SETUSER NAME {re.escape(COMMANDS)}",
         ),
-        ("~shop:* &shop:changes +eval", r"denies this user access to commands: .*ACL SETUSER NAME \+@read"),
-        ("~x:* &shop:changes +@all", r"denies this user access to the keys: .*ACL SETUSER NAME ~shop:\*"),
+        ("~shop:* &shop:changes +eval", r"denied access to commands: .*ACL SETUSER NAME \+@read"),
+        ("~x:* &shop:changes +@all", r"denied access to the keys: .*ACL SETUSER NAME ~shop:\*"),
     ],
 )
 async def test_a_permission_that_a_user_lacks_is_named(rules: str, why: str) -> None:
@@ -379,7 +379,7 @@ def test_each_wording_of_a_missing_permission_is_understood(said: str, missing: 
         "h", "rpcfw", ResponseError(f"ACL failure in script: {said} script: 9ac9, on @user_script:2.")
     )
     for error in (outside, inside):
-        assert str(error).startswith(f"redis at h denies this user access to {missing}: ")
+        assert str(error).startswith(f"redis at h denied access to {missing}: ")
 
 
 def test_a_replica_is_known_by_the_error_of_a_script_before_redis_7() -> None:
@@ -400,14 +400,14 @@ async def test_without_the_channel_all_works_and_the_missing_permission_is_told(
         await server.ask(command("ACL", "SETUSER", "ada", "on", ">secret", *rules.split()))
         url = f"redis://ada:secret@127.0.0.1:{server.port}"
         member, client = open_registry(url), open_registry(url)
-        fix = "denies this user access to the changes channel: .*ACL SETUSER NAME &rpcfw:changes"
+        fix = "denied access to the changes channel: .*ACL SETUSER NAME &rpcfw:changes"
         async with member.register(registration()):
             assert re.search(fix, member.problem)
             await until(client, registration())
             async with contextlib.aclosing(client.watch(ORDERS)) as watch:
                 await anext(watch)
                 async with asyncio.timeout(PATIENCE_S):
-                    while "noticed later" not in client.problem:
+                    while "updates are delayed" not in client.problem:
                         await asyncio.sleep(0.01)
             await server.ask(command("ACL", "SETUSER", "ada", "&rpcfw:changes"))
             async with member.register(registration(7003)):

@@ -123,9 +123,9 @@ async def test_of_too_many_registrations_all_clients_keep_the_same(caplog: pytes
         seen.add(known)
     assert seen == {frozenset(registration(7000 + number) for number in range(4))}
     assert [record.message for record in caplog.records] == [
-        "shop.Orders has 6 registrations, more than 4: the others are ignored"
+        "shop.Orders has 6 registrations, which exceeds the limit of 4; ignoring the excess"
     ]
-    with pytest.raises(ValueError, match="limit=0"):
+    with pytest.raises(ValueError, match="limit must be at least 1, got 0"):
         SnapshotHub(limit=0)
 
 

@@ -57,7 +57,9 @@ async def test_a_list_of_urls_offers_every_service_with_weights_and_labels() -> 
             "tcp://10.0.0.1:7000?weight=3&zone=a",
             "unix:///run/shop.sock",
         ]
-    with pytest.raises(RpcError, match="cannot list the services of wildcard endpoints") as caught:
+    with pytest.raises(
+        RpcError, match=r"cannot list services because .* not assigned to a named service"
+    ) as caught:
         await registry.services()
     assert caught.value.code is Code.UNIMPLEMENTED
     await registry.close()
@@ -87,7 +89,10 @@ async def test_a_refused_registration_says_where_to_write() -> None:
         async with StaticRegistry([]).register(registration()):
             pass
     assert caught.value.code is Code.FAILED_PRECONDITION
-    assert "tcp://127.0.0.1:7001 cannot be registered: this list is fixed" in caught.value.message
+    assert (
+        "cannot register tcp://127.0.0.1:7001 because the static registry is read-only"
+        in caught.value.message
+    )
 
 
 async def test_a_url_lists_addresses() -> None:
@@ -99,11 +104,14 @@ async def test_a_url_lists_addresses() -> None:
 @pytest.mark.parametrize(
     ("listed", "message"),
     [
-        (["tcp://10.0.0.1"], "*: 'tcp://10.0.0.1' lacks a host or a port"),
+        (["tcp://10.0.0.1"], "*: invalid endpoint 'tcp://10.0.0.1': missing host or port"),
         (["tcp://10.0.0.1:1", "tcp://10.0.0.1:1?weight=2"], "*: tcp://10.0.0.1:1 is listed twice"),
         ({"shop.Orders": "tcp://10.0.0.1:7000"}, "shop.Orders: 'tcp://10.0.0.1:7000' must be a list of URLs"),
-        ({"shop.Orders": [7000]}, "shop.Orders: 7000 is not an endpoint"),
-        ([f"mem://{number}" for number in range(4097)], "4,097 endpoints exceed the limit of 4,096"),
+        ({"shop.Orders": [7000]}, "shop.Orders: invalid endpoint 7000"),
+        (
+            [f"mem://{number}" for number in range(4097)],
+            "too many endpoints: got 4,097, but the limit is 4,096",
+        ),
     ],
 )
 def test_what_cannot_be_used_is_refused_by_name(listed: list[str], message: str) -> None:
@@ -114,6 +122,6 @@ def test_what_cannot_be_used_is_refused_by_name(listed: list[str], message: str)
 
 def test_a_url_without_addresses_is_refused() -> None:
     with pytest.raises(
-        ValueError, match=r"'static://' is not a list of addresses: write static://10\.0\.0\.1"
+        ValueError, match=r"URL 'static://'; expected a list of addresses, such as static://10\.0\.0\.1"
     ):
         open_registry("static://")

@@ -133,11 +133,11 @@ async def test_the_name_of_a_host_is_told_as_its_address(place: NetworkPlace) ->
         ("unix:///run/shop.sock", "not a network address"),
         (
             f"tcp://127.0.0.1:7000?note={'x' * 300}",
-            "note takes 307 bytes in DNS with its name, more than 255",
+            "'note' is 307 bytes, which exceeds the limit of 255 bytes",
         ),
         (
             "tcp://127.0.0.1:7000?" + "&".join(f"label{n}={'x' * 200}" for n in range(7)),
-            "bytes in DNS, more than 1,300: give it fewer or shorter labels",
+            "exceeds the limit of 1,300 bytes; use fewer or shorter labels",
         ),
     ],
 )
@@ -324,12 +324,12 @@ async def test_a_network_without_multicast_is_a_problem_with_a_fix(
                 broken.setattr(Zeroconf, "async_send", nothing)
                 broken.setattr(OneShotQuerier, "query", nothing)
                 with pytest.raises(
-                    RpcError, match=r"sent packets are not received; .* use another registry"
+                    RpcError, match=r"did not receive its own packets; .* use another registry"
                 ) as caught:
                     async with server.register(registration(7002)):
                         pass
                 assert caught.value.code is Code.UNAVAILABLE
-                assert "multicast DNS on 127.0.0.1 does not work" in server.problem
+                assert "multicast DNS on 127.0.0.1 is not working" in server.problem
             async with server.register(registration(7003)):
                 await watch.until(registration(7001), registration(7003))
                 assert not server.problem
@@ -348,11 +348,11 @@ async def test_an_interface_that_this_host_has_not_is_a_problem() -> None:
 @pytest.mark.parametrize(
     ("url", "why"),
     [
-        ("zeroconf://eth0", "neither 'all' nor an address of this host"),
+        ("zeroconf://eth0", "interface must be 'all' or a local IP address"),
         ("zeroconf://0.0.0.0", "use zeroconf://all"),
-        ("zeroconf://127.0.0.1:5353", "may only have an interface"),
-        ("zeroconf://?ttl_s=600", "must be from 1 to 120 seconds"),
-        ("zeroconf://?group=" + "x" * 64, "longer than 63 bytes"),
+        ("zeroconf://127.0.0.1:5353", "a port, path or user name is not allowed"),
+        ("zeroconf://?ttl_s=600", "must be between 1 and 120 seconds"),
+        ("zeroconf://?group=" + "x" * 64, "must be at most 63 bytes long"),
         ("zeroconf://?lease_s=3", "unknown option lease_s"),
     ],
 )

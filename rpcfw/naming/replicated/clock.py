@@ -7,10 +7,11 @@ import math
 
 
 class RegistryClock:
-    """This member's estimate of the seconds since the registry's first leader started.
+    """A cluster-wide clock that measures the seconds since a replicated registry elected its first leader.
 
-    Messages arrive with a delay, so each timestamp is a lower bound for the current time, and the highest bound is
-    used. The estimate can only be ahead of the leader's clock by the drift between the two clocks.
+    Each member estimates the time from the timestamps in the messages it receives. Because of network delay, each
+    timestamp is a lower bound, so the highest estimate is used. Only clock drift can put the estimate ahead of the
+    leader's clock.
     """
 
     def __init__(self) -> None:
@@ -21,5 +22,5 @@ class RegistryClock:
         self._ahead_s = max(self._ahead_s, time - asyncio.get_running_loop().time())
 
     def now(self) -> float:
-        """Return the current time, or 0 before the first message."""
+        """Return the estimated cluster time in seconds, or 0 if no timestamp has been received yet."""
         return max(0.0, asyncio.get_running_loop().time() + self._ahead_s)

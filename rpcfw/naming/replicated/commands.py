@@ -17,7 +17,7 @@ FORMAT = 1
 
 
 class Lead(msgspec.Struct, frozen=True, tag="lead"):
-    """The first command that a new leader logs. Its settings apply to all later commands.
+    """The first Raft log command of a newly elected leader. Its settings apply to all later commands.
 
     Attributes:
         at: the registry's time, in seconds since its first leader started.
@@ -44,9 +44,10 @@ class Register(msgspec.Struct, frozen=True, tag="register"):
 
 
 class Renew(msgspec.Struct, frozen=True, tag="renew"):
-    """A Raft log command that restores registrations which another process overwrote and has since removed.
+    """A Raft log command that renews a lease and restores its missing registrations.
 
-    Ordinary renewals are not written to the log.
+    A registration can be missing if another process overwrote it and later removed it. Ordinary renewals are not
+    written to the log.
     """
 
     at: float
@@ -55,7 +56,7 @@ class Renew(msgspec.Struct, frozen=True, tag="renew"):
 
 
 class Expire(msgspec.Struct, frozen=True, tag="expire"):
-    """Remove leases that were not renewed in time."""
+    """A Raft log command that removes leases that were not renewed in time."""
 
     leases: list[str]
 
@@ -84,5 +85,5 @@ def decode(data: bytes) -> Command:
     try:
         command: Command = _decoder.decode(data)
     except msgspec.MsgspecError as error:
-        raise ValueError(f"the log has an entry that this version of rpcfw cannot read: {error}") from None
+        raise ValueError(f"this version of rpcfw cannot read an entry in the Raft log: {error}") from None
     return command

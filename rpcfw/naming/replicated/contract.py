@@ -14,7 +14,7 @@ from rpcfw.naming.interface import Claim, Granted
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Request:
-    """A client's request to register; see `NameService.register`."""
+    """A client's registration request, as forwarded to the leader; see `NameService.register`."""
 
     client: str
     lease: str
@@ -25,7 +25,7 @@ class Request:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Renewal:
-    """A client's renewal of a lease; see `NameService.renew`."""
+    """A client's request to renew a lease, as forwarded to the leader; see `NameService.renew`."""
 
     lease: str
     number: int
@@ -36,7 +36,7 @@ class Position:
     """The leader's current position in the log.
 
     Attributes:
-        count: the number of commands that a member must have applied to know every confirmed change.
+        count: the number of commands that a member must apply to be up to date with all committed changes.
         clock: the registry's time.
     """
 
@@ -46,7 +46,7 @@ class Position:
 
 @service("rpcfw.RegistryLeader")
 class RegistryLeader(Protocol):
-    """Requests that only the leader can serve. Other members answer with a `Redirect`."""
+    """The RPC interface of a replicated registry's leader. Members that are not the leader raise `Redirect`."""
 
     @idempotent
     async def register(self, request: Request) -> Granted:
@@ -60,7 +60,7 @@ class RegistryLeader(Protocol):
 
     @idempotent
     async def unbind(self, name: str, lease: str, number: int) -> None:
-        """Remove a name if it is still bound by the `Claim` with the given number."""
+        """Remove a name binding, but only if its lease ID and sequence number match the given values."""
         ...
 
     @idempotent

@@ -24,10 +24,10 @@ if TYPE_CHECKING:
     from rpcfw.naming.replicated.machine import RegistryMachine
     from rpcfw.raft import Member
 
-LOOK_S = 0.1
+POLL_INTERVAL_S = 0.1
 """The polling interval for leader changes and expired leases."""
 _PAUSE_S = 0.2
-"""When a check is late by more than this, the process was paused or blocked."""
+"""If a check is late by more than this many seconds, the process is assumed to have been paused or blocked."""
 _NO_TERM = -1
 
 
@@ -64,7 +64,10 @@ class Leader(RegistryLeader):
     # ------------------------------------------------------------------------------------------- requests
 
     async def register(self, request: Request) -> Granted:
-        """See `RegistryLeader.register`. A request that a client sends to several members is logged only once."""
+        """Replace all registrations and name bindings that belong to a lease.
+
+        If a client sends the same request to several members, it is written to the Raft log only once.
+        """
         await self._lead()
         lease, number, texts, names = request.lease, request.number, request.registrations, request.names
         if lease not in self._expiring and self._machine.table.is_kept(lease, number, texts, names):
@@ -75,7 +78,7 @@ class Leader(RegistryLeader):
         return Granted(self._lease_s, refused)
 
     async def renew(self, renewals: list[Renewal]) -> list[Granted | None]:
-        """See `RegistryLeader.renew`."""
+        """Renew several leases and return the result for each lease."""
         await self._lead()
         return await asyncio.gather(*(self._renew(one.lease, one.number) for one in renewals))
 
@@ -90,12 +93,12 @@ class Leader(RegistryLeader):
         return Granted(self._lease_s, refused) if refused is not None else None
 
     async def unbind(self, name: str, lease: str, number: int) -> None:
-        """See `RegistryLeader.unbind`."""
+        """Remove a name binding, but only if its lease ID and sequence number match the given values."""
         await self._lead()
         await self._propose(Unbind(name, lease, number))
 
     async def position(self) -> Position:
-        """See `RegistryLeader.position`."""
+        """Return the current Raft log position, after confirming that this member is still the leader."""
         await self._lead()
         await self._member.read()
         return Position(self._machine.count, self._clock.now())
@@ -120,7 +123,7 @@ class Leader(RegistryLeader):
     # ------------------------------------------------------------------------------------------- leading
 
     def leads(self) -> bool:
-        """Return whether this member believes it is the leader."""
+        """Return whether this member is the Raft leader, according to its local state."""
         status = self._member.status
         return status.leader == status.address
 
@@ -129,7 +132,7 @@ class Leader(RegistryLeader):
         while True:
             status = self._member.status
             if status.leader != status.address:
-                raise Redirect(status.leader, retry_after_s=LOOK_S)
+                raise Redirect(status.leader, retry_after_s=POLL_INTERVAL_S)
             if self._term == status.term:
                 return
             async with self._beginning:
@@ -163,8 +166,8 @@ class Leader(RegistryLeader):
         is_lenient = False
         try:
             while True:
-                due = loop.time() + LOOK_S
-                await asyncio.sleep(LOOK_S)
+                due = loop.time() + POLL_INTERVAL_S
+                await asyncio.sleep(POLL_INTERVAL_S)
                 if not self.leads():
                     self._term = _NO_TERM
                     self._ends.clear()

@@ -27,7 +27,7 @@ _FOR_CLIENTS = (
 
 
 class LeaderClient:
-    """Calls the leader, and retries when another member takes over. All requests are idempotent.
+    """Forwards idempotent requests to the Raft leader, and retries them if the leader changes.
 
     Args:
         member: the Raft member, used to find the leader.
@@ -75,11 +75,11 @@ class LeaderClient:
     def _no_leader_message(self, voters: tuple[str, ...]) -> str:
         majority = len(voters) // 2 + 1
         return (
-            f"{self._member.status.address} has no leader, so nothing can be registered: {majority} of "
-            f"{', '.join(voters)} must be running and able to reach each other"
+            f"the registry member {self._member.status.address} has no leader and cannot accept changes; "
+            f"at least {majority} of {', '.join(voters)} must be running and able to reach each other"
         )
 
     async def close(self) -> None:
-        """Close all clients."""
+        """Close the connections to the other members."""
         for client in self._clients.values():
             await client.close()

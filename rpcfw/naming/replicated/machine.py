@@ -49,7 +49,9 @@ class RegistryMachine:
         self._bounds = RegistryLimits()
 
     def apply(self, command: bytes) -> list[Refusal] | None:
-        """Apply a command and return the rejected registrations and names, or None when renewing an unknown lease.
+        """Apply a Raft log command, and return the registrations and names that were rejected.
+
+        Returns None if the command renews an unknown lease.
 
         Raises:
             RpcError: if the command is rejected. Every member raises the same error. See `LeaseTable.register`.
@@ -92,7 +94,10 @@ class RegistryMachine:
         return self.table.register(self._advance_clock(change.at), change.client, lease, read, change.names)
 
     def save(self) -> bytes:
-        """Serialize the state. Raises `ValueError` if a command was unreadable, so that the log is not compacted."""
+        """Serialize the registry's state for a Raft snapshot.
+
+        Raises `ValueError` if an earlier command could not be decoded, which prevents log compaction.
+        """
         if self.fault:
             raise ValueError(self.fault)
         return msgspec.msgpack.encode(
@@ -124,6 +129,6 @@ class RegistryMachine:
 def _check(number: int) -> None:
     if number > FORMAT:
         raise ValueError(
-            f"the registry's data was written by a newer rpcfw: its format is {number}, and this version reads up to "
-            f"{FORMAT}; update rpcfw"
+            f"the registry's data was written by a newer rpcfw (format version {number}, "
+            f"but the latest supported version is {FORMAT}); upgrade rpcfw"
         )

@@ -19,7 +19,7 @@ from rpcfw.naming.interface import Answer, Bound, Claim, Granted, NameService, S
 from rpcfw.naming.limits import RegistryLimits
 from rpcfw.naming.replicated.clock import RegistryClock
 from rpcfw.naming.replicated.contract import Request
-from rpcfw.naming.replicated.leader import LOOK_S, Leader
+from rpcfw.naming.replicated.leader import POLL_INTERVAL_S, Leader
 from rpcfw.naming.replicated.leader_client import LeaderClient
 from rpcfw.naming.replicated.machine import RegistryMachine
 from rpcfw.naming.replicated.renewals import Renewals
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 _CHANGING_S = 4.0
 """How long a change waits for a leader. An election takes about two seconds, and clients wait five."""
 _READING_S = 3.0
-"""How long a name lookup waits for a leader. By then, a client that asked several members has another reply."""
+"""How long a name lookup waits for a leader before it uses this member's local data."""
 _ALONE_S = 3.0
 """After this time without a leader, a member's data may be incomplete."""
 _LONG_AGO_S = 86_400.0
@@ -77,21 +77,24 @@ class RegistryMember(NameService):
     async def register(
         self, lease: str, number: int, registrations: list[str], names: list[Claim]
     ) -> Granted:
-        """See `NameService.register`."""
+        """Validate a registration request and forward it to the leader. See `NameService.register`."""
         checked(lease, registrations, names)
         request = Request(client_of_call(), lease, number, registrations, names)
         return await self._leader_client.ask(lambda leader: leader.register(request), _CHANGING_S)
 
     async def renew(self, lease: str, number: int) -> Granted | None:
-        """See `NameService.renew`."""
+        """Forward a lease renewal to the leader. Returns None if the lease or sequence number is unknown."""
         return await self._renewals.renew(lease, number)
 
     async def withdraw(self, lease: str, number: int) -> None:
-        """See `NameService.withdraw`."""
+        """Remove all registrations and name bindings that belong to a lease."""
         await self.register(lease, number, [], [])
 
     async def unbind(self, name: str) -> bool:
-        """See `NameService.unbind`. A retry does not remove a later binding of the name."""
+        """Remove a name binding. Returns False if the name was not bound.
+
+        If the request to the leader is retried, a newer binding of the same name is not removed.
+        """
         await self._catch_up(_CHANGING_S)
         holder = self._machine.table.holder(name)
         if holder is not None:
@@ -101,30 +104,30 @@ class RegistryMember(NameService):
     # ------------------------------------------------------------------------------------------------ reading
 
     def session(self) -> AsyncIterator[Terms]:
-        """See `NameService.session`."""
+        """Yield this member's instance ID and the lease duration once, then keep the stream open until shutdown."""
         return self._streams.session(self._machine.table.lease_s)
 
     def watch(self, service: str, run: str = "", revision: int = -1) -> AsyncIterator[Snapshot]:
-        """See `NameService.watch`."""
+        """Yield all registrations of a service, immediately and after each change."""
         return self._streams.watch(self._machine.table, service, run, revision)
 
     async def services(self) -> list[str]:
-        """See `NameService.services`."""
+        """Return the names of all services that have registrations."""
         return self._machine.table.services()
 
     async def find(self, name: str) -> Answer:
-        """See `NameService.find`."""
+        """Find the server that a name is bound to."""
         status = await self._read()
         binding = self._machine.table.names.get(name)
         return Answer(bound(name, binding, status.now) if binding else None, status.settling_s)
 
     async def names(self) -> list[Bound]:
-        """See `NameService.names`."""
+        """Return all bound names with their servers."""
         now = (await self._read()).now
         return [bound(name, binding, now) for name, binding in sorted(self._machine.table.names.items())]
 
     async def _read(self) -> RegistryStatus:
-        """Apply the leader's latest changes, if it is reachable, and return how up to date this member's data is."""
+        """Synchronize with the leader if it is reachable, and return this member's status."""
         try:
             await self._catch_up(_READING_S)
         except RpcError:
@@ -143,7 +146,7 @@ class RegistryMember(NameService):
         return RegistryStatus(self._clock.now() + _LONG_AGO_S, self._machine.table.lease_s, is_alone=True)
 
     async def _catch_up(self, patience_s: float) -> None:
-        """Wait until this member has applied all confirmed changes. Raises `RpcError` on failure or timeout."""
+        """Wait until this member has applied all committed changes. Raises `RpcError` on failure or timeout."""
         position = await self._leader_client.ask(lambda leader: leader.position(), patience_s)
         self._clock.update(position.clock)
         try:
@@ -182,20 +185,20 @@ class RegistryMember(NameService):
     async def _check_contact(self) -> None:
         """Monitor whether this member can reach the rest of its cluster, and notify watching clients of changes."""
         loop = asyncio.get_running_loop()
-        heard_at = told_at = loop.time()
+        last_contact_at = notified_at = loop.time()
         while True:
             now, was_current = loop.time(), self._is_current
             if self._member.status.leader is not None:
-                heard_at = now
+                last_contact_at = now
                 if not was_current:
                     self._is_current = await self._is_up_to_date()
-            elif now - heard_at > _ALONE_S:
+            elif now - last_contact_at > _ALONE_S:
                 self._is_current = False
             lasts_s = self._machine.table.lease_s / 2
-            if self._is_current != was_current or (not self._is_current and now - told_at > lasts_s):
-                told_at = now
+            if self._is_current != was_current or (not self._is_current and now - notified_at > lasts_s):
+                notified_at = now
                 self._streams.refresh()
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _is_up_to_date(self) -> bool:
         try:

@@ -126,15 +126,15 @@ def own_address(
     if advertise is not None:
         own = Endpoint.parse(advertise).address
         if own not in peers:
-            raise ValueError(f"{own} is not one of the peers ({known}); advertise one of them")
+            raise ValueError(f"the advertised address must be one of the peers ({known}), got {own}")
         return own
     for endpoint in listen:
         if endpoint.address in peers:
             return endpoint.address
     addresses = ", ".join(endpoint.address for endpoint in listen)
     raise ValueError(
-        f"{addresses} is not one of the peers ({known}); add it to the peers, or select one with "
-        "--advertise (advertise= in Python)"
+        f"the listen address {addresses} is not one of the peers ({known}); add it to the peers, "
+        "or set this member's address with --advertise (advertise= in Python)"
     )
 
 
@@ -147,15 +147,16 @@ async def _claim(storage: Storage, own: str, peers: Sequence[str]) -> None:
     identity = msgspec.json.decode(await storage.read(_IDENTITY), type=_Identity)
     if identity.format > _FORMAT:
         raise ValueError(
-            f"the folder was written by a newer rpcfw: its format is {identity.format}, and this version reads up to "
-            f"{_FORMAT}; update rpcfw"
+            f"the data directory was written by a newer rpcfw (format version {identity.format}, "
+            f"but the latest supported version is {_FORMAT}); upgrade rpcfw"
         )
     if identity.address != own:
         raise ValueError(
-            f"the folder has the data of {identity.address}, not of {own}; use a separate folder for each member"
+            f"the data directory belongs to member {identity.address}, not {own}; "
+            "use a separate directory for each member"
         )
     if identity.peers != sorted(peers):
         raise ValueError(
-            f"the folder belongs to a registry with the peers {', '.join(identity.peers)}; use these peers, or start "
-            "every member with a new folder (servers register again automatically)"
+            f"the data directory was created with different peers ({', '.join(identity.peers)}); use the same peers, "
+            "or start every member with a new directory (servers register again automatically)"
         )

@@ -1,4 +1,4 @@
-"""The table of a replicated registry. It supports snapshots, and its leases only end through log commands."""
+"""The in-memory table of a replicated registry. It supports Raft snapshots, and only log commands remove leases."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class SavedLease(msgspec.Struct, array_like=True):
 
 
 class SavedEntry(msgspec.Struct, array_like=True):
-    """A registration as stored in a Raft snapshot: its key, its lease's index in `SavedTable.leases`, and its time."""
+    """A registration as stored in a Raft snapshot. `lease` is an index into `SavedTable.leases`."""
 
     key: str
     lease: int
@@ -80,12 +80,12 @@ class ReplicatedTable(LeaseTable):
                 self._end(lease_id)
 
     def unbind_from(self, name: str, lease_id: str, number: int) -> None:
-        """Remove a name, but only if it is still bound by the given lease and bind request number."""
+        """Remove a name binding, but only if its lease ID and sequence number match the given values."""
         if self.holder(name) == (lease_id, number):
             self.unbind(name)
 
     def holder(self, name: str) -> tuple[str, int] | None:
-        """Return the lease ID and the number of the request that bound a name, or None if it is not bound."""
+        """Return the lease ID and sequence number of a name binding, or None if the name is not bound."""
         binding = self._names.get(name)
         if binding is None:
             return None
@@ -108,7 +108,7 @@ class ReplicatedTable(LeaseTable):
         )
 
     def is_whole(self, lease_id: str) -> bool:
-        """Return whether every server registered under a lease is still listed, so a renewal has nothing to restore."""
+        """Return whether all of a lease's registrations are still present in the table."""
         by_service = self._by_service
         return all(
             (of_service := by_service.get(registration.service)) is not None and key in of_service.entries

@@ -1,8 +1,8 @@
 """Service discovery through DNS address records or SRV records.
 
-As in gRPC, a name is resolved again when its TTL expires, or earlier if a client loses a server. If a lookup fails, the
-previous result is kept. This module schedules lookups. The `lookup` module sends the queries, and the `endpoints`
-module converts the records to endpoints.
+As in gRPC, a name is resolved again when its TTL expires, or earlier if a connection to a server is lost. If a lookup
+fails, the previous result is kept. This module schedules lookups. The `lookup` module sends the queries, and the
+`endpoints` module converts the records to endpoints.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ SERVICE = "{service}"
 _FIRST_RETRY_S, _MAX_RETRY_S = 1.0, 30.0
 _SPREAD = 0.1
 _EARLY_BACKOFF = 1.25
-"""Backoff factor for early lookups that find no change. It is small, because a DNS cache may be hiding the change."""
+"""Backoff factor for `resolve_now()` lookups with an unchanged result. Kept small, as the result may be cached."""
 
 
 class DnsRegistry:
@@ -64,10 +64,10 @@ class DnsRegistry:
     ) -> None:
         if port is None and not name.startswith("_"):
             raise ValueError(
-                f"{name!r} lacks a port: write {name}:7000, or the name of an SRV record such as _orders._tcp.{name}"
+                f"missing port in {name!r}; use {name}:7000, or an SRV record name such as _orders._tcp.{name}"
             )
         if port is not None and not 0 < port < 1 << 16:
-            raise ValueError(f"port {port} must be from 1 to 65535")
+            raise ValueError(f"port must be between 1 and 65535, got {port}")
         self._name = name
         self._port = port
         self._lookup = lookup or DnsResolver()
@@ -100,11 +100,11 @@ class DnsRegistry:
         if not name or "/" in name:
             raise ValueError("expected a DNS name as the path, as in dns:///shop.example:7000")
         if port and not (port.isascii() and port.isdigit()):
-            raise ValueError(f"port {port!r} must be a number from 1 to 65535")
+            raise ValueError(f"port must be an integer between 1 and 65535, got {port!r}")
         query = dict(parse_qsl(parts.query, keep_blank_values=True))
         timeout_s = _number(query, "timeout_s", 5.0)
         if not timeout_s > 0:
-            raise ValueError(f"timeout_s={timeout_s:g} must be above 0")
+            raise ValueError(f"timeout_s must be a positive number, got {timeout_s:g}")
         options = DnsOptions(
             scheme=query.pop("scheme", "tcp"),
             weight=_whole(query.pop("weight", "100")),
@@ -120,10 +120,10 @@ class DnsRegistry:
         return cls(name, int(port) if port else None, lookup=resolver, options=options)
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
-        """Return a context manager that raises `FAILED_PRECONDITION`, because this registry is read-only."""
+        """Return a context manager that raises `RpcError` with `FAILED_PRECONDITION`, as this registry is read-only."""
         return RefusedRegistration(
-            f"{registration.endpoint.address} cannot be registered in DNS: add a record to {self._name} at its name "
-            "server, or use a writable registry, such as zeroconf://"
+            f"cannot register {registration.endpoint.address} because the DNS registry is read-only; "
+            f"add a DNS record for {self._name}, or use a writable registry, such as zeroconf://"
         )
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
@@ -131,10 +131,11 @@ class DnsRegistry:
         return self._hub.watch(service)
 
     def resolve_now(self, service: str) -> None:
-        """Look up a watched service before its TTL expires. Clients call this while they cannot reach a server.
+        """Request a new DNS lookup for a watched service without waiting for the TTL to expire.
 
-        The lookup starts at least a second after the previous one. While the answer stays the same, this delay grows
-        to `DnsOptions.min_ttl_s`.
+        Clients call this method when they cannot reach a server. Lookups are at least one second apart, or
+        `DnsOptions.min_ttl_s` if that is shorter. If the result does not change, the interval gradually increases to
+        `DnsOptions.min_ttl_s`.
         """
         followed = self._followed.get(self._name_for(service))
         if followed is not None:
@@ -144,7 +145,7 @@ class DnsRegistry:
         """Raise `RpcError` with `UNIMPLEMENTED`, because DNS cannot list services."""
         raise RpcError(
             Code.UNIMPLEMENTED,
-            f"DNS does not list services; query a server at {self._name} directly",
+            f"the DNS registry does not support listing services; query a server at {self._name} directly",
             executed=False,
         )
 
@@ -192,7 +193,7 @@ class DnsRegistry:
                 found = await followed.finder.find()
             except LookupFailed as error:
                 self._set_problem(
-                    followed, str(error), "; the last answer is still used" if followed.endpoints else ""
+                    followed, str(error), "; using the previous result" if followed.endpoints else ""
                 )
                 pause_s = min(first_delay_s * 2.0**failures, _MAX_RETRY_S)
                 failures = min(failures + 1, 10)
@@ -255,12 +256,12 @@ def _number(query: dict[str, str], name: str, default: float) -> float:
     try:
         return float(text)
     except ValueError:
-        raise ValueError(f"{name}={text!r} must be a number") from None
+        raise ValueError(f"{name} must be a number, got {text!r}") from None
 
 
 def _whole(weight: str) -> int:
     if not weight.isascii() or not weight.isdigit():
-        raise ValueError(f"weight={weight!r} must be a whole number, 0 or more")
+        raise ValueError(f"weight must be a non-negative integer, got {weight!r}")
     return int(weight)
 
 

@@ -53,19 +53,19 @@ class DnsOptions:
     def __post_init__(self) -> None:
         if self.scheme not in NETWORK_SCHEMES:
             raise ValueError(
-                f"scheme={self.scheme!r} is not supported with DNS: use one of {', '.join(NETWORK_SCHEMES)}"
+                f"scheme={self.scheme!r} is not supported with DNS; use one of {', '.join(NETWORK_SCHEMES)}"
             )
         if self.family not in _FAMILIES:
             raise ValueError(f"family={self.family!r} must be one of {', '.join(_FAMILIES)}")
         if not 0 < self.min_ttl_s <= self.max_ttl_s:
             raise ValueError(
-                f"min_ttl_s={self.min_ttl_s:g} and max_ttl_s={self.max_ttl_s:g}: "
-                "expected 0 < min_ttl_s <= max_ttl_s"
+                "expected 0 < min_ttl_s <= max_ttl_s, "
+                f"got min_ttl_s={self.min_ttl_s:g} and max_ttl_s={self.max_ttl_s:g}"
             )
 
 
 Ranked = tuple[Endpoint, int]
-"""An endpoint and its priority. Only the reachable endpoints with the lowest number are used."""
+"""An endpoint and its priority. Only the reachable endpoints with the lowest priority value are used."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -114,7 +114,10 @@ class Finder:
         return Found(tuple(endpoints), host.ttl_s, "" if host.exists else _missing(self.name))
 
     async def _by_targets(self) -> Found:
-        """Resolve SRV records. A host whose lookup fails keeps its previous addresses, unless all lookups fail."""
+        """Look up the SRV records and resolve each target host to its IP addresses.
+
+        If the lookup of a host fails, its previous addresses are used. Raises `LookupFailed` if all lookups fail.
+        """
         answer = await self._lookup.targets(self.name)
         if not answer.records:
             return Found((), answer.ttl_s or 0.0, "" if answer.exists else _missing(self.name))
@@ -184,7 +187,10 @@ def _bounded(name: str, targets: Sequence[SrvRecord]) -> list[SrvRecord]:
     """Return at most `MAX_TARGETS` SRV records, preferring those with the lowest priority number."""
     if len(targets) > MAX_TARGETS:
         log.warning(
-            "%s has %d SRV records, more than %d: the others are ignored", name, len(targets), MAX_TARGETS
+            "%s has %d SRV records, which exceeds the limit of %d; ignoring the excess",
+            name,
+            len(targets),
+            MAX_TARGETS,
         )
     return sorted(targets)[:MAX_TARGETS]
 

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from types import ModuleType
 from typing import Any, Protocol
 
-MISSING = "dns:// needs dnspython: pip install 'rpcfw[dns]'"
+MISSING = "the DNS registry requires dnspython; install it with: pip install 'rpcfw[dns]'"
 
 
 class LookupFailed(Exception):
@@ -101,8 +101,10 @@ class DnsResolver:
         except dns.resolver.NoAnswer:
             return (), None, True
         except (dns.exception.DNSException, OSError, ValueError) as error:
-            self._resolver = None  # read the system's settings again: its name servers may change
-            raise LookupFailed(f"cannot look up {kind} of {name}: {error or type(error).__name__}") from None
+            self._resolver = None  # reload the system configuration, in case the name servers have changed
+            raise LookupFailed(
+                f"failed to look up {kind} records for {name}: {error or type(error).__name__}"
+            ) from None
         return tuple(answer), float(answer.chaining_result.minimum_ttl), True
 
     def _configured(self) -> Any:

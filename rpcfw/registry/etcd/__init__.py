@@ -45,7 +45,7 @@ class EtcdRegistry:
     """A registry that stores registrations in etcd 3.4 or later.
 
     Args:
-        urls: The `http://host:port` URL of each member. The client fails over to the next member on errors.
+        urls: The `http://host:port` URL of each etcd member. The client fails over to the next member on errors.
         prefix: The prefix for all keys.
         lease_s: How long a registration remains after its server dies, rounded up to whole seconds. etcd enforces a
             minimum of 1.5 election timeouts (2 seconds by default).
@@ -72,12 +72,10 @@ class EtcdRegistry:
         login: tuple[str, str] | None = None,
     ) -> None:
         if not urls:
-            raise ValueError(
-                "an etcd registry needs the URL of at least one member, such as http://127.0.0.1:2379"
-            )
+            raise ValueError("at least one etcd URL is required, such as http://127.0.0.1:2379")
         for url in urls:
             if not url.startswith(("http://", "https://")):
-                raise ValueError(f"{url!r} is not the URL of an etcd member: write http://127.0.0.1:2379")
+                raise ValueError(f"invalid etcd URL {url!r}; expected a URL such as http://127.0.0.1:2379")
         self.problem = ""
         self._prefix = prefix.strip("/") or "rpcfw"
         self._lease_s = lease_s
@@ -194,14 +192,16 @@ def _gateway(
         from rpcfw.registry.etcd.gateway import Gateway
         from rpcfw.registry.etcd.login import EtcdLogin
     except ModuleNotFoundError as error:
-        raise ImportError(f"the etcd registry needs {error.name}: pip install 'rpcfw[etcd]'") from error
+        raise ImportError(
+            f"the etcd registry requires {error.name}; install it with: pip install 'rpcfw[etcd]'"
+        ) from error
     # Leave time to try at least two members within the overall timeout.
     timeout_s /= min(2, len(urls))
     return Gateway(urls, timeout_s=timeout_s, tls=tls, login=EtcdLogin(*login) if login else None)
 
 
 def _member(url: str, member: str) -> str:
-    """Return a member's `host:port`, adding etcd's default port if necessary. Raise `ValueError` if it is invalid."""
+    """Return an etcd address as `host:port`, adding the default port if needed. Raise `ValueError` if it is invalid."""
     try:
         host, port = host_and_port(member, _PORT)
     except ValueError as error:
@@ -224,7 +224,7 @@ def _login(url: str, user: str) -> tuple[str, str] | None:
         return None  # etcdctl would prompt for the password
     if name and not password:
         raise ValueError(
-            f"{without_password(url)!r}: the user {name!r} lacks a password: write etcd://{name}:PASSWORD@HOST, or set "
-            "ETCDCTL_PASSWORD in the environment"
+            f"{without_password(url)!r}: missing password for user {name!r}; use etcd://{name}:PASSWORD@HOST, "
+            "or set the ETCDCTL_PASSWORD environment variable"
         )
     return (name, password) if name else None

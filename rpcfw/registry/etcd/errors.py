@@ -14,8 +14,11 @@ from rpcfw.registry.store_connection import connection_problem, system_error
 
 INVALID_ARGUMENT, NOT_FOUND, PERMISSION_DENIED, FAILED_PRECONDITION, UNAUTHENTICATED = 3, 5, 7, 9, 16
 """gRPC status codes that etcd uses."""
-_TRIED_ELSEWHERE = frozenset({1, 4, 8, 13, 14})
-"""gRPC codes after which another member is tried: cancelled, deadline, exhausted, internal, unavailable."""
+_FAILOVER_CODES = frozenset({1, 4, 8, 13, 14})
+"""gRPC status codes that cause a retry on the next etcd member.
+
+The codes are CANCELLED, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, INTERNAL and UNAVAILABLE.
+"""
 _NO_USER, _OLD_TOKEN = "user name is empty", "revision of auth store is old"
 _FIXES = {
     _NO_USER: "; add the user and password to the URL: etcd://USER:PASSWORD@HOST",
@@ -25,26 +28,30 @@ _FIXES = {
     ),
 }
 _HINT = (
-    "check that it is etcd 3.4 or later, and check the TLS (ca=) and client certificate (cert=, key=) options"
+    "check that the server is etcd 3.4 or later, "
+    "and check the TLS (ca=) and client certificate (cert=, key=) options"
 )
 _GATEWAY_OFF = (
-    "has no JSON gateway at /v3: set enable-grpc-gateway: true in its configuration file, where etcd 3.4 leaves it "
-    "off, and use etcd 3.4 or later"
+    "has no JSON gateway at /v3; use etcd 3.4 or later, and set enable-grpc-gateway: true if you use a "
+    "configuration file (etcd 3.4 disables the gateway by default in that case)"
 )
 
 
 class EtcdRefusal(StoreUnavailable):
-    """Raised when etcd rejects a request that any other member would also reject. `code` is the gRPC status code."""
+    """Raised when etcd rejects a request and retrying on another cluster member would not help.
+
+    The `code` attribute is the gRPC status code.
+    """
 
     def __init__(self, message: str, code: int, *, of_token: bool = False) -> None:
         super().__init__(message)
         self.code = code
         self.of_token = of_token
-        """Whether the request may succeed with a new token, by the rules of etcd's own client."""
+        """Whether a retry with a new authentication token may succeed. Uses the same criteria as etcd's client."""
 
 
 class ErrorBody(msgspec.Struct, frozen=True):
-    """The body of an error response. The gRPC status code may be in either of two fields."""
+    """The body of an etcd error response. The gRPC status code is in either `code` or `grpc_code`."""
 
     message: str = ""
     code: int = 0
@@ -59,9 +66,9 @@ def refusal(url: str, status: int, body: bytes) -> StoreUnavailable:
         if status == 404:
             return StoreUnavailable(f"etcd at {url} {_GATEWAY_OFF}")
         error = ErrorBody(message=body[:200].decode(errors="replace").strip())
-    text = f"etcd at {url} answers {status}: {error.message or 'without a reason'}{fix(error.message)}"
+    text = f"etcd at {url} returned HTTP {status}: {error.message or 'no reason given'}{fix(error.message)}"
     code = error.code or error.grpc_code
-    if code in _TRIED_ELSEWHERE or (not code and status >= 500):
+    if code in _FAILOVER_CODES or (not code and status >= 500):
         return StoreUnavailable(text)
     of_token = code == UNAUTHENTICATED or _NO_USER in error.message or _OLD_TOKEN in error.message
     return EtcdRefusal(text, code, of_token=of_token)
@@ -69,7 +76,7 @@ def refusal(url: str, status: int, body: bytes) -> StoreUnavailable:
 
 def fix(reason: str) -> str:
     """Return a suggested fix for an etcd error message, or an empty string if there is no suggestion."""
-    return next((what for said, what in _FIXES.items() if said in reason), "")
+    return next((hint for fragment, hint in _FIXES.items() if fragment in reason), "")
 
 
 @contextlib.asynccontextmanager
@@ -83,20 +90,23 @@ async def translated(url: str) -> AsyncIterator[None]:
         raise StoreUnavailable(f"etcd at {url} cannot be reached: {_describe(error)}") from error
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise StoreUnavailable(
-            f"etcd at {url} sent an invalid response: {error}; is it etcd 3.4 or later?"
+            f"etcd at {url} sent an invalid response: {error}; check that the server is etcd 3.4 or later"
         ) from error
 
 
 def _describe(error: Exception) -> str:
-    """Describe a connection error and how to fix it. aiohttp's own message is not used, as it repeats the address."""
+    """Return a description of an etcd connection error, followed by a suggested fix."""
+    # Prefer the underlying OSError, because aiohttp's message repeats the address.
     cause = system_error(error)
     lost = cause is not None and cause.errno in (errno.ECONNRESET, errno.EPIPE)
     if isinstance(error, aiohttp.ClientConnectorError) and (lost or cause is None):
         # Depending on timing, a server that ends a handshake closes the connection normally or resets it.
-        return f"it closed the connection during the TLS handshake; {_HINT}"
+        return f"the server closed the connection during the TLS handshake; {_HINT}"
     if cause is not None:
         return connection_problem(
             cause, _HINT if lost else "check that etcd is running and listening on that address"
         )
-    said = (getattr(error, "message", "") or str(error) or type(error).__name__).splitlines()[0].rstrip(":")
-    return f"{said}; {_HINT}"
+    message = (
+        (getattr(error, "message", "") or str(error) or type(error).__name__).splitlines()[0].rstrip(":")
+    )
+    return f"{message}; {_HINT}"

@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 
 class ResponseHeader(msgspec.Struct, frozen=True):
-    """The header that etcd includes in each response. Fields that are zero are omitted from the JSON."""
+    """The header that etcd includes in each response. etcd omits fields whose value is zero."""
 
     cluster_id: str = ""
     revision: int = 0
@@ -38,7 +38,7 @@ class ResponseHeader(msgspec.Struct, frozen=True):
 
 
 class KeyValue(msgspec.Struct, frozen=True):
-    """A key and its value, both of which msgspec decodes from base64."""
+    """An etcd key-value pair. The key and value are decoded from base64."""
 
     key: bytes = b""
     value: bytes = b""
@@ -143,7 +143,10 @@ class Gateway:
         self._closed = False
 
     async def ask(self, path: str, body: dict[str, Any], answer: type[T]) -> T:
-        """Send a request. Raise `EtcdRefusal` if it is rejected, or `StoreUnavailable` if no member responds."""
+        """Send a request to etcd and return the decoded response.
+
+        Raises `EtcdRefusal` if etcd rejects the request, or `StoreUnavailable` if no cluster member responds.
+        """
         problems = []
         for _ in self._urls:
             url = self._urls[self._current]
@@ -185,7 +188,7 @@ class Gateway:
                 data += chunk
                 if len(data) > MAX_ANSWER_BYTES:
                     raise StoreUnavailable(
-                        f"etcd at {url} responded to {path} with more than {MAX_ANSWER_BYTES:,} bytes"
+                        f"the response to {path} from etcd at {url} exceeds the limit of {MAX_ANSWER_BYTES:,} bytes"
                     )
             if response.status != 200:
                 raise refusal(url, response.status, bytes(data))
@@ -253,7 +256,10 @@ class Stream:
         self._searched = 0
 
     async def next(self) -> WatchResponse:
-        """Return the next message, or raise `StoreUnavailable` if the watch ends. Cancellation loses no messages."""
+        """Return the next message from etcd, or raise `StoreUnavailable` if the stream is closed.
+
+        This method can be cancelled without losing messages.
+        """
         while True:
             end = self._buffer.find(b"\n", self._searched)
             if end >= 0:
@@ -262,16 +268,18 @@ class Stream:
                 self._searched = 0
                 message = self._decoder.decode(line)
                 if message.error is not None:
-                    raise StoreUnavailable(f"etcd at {self._url} ended the watch: {message.error.message}")
+                    raise StoreUnavailable(
+                        f"etcd at {self._url} closed the watch stream: {message.error.message}"
+                    )
                 if message.result is not None:
                     return message.result
                 continue
             self._searched = len(self._buffer)
             if self._searched > MAX_ANSWER_BYTES:
                 raise StoreUnavailable(
-                    f"etcd at {self._url} sent a message of more than {MAX_ANSWER_BYTES:,} bytes"
+                    f"etcd at {self._url} sent a message that exceeds the limit of {MAX_ANSWER_BYTES:,} bytes"
                 )
             chunk = await self._content.readany()
             if not chunk:
-                raise StoreUnavailable(f"etcd at {self._url} has ended the watch")
+                raise StoreUnavailable(f"etcd at {self._url} closed the watch stream")
             self._buffer += chunk

@@ -17,11 +17,11 @@ from rpcfw.registry.registration import Registration
 from rpcfw.registry.remote import bytes_of
 
 _OPERATIONS = 100
-"""Keys read in one transaction. etcd allows 128 operations."""
+"""Maximum number of keys to read in one transaction. etcd allows 128 operations per transaction."""
 
 
 class EtcdLeaseStore:
-    """Stores registrations under one lease, which is created with the first registration."""
+    """Stores registrations in etcd under a shared lease. The lease is created on first use."""
 
     def __init__(self, gateway: Gateway, prefix: str, lease_s: float) -> None:
         self._gateway = gateway
@@ -60,7 +60,7 @@ class EtcdLeaseStore:
         await self._gateway.ask("kv/txn", body, TxnResponse)
 
     async def renew(self, registrations: Collection[Registration]) -> list[str]:
-        """Renew the lease, then check for keys that were deleted or that etcd has lost."""
+        """Renew the etcd lease, and return the keys of the registrations that no longer exist in etcd."""
         if not self._id:
             return [registration.key for registration in registrations]
         kept = await self._gateway.ask("lease/keepalive", {"ID": str(self._id)}, KeepAliveResponse)

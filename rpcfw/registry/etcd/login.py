@@ -31,12 +31,10 @@ class EtcdLogin:
         self._turn = asyncio.Lock()
 
     async def token(self, ask: Callable[[dict[str, str]], Awaitable[AuthenticateResponse]]) -> str:
-        """Return the cached etcd authentication token. If there is none, log in by sending a request with `ask`.
+        """Return the etcd authentication token, or an empty string if authentication is disabled.
 
-        The token is empty if authentication is disabled.
-
-        Concurrent callers share one authentication request, because each request costs etcd about 0.1 seconds of CPU
-        time.
+        If no token is cached, the `ask` callback is used to send an authentication request. Concurrent callers share
+        one request, because each request uses about 0.1 seconds of CPU time on the etcd server.
         """
         async with self._turn:
             if self._token is None:

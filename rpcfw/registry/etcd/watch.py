@@ -35,7 +35,7 @@ from rpcfw.registry.snapshots import MAX_REGISTRATIONS
 log = get_logger("rpcfw.registry")
 
 CHECK_S = 10.0
-"""Interval for polling the range, which detects a watch that has stopped silently."""
+"""Interval in seconds between full reads of a service's keys, which detect a stalled watch."""
 _CHECK_AFTER_BREAK_S = 2.0
 """Maximum random delay before reading the range after a lost connection, so that clients do not all read at once."""
 _GAP_S = 0.05
@@ -89,7 +89,10 @@ class EtcdFollower:
         self._fault = ""
 
     async def run(self, report: Callable[[str], None], rng: random.Random) -> None:
-        """Watch until cancelled. `report` is called with each error message, and with an empty string on recovery."""
+        """Watch the service's keys in etcd until the task is cancelled.
+
+        The `report` callback receives each error message, and an empty string after recovery.
+        """
         loop = asyncio.get_running_loop()
         backoff = Backoff(rng)
         while True:
@@ -114,17 +117,17 @@ class EtcdFollower:
                 report(str(error))
                 await asyncio.sleep(backoff.next_s())
             except Exception as error:  # a bug here must not end the watch
-                problem = f"watching {self._service} in etcd failed with {error!r}: please report this"
+                problem = f"unexpected error while watching {self._service} in etcd: {error!r}; please report this bug"
                 if problem != self._fault:
                     self._fault = problem
-                    log.exception("watching %s in etcd failed", self._service)
+                    log.exception("unexpected error while watching %s in etcd", self._service)
                 report(problem)
                 await asyncio.sleep(backoff.next_s())
 
     async def _message(self, stream: Stream) -> WatchResponse:
         """Wait for the next message in the etcd watch stream.
 
-        While waiting, expire registrations that etcd has lost, and poll the service's keys to detect a stalled watch.
+        While waiting, remove expired entries from the cache, and poll the service's keys to detect a stalled watch.
         """
         loop = asyncio.get_running_loop()
         while True:
@@ -143,7 +146,7 @@ class EtcdFollower:
                 self._check_at = loop.time() + CHECK_S
                 if self._known != before:
                     raise StoreUnavailable(
-                        f"etcd did not report a change of {self._service}: opening a new watch"
+                        f"the etcd watch for {self._service} missed an update; reconnecting"
                     )
 
     async def _range(self) -> RangeResponse:
@@ -178,7 +181,7 @@ class EtcdFollower:
     def _apply(self, message: WatchResponse) -> bool:
         """Update the cached registrations from an etcd watch message. Return `False` if the watch must be reopened."""
         if message.canceled and not message.compact_revision:
-            reason = message.cancel_reason or "without a reason"
+            reason = message.cancel_reason or "no reason given"
             raise EtcdRefusal(f"etcd cancelled the watch of {self._service}: {reason}{fix(reason)}", 0)
         if message.canceled or (message.created and self._is_other_history(message.header)):
             self._to_read = True
@@ -192,7 +195,7 @@ class EtcdFollower:
             else:
                 self._put(event.kv)
         if new_events:
-            # A message has whole revisions, but its header may be ahead of the events that have been sent.
+            # A revision is never split across messages, but the header's revision may be newer than the last event.
             self._head = msgspec.structs.replace(message.header, revision=new_events[-1].kv.mod_revision)
             self._publish_at = self._published_at + _GAP_S
             if asyncio.get_running_loop().time() >= self._publish_at:

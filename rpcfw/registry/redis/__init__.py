@@ -97,17 +97,17 @@ class RedisRegistry:
         if database and not (database.isascii() and database.isdigit()):
             raise ValueError(f"{shown!r}: the path must be a database number, as in redis://127.0.0.1:6379/0")
         if scheme == "redis" and (tls := [name for name in _TLS if name in options]):
-            raise ValueError(f"{shown!r}: {tls[0]} requires TLS: use the rediss:// scheme")
+            raise ValueError(f"{shown!r}: {tls[0]} requires TLS; use the rediss:// scheme")
         if scheme == "rediss":
             # Check the files now: redis-py only reads them when it connects, and its errors do not name them.
             check_tls_files(url, options)
         if "sentinel" not in options and (orphans := [name for name in _SENTINEL if name in options]):
             raise ValueError(
-                f"{shown!r}: {orphans[0]} requires Sentinel: name the primary with sentinel=NAME"
+                f"{shown!r}: {orphans[0]} requires Sentinel; add sentinel=NAME with the name of the primary"
             )
         if "sentinel" not in options and "," in parts.netloc.rpartition("@")[2]:
             raise ValueError(
-                f"{shown!r}: multiple hosts require Sentinel: name the primary with sentinel=NAME"
+                f"{shown!r}: multiple hosts require Sentinel; add sentinel=NAME with the name of the primary"
             )
         query = {_TLS.get(name, name): options[name] for name in (*_TLS, *_SENTINEL) if name in options}
         return cls(
@@ -145,7 +145,7 @@ class RedisRegistry:
             yield
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """Yield a service's registrations whenever they change. Watchers of the same service share one reader."""
+        """Yield a service's registrations whenever they change. Watchers of a service share one polling task."""
         return self._hub.watch(service)
 
     async def services(self) -> frozenset[str]:
@@ -173,7 +173,7 @@ class RedisRegistry:
             self._sentinel_tasks = self._server.follow_sentinels(self._failed_over, new_rng())
 
     def _failed_over(self) -> None:
-        """Handle a failover by resubscribing to the new primary and reading from it.
+        """Handle a Redis failover by subscribing to the new primary and reloading the registrations.
 
         Registrations that were only written to the old primary are restored.
         """
@@ -243,7 +243,7 @@ class RedisRegistry:
                         self._wake(service)
             except PermissionMissing as forbidden:
                 self._problems.report(
-                    "receiving changes", f"{forbidden}; until then changes are noticed later"
+                    "receiving changes", f"{forbidden}; falling back to polling, so updates are delayed"
                 )
             except StoreUnavailable as error:
                 log.debug("the subscription to changes ended: %s", error)
@@ -264,5 +264,7 @@ def _server(url: str, prefix: str, timeout_s: float) -> RedisServer:
     try:
         from rpcfw.registry.redis.store import RedisServer
     except ModuleNotFoundError as error:
-        raise ImportError(f"the Redis registry needs {error.name}: pip install 'rpcfw[redis]'") from error
+        raise ImportError(
+            f"the Redis registry requires {error.name}; install it with: pip install 'rpcfw[redis]'"
+        ) from error
     return RedisServer(url, prefix=prefix, timeout_s=timeout_s)

@@ -20,8 +20,8 @@ from rpcfw.registry.remote import StoreUnavailable
 from rpcfw.registry.store_connection import connection_problem, system_error
 
 COMMANDS = "+@read +@write +@pubsub +@connection +eval +time"
-"""The commands that the user needs, as rules for ``ACL SETUSER``."""
-_HINT = "check that it is a Redis server, and check the TLS (rediss://) and client certificate (cert=, key=) options"
+"""The command permissions that the Redis user requires, in ``ACL SETUSER`` syntax."""
+_HINT = "check that the server is Redis, and check the TLS (rediss://) and client certificate (cert=, key=) options"
 _IN_SCRIPT = re.compile(r"The user executing the script can't|ACL failure in script")
 _COMMAND = re.compile(r"\brun (this|the) ")
 _CHANNEL = re.compile(r"\b(access|publish)\b.*\bchannel")
@@ -32,7 +32,8 @@ class PermissionMissing(StoreUnavailable):
 
 
 def is_read_only(error: Exception) -> bool:
-    """Return whether a replica rejected a write. Before Redis 7, script errors can only be identified by their text."""
+    """Return whether the error was caused by writing to a read-only Redis replica."""
+    # Before Redis 7, script errors can only be identified by their text.
     return isinstance(error, ReadOnlyError) or "READONLY" in str(error)
 
 
@@ -46,25 +47,28 @@ def unavailable(name: str, prefix: str, error: RedisError | OSError) -> StoreUna
     return StoreUnavailable(f"redis at {name}{_describe(error)}")
 
 
-def forbidden(name: str, prefix: str, said: str) -> PermissionMissing:
+def forbidden(name: str, prefix: str, message: str) -> PermissionMissing:
     """Create the exception for a missing command, channel or key permission, based on the Redis error message."""
-    if _COMMAND.search(said):
+    if _COMMAND.search(message):
         missing, rule = "commands", COMMANDS
-    elif _CHANNEL.search(said):
+    elif _CHANNEL.search(message):
         missing, rule = "the changes channel", f"&{channel_of(prefix)}"
     else:
         missing, rule = "the keys", f"~{prefix}:*"
-    said = said.removeprefix("ERR ").partition(" script: ")[0].rstrip(".")
+    message = message.removeprefix("ERR ").partition(" script: ")[0].rstrip(".")
     return PermissionMissing(
-        f"redis at {name} denies this user access to {missing}: {said}; grant it: ACL SETUSER NAME {rule}"
+        f"redis at {name} denied access to {missing}: {message}; grant access with: ACL SETUSER NAME {rule}"
     )
 
 
 def _describe(error: RedisError | OSError) -> str:
     if isinstance(error, MasterNotFoundError):
         # The message lists each Sentinel's error with the repr of its client. Strip the reprs.
-        said = re.sub(r"<redis\..*?\)> - ", "", str(error))
-        return f": {said[0].lower()}{said[1:]}; check the name (SENTINEL MASTERS) and that the Sentinels run there"
+        message = re.sub(r"<redis\..*?\)> - ", "", str(error))
+        return (
+            f": {message[0].lower()}{message[1:]}; "
+            "check the primary's name with SENTINEL MASTERS, and check that the Sentinels are running"
+        )
     if is_read_only(error):
         return (
             " is a read-only replica; connect to the primary or its Sentinels: "
@@ -77,7 +81,7 @@ def _describe(error: RedisError | OSError) -> str:
         return f" cannot be reached: {connection_problem(cause, check)}"
     if isinstance(error, AuthenticationError):
         return f" rejected the credentials: {error}; add the user and password to the URL: redis://USER:PASSWORD@HOST"
-    said = str(error).rstrip(".") or type(error).__name__
+    message = str(error).rstrip(".") or type(error).__name__
     if isinstance(error, RedisConnectionError | InvalidResponse):
-        return f": {said[0].lower()}{said[1:]}; {_HINT}"
+        return f": {message[0].lower()}{message[1:]}; {_HINT}"
     return f": {error or type(error).__name__}"

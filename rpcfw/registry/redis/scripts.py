@@ -38,7 +38,7 @@ local function settle()
 end
 """
 
-_TELL = """
+_PUBLISH = """
 local function tell()
   local told = redis.pcall('PUBLISH', ARGV[4], ARGV[3])
   if type(told) == 'table' and told.err then return told.err end
@@ -47,7 +47,7 @@ end
 """
 """A failed PUBLISH does not abort the script, because watchers also poll."""
 
-PUT = f"""{_NOW}{_SETTLE}{_TELL}
+PUT = f"""{_NOW}{_SETTLE}{_PUBLISH}
 local address, owner, value = ARGV[1], ARGV[2], ARGV[2] .. ' ' .. ARGV[5]
 local before = redis.call('HGET', KEYS[1], address)
 local score = redis.call('ZSCORE', KEYS[2], address)
@@ -65,11 +65,11 @@ return false
 """
 """KEYS: see `keys_of`. ARGV: address, owner, service, channel, json, lease in ms, ``put`` or ``renew``.
 
-Returns OK when a change was published, the error when that failed, and nothing when there was no change. A renewal
-restores a missing entry, but does not replace one of another process.
+Returns OK if a change was published, the error message if publishing failed, or nil if nothing changed. A renewal
+recreates a missing entry, but does not overwrite another process's entry.
 """
 
-REMOVE = f"""{_NOW}{_SETTLE}{_TELL}
+REMOVE = f"""{_NOW}{_SETTLE}{_PUBLISH}
 local address, owner = ARGV[1], ARGV[2]
 local before = redis.call('HGET', KEYS[1], address)
 if not before or string.sub(before, 1, #owner + 1) ~= owner .. ' ' then return false end
@@ -78,7 +78,10 @@ redis.call('ZREM', KEYS[2], address)
 settle()
 return tell()
 """
-"""KEYS: see `keys_of`. ARGV: address, owner, service, channel. Removes only this owner's entry. Returns as `PUT`."""
+"""KEYS: see `keys_of`. ARGV: address, owner, service, channel.
+
+The entry is only removed if it belongs to the owner. The return value is the same as for `PUT`.
+"""
 
 READ = f"""{_NOW}
 local found = {{redis.call('GET', KEYS[4]) or ''}}
@@ -95,7 +98,10 @@ for i = 1, #rows, 2 do
 end
 return found
 """
-"""KEYS: see `keys_of`. ARGV: maximum entries, maximum bytes of one. Returns the epoch, then address, value, ms left."""
+"""Reads a service's entries. KEYS: see `keys_of`. ARGV: maximum number of entries, maximum entry size in bytes.
+
+Returns the epoch, followed by the address, value and remaining lease time in milliseconds of each entry.
+"""
 
 SERVICES = f"""{_NOW}
 return redis.call('ZRANGEBYSCORE', KEYS[1], '(' .. whole(now), '+inf', 'LIMIT', 0, ARGV[1])

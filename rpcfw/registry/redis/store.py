@@ -26,7 +26,7 @@ MAX_SERVICES = 20_000
 SILENCE_S = 5.0
 """Idle time before the server is pinged. This is also the timeout for the ping."""
 _AT_ONCE = 4
-"""Maximum concurrent requests; each has a connection."""
+"""Maximum number of concurrent requests. Each request uses its own connection."""
 _OWNER_BITS = 64
 _PUBLISHED = b"OK"
 _FAILOVERS = "+switch-master"
@@ -52,7 +52,10 @@ class RedisServer:
         self._failovers = 0
 
     async def run(self, script: str, keys: tuple[str, ...], *arguments: str | bytes) -> Any:
-        """Run an idempotent script, retrying if a failover happened meanwhile. Raise `StoreUnavailable` on failure."""
+        """Run a Lua script in Redis and return its result, or raise `StoreUnavailable`.
+
+        The script must be idempotent, because it is run again if a failover occurs during the request.
+        """
         async with self._turn:
             with self._translated():
                 async with asyncio.timeout(self._timeout_s):
@@ -74,17 +77,16 @@ class RedisServer:
         """Close idle connections, so that new connections query the Sentinels or resolve the host name again."""
         await self._clients.redis.connection_pool.disconnect(inuse_connections=False)
 
-    def refusal(self, said: bytes) -> str:
+    def refusal(self, message: bytes) -> str:
         """Convert a permission error from a Lua script to a message that explains how to grant the permission."""
-        return str(forbidden(self._clients.name, self._prefix, said.decode(errors="replace")))
+        return str(forbidden(self._clients.name, self._prefix, message.decode(errors="replace")))
 
     async def read(self, service: str) -> tuple[str, list[tuple[str, bytes, float]]]:
-        """Read the epoch and a service's registrations from Redis, or raise `StoreUnavailable`.
+        """Read a service's registrations from Redis, or raise `StoreUnavailable`.
 
-        The epoch is an ID that changes when Redis loses all of its data.
-
-        The epoch is empty if Redis has no registrations. Each entry is a tuple of address, JSON and remaining lease
-        time in seconds.
+        Returns a tuple `(epoch, entries)`. `epoch` is an ID that changes if Redis loses its data, and is empty if Redis
+        has no registrations. Each entry is a tuple of the address, the JSON data and the remaining lease time in
+        seconds.
         """
         limit, longest = str(MAX_REGISTRATIONS + 1), str(MAX_REGISTRATION_BYTES + 100)
         epoch, *flat = await self.run(READ, keys_of(self._prefix, service), limit, longest)
@@ -229,7 +231,7 @@ class RedisLeaseStore:
         await self._put(registration, "put")
 
     async def renew(self, registrations: Collection[Registration]) -> tuple[str, ...]:
-        """Renew the leases. The Lua script restores lost registrations, so this method never reports any as lost."""
+        """Renew the registrations' leases and recreate any that are missing from Redis. Always returns `()`."""
         for registration in registrations:
             await self._put(registration, "renew")
         return ()
@@ -248,13 +250,13 @@ class RedisLeaseStore:
         arguments = (*self._named(registration), json, self._lease_ms, how)
         self._report_publishing(await self._server.run(PUT, keys, *arguments))
 
-    def _report_publishing(self, told: bytes | None) -> None:
-        """Report whether a Lua script was able to publish its change notification.
+    def _report_publishing(self, result: bytes | None) -> None:
+        """Report an error if a Lua script failed to publish its change notification, or clear the error on success.
 
-        The script's result is `None` if nothing changed.
+        Does nothing if `result` is `None`, which means that the script made no changes.
         """
-        if told is not None:
-            self._report("" if told == _PUBLISHED else self._server.refusal(told))
+        if result is not None:
+            self._report("" if result == _PUBLISHED else self._server.refusal(result))
 
     def _named(self, registration: Registration) -> tuple[str, str, str, str]:
         channel = channel_of(self._prefix)

@@ -65,12 +65,18 @@ class RedisFollower:
         self._woken.set()
 
     def failed_over(self) -> None:
-        """Handle a failover: read from the new primary now, and allow servers one lease period to reconnect."""
+        """Reload the registrations from the new Redis primary after a failover.
+
+        Expired registrations are kept for one lease period, so that servers have time to reconnect.
+        """
         self._back_at = None
         self.wake()
 
     async def run(self, report: Callable[[str], None], rng: random.Random) -> None:
-        """Watch until cancelled. `report` is called with each error message, and with an empty string on recovery."""
+        """Watch the service's registrations in Redis until the task is cancelled.
+
+        The `report` callback receives each error message, and an empty string after recovery.
+        """
         loop = asyncio.get_running_loop()
         backoff = Backoff(rng)
         while True:
@@ -83,10 +89,10 @@ class RedisFollower:
                 await asyncio.sleep(backoff.next_s())
                 continue
             except Exception as error:  # a bug here must not end the watch
-                problem = f"watching {self._service} in redis failed with {error!r}: please report this"
+                problem = f"unexpected error while watching {self._service} in redis: {error!r}; please report this bug"
                 if problem != self._fault:
                     self._fault = problem
-                    log.exception("watching %s in redis failed", self._service)
+                    log.exception("unexpected error while watching %s in redis", self._service)
                 report(problem)
                 await asyncio.sleep(backoff.next_s())
                 continue
@@ -102,7 +108,7 @@ class RedisFollower:
     def _publish_read(self, epoch: str, rows: list[tuple[str, bytes, float]], now: float) -> None:
         """Pass the registrations read from Redis to the `publish` callback.
 
-        Registrations that Redis has lost are included until their grace period ends.
+        After a Redis outage or data loss, previously known registrations are included for a grace period.
         """
         if self._back_at is None:
             self._back_at = now

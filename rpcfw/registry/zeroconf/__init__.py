@@ -56,7 +56,7 @@ class ZeroconfRegistry:
         interface: The local IP address of the interface to use, or `all`.
         group: A name that isolates servers and clients from those in other groups.
         ttl_s: How long a registration remains after its server dies, in whole seconds from 1 to 120. Servers announce
-            themselves three times within this period. Heartbeats detect a dead server sooner.
+            themselves three times within this period. Clients usually detect a crash sooner through heartbeats.
         timeout_s: The timeout for `register()` and `services()`, in seconds.
 
     Attributes:
@@ -76,9 +76,9 @@ class ZeroconfRegistry:
     ) -> None:
         interface = checked(interface)
         if not 1 <= ttl_s <= LONGEST_TTL_S:
-            raise ValueError(f"ttl_s={ttl_s:g} must be from 1 to {LONGEST_TTL_S:g} seconds")
+            raise ValueError(f"ttl_s must be between 1 and {LONGEST_TTL_S:g} seconds, got {ttl_s:g}")
         if len(group.encode()) > 63:
-            raise ValueError(f"the group {group!r} is longer than 63 bytes")
+            raise ValueError(f"group must be at most 63 bytes long, got {group!r}")
         self.problem = ""
         self._group = group
         self._ttl_s = ttl_s
@@ -110,7 +110,10 @@ class ZeroconfRegistry:
         """
         parts, options = split_options(url, "zeroconf", _OPTIONS)
         if parts.path.strip("/") or parts.port is not None or "@" in parts.netloc:
-            raise ValueError(f"{url!r} may only have an interface: write zeroconf://, or zeroconf://10.0.0.5")
+            raise ValueError(
+                f"invalid zeroconf URL {url!r}: a port, path or user name is not allowed; "
+                "use zeroconf:// or zeroconf://10.0.0.5"
+            )
         return cls(
             parts.hostname or "127.0.0.1",
             group=options.get("group", ""),
@@ -166,7 +169,7 @@ class ZeroconfRegistry:
             async with asyncio.timeout(self._timeout_s):
                 await self._settled.wait()
         except TimeoutError:
-            raise RpcError(Code.UNAVAILABLE, self.problem or "multicast DNS does not answer") from None
+            raise RpcError(Code.UNAVAILABLE, self.problem or "multicast DNS discovery timed out") from None
         if self.problem:
             raise RpcError(Code.UNAVAILABLE, self.problem)
         return self._cache.services()
@@ -200,7 +203,7 @@ class ZeroconfRegistry:
         """
         now = asyncio.get_running_loop().time()
         if now - self._overrun_at >= LONGEST_TTL_S:
-            log.warning("multicast DNS on %s: too many packets, some are dropped", self._network.interface)
+            log.warning("multicast DNS on %s: rate limit exceeded, dropping packets", self._network.interface)
         self._overrun_at = now
         self._cache.freeze(now + self._ttl_s)
         if self._announcer is not None:
@@ -249,7 +252,10 @@ class ZeroconfRegistry:
             await self._expire_until(loop.time() + next(waits_s, _QUERY_INTERVAL_S * rng.uniform(0.8, 1.0)))
 
     async def _settle(self) -> None:
-        """Wait until all servers have responded, resending the query at increasing intervals in case of packet loss."""
+        """Wait for servers to respond to the first multicast DNS query.
+
+        The query is resent at increasing intervals in case of packet loss.
+        """
         loop = asyncio.get_running_loop()
         until = loop.time() + SETTLING_S
         waited = 0
@@ -292,7 +298,7 @@ class ZeroconfRegistry:
         self._network.query_directly(self._cache.left_s(asyncio.get_running_loop().time()))
 
     async def _expire_until(self, until: float) -> None:
-        """Remove registrations as they expire, until the next query is due."""
+        """Remove expired registrations from the cache until the event loop's clock reaches `until`."""
         loop = asyncio.get_running_loop()
         while (now := loop.time()) < until:
             expiry = self._cache.next_expiry()

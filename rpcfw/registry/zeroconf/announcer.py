@@ -22,7 +22,7 @@ ECHO_S = 0.25
 """Timeout for receiving our own announcement."""
 _ATTEMPTS = 4
 _AT_ONCE = 50
-"""Announcements sent before a pause."""
+"""Number of announcements to send in one batch before pausing."""
 _PAUSE_S = 0.01
 
 
@@ -60,7 +60,7 @@ class Announcer:
         """Whether packets were dropped since the last renewal. If so, a missing announcement is not an error."""
 
     def listen(self) -> None:
-        """Wake the tasks that are waiting to receive this process's own announcements."""
+        """Notify waiting tasks that a multicast DNS announcement has been received."""
         self._updated.set()
 
     async def put(self, registration: Registration) -> None:
@@ -78,7 +78,10 @@ class Announcer:
             self._network.retract(info)
 
     async def renew(self, registrations: Collection[Registration]) -> list[str]:
-        """Announce the registrations again, and check that multicast works by waiting to receive the last of them."""
+        """Announce the registrations again, and return the keys of any that were never announced.
+
+        To verify that multicast works, this method waits until the last announcement is looped back to this process.
+        """
         self.overrun = False
         await self._network.open()
         infos = [
@@ -93,7 +96,7 @@ class Announcer:
         return [registration.key for registration in registrations if registration.key not in self._infos]
 
     async def end(self) -> None:
-        """See `LeaseStore.end`."""
+        """Do nothing, because multicast DNS needs no cleanup once the registrations have been withdrawn."""
 
     async def _info(self, registration: Registration) -> ServiceInfo:
         label = label_of(self._owner, registration.key)
@@ -109,9 +112,9 @@ class Announcer:
         )
 
     async def _announce(self, info: ServiceInfo) -> None:
-        """Resend an announcement until this process receives its own copy.
+        """Send a multicast DNS announcement, and retry until it is looped back to this process.
 
-        On failure, the sockets are closed and `StoreUnavailable` is raised.
+        If all attempts fail, the sockets are closed and `StoreUnavailable` is raised.
         """
         label = info.name.removesuffix(f".{TYPE}")
         before = self._last_announcement(label)
@@ -143,6 +146,6 @@ async def addresses_of(host: str) -> list[str]:
         found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except OSError as error:
         raise StoreUnavailable(
-            f"{host!r} cannot be resolved: {error}; register an address instead of the name"
+            f"failed to resolve {host!r}: {error}; register an IP address instead of a host name"
         ) from error
     return sorted({str(entry[4][0]) for entry in found})

@@ -84,7 +84,7 @@ class RegistrationCache:
     # ------------------------------------------------------------------------------------ updates
 
     def update(self, announcements: Mapping[str, Announcement], now: float) -> set[str]:
-        """Apply a packet's announcements, keyed by DNS label, and return the services that changed."""
+        """Update the cache with the announcements from one packet, and return the names of the changed services."""
         changed: set[str] = set()
         for label, announcement in announcements.items():
             if announcement.goodbye:
@@ -137,15 +137,17 @@ class RegistrationCache:
                 )
             return registration_of(parts.txt, credible[0], parts.port, self._group)
         except ValueError as error:  # UnicodeDecodeError is a subclass
-            self._warn(label, f"the announcement {label!r} is ignored: {str(error)[:300]}")
+            self._warn(label, f"ignoring invalid announcement {label!r}: {str(error)[:300]}")
             return None
 
     def _has_room(self, service: str) -> bool:
         if len(self._entries) >= MAX_IN_ALL:
-            self._warn("", f"the network has more than {MAX_IN_ALL:,} registrations: new ones are ignored")
+            self._warn(
+                "", f"reached the limit of {MAX_IN_ALL:,} zeroconf registrations; ignoring new registrations"
+            )
             return False
         if len(self._labels.get(service, ())) >= MAX_OF_A_SERVICE:
-            text = f"{service} has more than {MAX_OF_A_SERVICE:,} registrations on the network: new ones are ignored"
+            text = f"{service} has reached the limit of {MAX_OF_A_SERVICE:,} registrations; ignoring new registrations"
             self._warn(f" {service}", text)
             return False
         return True
@@ -169,7 +171,7 @@ class RegistrationCache:
     # ------------------------------------------------------------------------------------ expiry
 
     def freeze(self, until: float) -> None:
-        """Prevent registrations from expiring until the given time, because announcements may have been dropped."""
+        """Suspend the expiry of cached registrations until the given time. Call this after possible packet loss."""
         self._frozen_until = max(self._frozen_until, until)
 
     def expire(self, now: float) -> set[str]:

@@ -5,7 +5,7 @@ passed to the library, which answers them. Responses are decoded here and go to 
 library's unbounded cache. No threads are started.
 """
 
-# zeroconf has its DNS classes at the top, but not in its __all__, which type checkers go by.
+# zeroconf exports its DNS classes at the top level but omits them from __all__, so type checkers report them.
 # pyright: reportPrivateImportUsage=false
 
 from __future__ import annotations
@@ -36,12 +36,14 @@ from rpcfw.registry.zeroconf.records import MARK, TYPE, Address, Announcement, l
 
 ALL = "all"
 MAX_PACKET_BYTES = 2048
-"""A registration takes up to about 1,450 bytes; several share a packet of at most 1,460."""
+"""Maximum size of an accepted packet. Outgoing packets are at most 1,460 bytes, even with several registrations."""
 PACKETS_PER_S = 1000
 BURST = 2000
 _TYPE_PTR, _CLASS_IN = 12, 1
 _HOST_SUFFIX = ".local."
-_FIX = "register at zeroconf://127.0.0.1 for this host alone, or use another registry, such as etcd:// or file://"
+_FIX = (
+    "use zeroconf://127.0.0.1 for local-only discovery, or use another registry, such as etcd:// or file://"
+)
 
 Received = Callable[[Mapping[str, Announcement]], None]
 IpNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -72,7 +74,7 @@ class MulticastNetwork:
     @property
     def no_echo(self) -> str:
         """The error message to use if this process does not receive its own packets."""
-        return f"multicast DNS on {self.interface} does not work: sent packets are not received; {_FIX}"
+        return f"multicast DNS on {self.interface} is not working: this process did not receive its own packets; {_FIX}"
 
     async def open(self) -> None:
         """Open the sockets if they are closed, or raise `StoreUnavailable`."""
@@ -82,17 +84,17 @@ class MulticastNetwork:
             interfaces: Any = InterfaceChoice.All if self.interface == ALL else [self.interface]
             self._networks = networks_of(self.interface)
             if not self._networks:
-                raise StoreUnavailable(f"{self.interface} is not an address of this host: {_FIX}")
+                raise StoreUnavailable(f"{self.interface} is not an address of this host; {_FIX}")
             try:
                 opened = AsyncZeroconf(interfaces=interfaces)
             except (OSError, RuntimeError) as error:
                 raise StoreUnavailable(
-                    f"multicast DNS on {self.interface} does not work: {error}; {_FIX}"
+                    f"multicast DNS on {self.interface} failed to start: {error}; {_FIX}"
                 ) from error
             try:
                 await opened.zeroconf.async_wait_for_start()
                 if not opened.zeroconf.engine.senders:
-                    raise StoreUnavailable(f"{self.interface} does not support multicast: {_FIX}")
+                    raise StoreUnavailable(f"{self.interface} does not support multicast; {_FIX}")
                 for reader in opened.zeroconf.engine.readers:
                     inner = reader.transport.get_protocol()
                     reader.transport.set_protocol(_PacketFilter(self, inner))
@@ -108,7 +110,7 @@ class MulticastNetwork:
             await self._querier.open(senders)
         except OSError as error:
             raise StoreUnavailable(
-                f"multicast DNS on {self.interface} does not work: {error}; {_FIX}"
+                f"multicast DNS on {self.interface} failed to start: {error}; {_FIX}"
             ) from error
 
     async def close(self) -> None:
@@ -129,7 +131,7 @@ class MulticastNetwork:
             self.send(self._zeroconf.zeroconf.generate_service_broadcast(info, None))
 
     def retract(self, info: ServiceInfo) -> None:
-        """Tell other hosts to discard a registration that was announced over multicast DNS."""
+        """Withdraw a registration by sending a multicast DNS goodbye packet (a record with a TTL of 0)."""
         if self._zeroconf is not None:
             self._zeroconf.zeroconf.registry.async_remove(info)
             self.send(self._zeroconf.zeroconf.generate_service_broadcast(info, 0))
@@ -157,7 +159,11 @@ class MulticastNetwork:
     # ------------------------------------------------------------------------------------ receiving
 
     def receive(self, data: bytes, source: str, answer: Callable[[], None]) -> None:
-        """Handle a packet: drop it, answer a query, or report the content of a response."""
+        """Process an incoming multicast DNS packet.
+
+        Queries are handled by the `answer` callback, and responses are passed to the `received` callback. Packets that
+        are invalid, come from another network or exceed the rate limit are dropped.
+        """
         if len(data) > MAX_PACKET_BYTES or len(data) < 12 or not self._is_local_source(source):
             return
         is_response = bool(data[2] & 0x80)
@@ -193,7 +199,7 @@ class MulticastNetwork:
 
 
 def _nothing() -> None:
-    """Do nothing. Used as the `answer` callback on sockets that receive no queries."""
+    """A no-op callback for sockets that never receive DNS queries."""
 
 
 class _PacketFilter(asyncio.DatagramProtocol):
@@ -260,11 +266,11 @@ def checked(interface: str) -> str:
         address = ipaddress.ip_address(interface)
     except ValueError:
         raise ValueError(
-            f"{interface!r} is neither {ALL!r} nor an address of this host: write zeroconf:// for loopback, "
-            "zeroconf://all, or zeroconf://10.0.0.5"
+            f"interface must be {ALL!r} or a local IP address, got {interface!r}; "
+            "use zeroconf:// (loopback only), zeroconf://all or zeroconf://10.0.0.5"
         ) from None
     if address.is_unspecified:
-        raise ValueError(f"{interface} is not an interface address: use zeroconf://all for all interfaces")
+        raise ValueError(f"{interface} is not an interface address; use zeroconf://all for all interfaces")
     return str(address)
 
 

@@ -7,7 +7,7 @@ See RFC 6762, sections 5.1 (one-shot queries), 6 (multicast rate limit), 6.7 (le
 answers).
 """
 
-# zeroconf has its DNS classes at the top, but not in its __all__, which type checkers go by.
+# zeroconf exports its DNS classes at the top level but omits them from __all__, so type checkers report them.
 # pyright: reportPrivateImportUsage=false
 
 from __future__ import annotations
@@ -90,7 +90,10 @@ class OneShotQuerier:
             self._transports.pop().close()
 
     def query(self, known: Mapping[str, float]) -> None:
-        """Query for new servers. `known` maps the labels of known servers to the seconds until they expire."""
+        """Send a multicast DNS query to discover new servers.
+
+        `known` maps the DNS label of each cached server to its remaining TTL in seconds.
+        """
         number = self._rng.getrandbits(16)
         question = DNSOutgoing(0, multicast=False, id_=number)
         question.add_question(DNSQuestion(TYPE, _TYPE_PTR, _CLASS_IN))

@@ -55,14 +55,14 @@ def txt_of(registration: Registration, group: str) -> bytes:
         string = f"{name}={value}".encode()
         if len(string) > _MAX_STRING_BYTES:
             raise ValueError(
-                f"{registration.key}: {name.removeprefix(_LABEL)} takes {len(string)} bytes in DNS with its name, "
-                f"more than {_MAX_STRING_BYTES}: shorten it"
+                f"{registration.key}: the TXT record entry {name.removeprefix(_LABEL)!r} is {len(string)} bytes, "
+                f"which exceeds the limit of {_MAX_STRING_BYTES} bytes; use a shorter name or value"
             )
         data += bytes([len(string)]) + string
     if len(data) > MAX_TXT_BYTES:
         raise ValueError(
-            f"{registration.key} takes {len(data):,} bytes in DNS, more than {MAX_TXT_BYTES:,}: "
-            "give it fewer or shorter labels"
+            f"the TXT record for {registration.key} is {len(data):,} bytes, "
+            f"which exceeds the limit of {MAX_TXT_BYTES:,} bytes; use fewer or shorter labels"
         )
     return bytes(data)
 
@@ -76,7 +76,7 @@ def registration_of(txt: bytes, address: Address, port: int, group: str) -> Regi
     facts, labels = _facts(txt)
     if facts.get("txtvers") != "1":
         raise ValueError(
-            f"txtvers is {facts.get('txtvers')!r} instead of '1': "
+            f"unsupported TXT record version {facts.get('txtvers')!r} (expected '1'); "
             "the record was written by a newer rpcfw or by another program"
         )
     if facts.get("group", "") != group:
@@ -85,12 +85,12 @@ def registration_of(txt: bytes, address: Address, port: int, group: str) -> Regi
     if not service:
         raise ValueError("the service name is missing")
     if scheme not in NETWORK_SCHEMES:
-        raise ValueError(f"{scheme!r} is not a network scheme")
+        raise ValueError(f"unsupported scheme {scheme!r}; expected one of {', '.join(NETWORK_SCHEMES)}")
     if not 0 < port < 65536:
         raise ValueError(f"{port} is not a valid port")
     weight = facts.get("weight", "100")
     if not weight.isascii() or not weight.isdigit() or len(weight) > 9:
-        raise ValueError(f"weight={weight!r} must be a whole number, 0 or more")
+        raise ValueError(f"weight must be a non-negative integer of at most 9 digits, got {weight!r}")
     started_at = float(facts.get("started", "0"))
     if not math.isfinite(started_at):
         raise ValueError(f"{started_at} is not a valid start time")
@@ -102,7 +102,9 @@ def registration_of(txt: bytes, address: Address, port: int, group: str) -> Regi
 
 def _facts(txt: bytes) -> tuple[dict[str, str], dict[str, str]]:
     if len(txt) > MAX_TXT_BYTES:
-        raise ValueError(f"the TXT record of {len(txt):,} bytes exceeds the limit of {MAX_TXT_BYTES:,}")
+        raise ValueError(
+            f"the TXT record is {len(txt):,} bytes, which exceeds the limit of {MAX_TXT_BYTES:,} bytes"
+        )
     facts: dict[str, str] = {}
     labels: dict[str, str] = {}
     at = 0
@@ -117,7 +119,7 @@ def _facts(txt: bytes) -> tuple[dict[str, str], dict[str, str]]:
         into = labels if name.startswith(_LABEL) else facts
         name = unquote(name.removeprefix(_LABEL)) if into is labels else name
         if name in into:
-            raise ValueError(f"the TXT record has {name!r} twice")
+            raise ValueError(f"duplicate key {name!r} in the TXT record")
         if into is labels or name in _ONCE:
             into[name] = value
     if len(labels) > MAX_LABELS:
