@@ -18,14 +18,14 @@ from rpcfw_codegen.names import Origin
 
 
 class Alias(NamedTuple):
-    """A global name for a type expression."""
+    """A module-level type alias, such as ``Ids = list[int]``."""
 
     origin: Origin
     value: Any
 
 
 def aliases_in(function: Any, parameter: str) -> list[Alias]:
-    """Return the public aliases in the annotation of a parameter, or of "return"."""
+    """Return the public type aliases used in a parameter's annotation. Pass ``"return"`` for the return type."""
     written = annotations_of(function).get(parameter)
     written = getattr(written, "__forward_arg__", written)
     module = getattr(function, "__module__", "")
@@ -52,7 +52,7 @@ def _named(source: str, module: str, names: Mapping[str, Any]) -> Iterator[Alias
 
 
 def _held(written: Any, module: str, names: Mapping[str, Any]) -> Iterator[Alias]:
-    """Yield the global aliases that occur in an evaluated annotation."""
+    """Yield the module-level type aliases that appear in an evaluated annotation."""
     parts = list(_parts(written))
     for name, value in names.items():
         if _is_alias(name, value) and any(value is part for part in parts):
@@ -72,7 +72,7 @@ def _is_alias(name: str, value: Any) -> bool:
 
 
 def _resolved(value: Any, names: Mapping[str, Any]) -> Any:
-    """Resolve the forward references in an alias, as they are resolved in the annotation that uses it."""
+    """Resolve the forward references in a type alias, using the given module globals."""
     holder = type("Holder", (), {"__annotations__": {"alias": value}})
     try:
         return typing.get_type_hints(holder, dict(names), include_extras=True)["alias"]

@@ -22,7 +22,7 @@ from rpcfw_codegen.names import Names
 
 
 def annotation(hint: Any, names: Names, homes: Homes, aliases: Sequence[Alias] = ()) -> Node:
-    """Convert a type to a source code node.
+    """Convert a type annotation to source code.
 
     Args:
         hint: A resolved annotation, including any ``Annotated`` metadata.
@@ -73,12 +73,13 @@ class _Writer:
             return self.names.refer("typing", hint._name)
         if isinstance(hint, typing.TypeVar):
             raise CodegenError(
-                f"{self.homes[0]} leaves the type variable {hint.__name__} open, and generated code cannot know what "
-                "it stands for; give it a type where the interface inherits: `class Users(Store[User], Protocol)`"
+                f"cannot generate code for {self.homes[0]} because the type variable {hint.__name__} is "
+                "unbound; specify a concrete type in the base class, as in `class Users(Store[User], "
+                "Protocol)`"
             )
         raise CodegenError(
-            f"{self.homes[0]} uses the type {hint!r}, which the generator cannot write as source; give it a name at "
-            "module level, or report this with the annotation"
+            f"{self.homes[0]} uses the type {hint!r}, which the code generator does not support; define a "
+            "module-level alias for the type, or report a bug that includes the annotation"
         )
 
     def _name(self, thing: Any) -> str:
@@ -88,12 +89,13 @@ class _Writer:
         text = literal(value, self.names, self.homes)
         if text is None:
             raise CodegenError(
-                f"{self.homes[0]} uses Literal[{value!r}], whose value cannot be written as source code"
+                f"{self.homes[0]} uses Literal[{value!r}], but this value cannot be represented in generated "
+                "code"
             )
         return text
 
     def _annotated(self, hint: Any) -> Node:
-        """Write ``Annotated``, omitting metadata that cannot be written as source. Callers do not need it."""
+        """Return the source of an ``Annotated`` type, omitting metadata that cannot be represented as code."""
         inner = self.node(hint.__origin__)
         kept = [text for item in hint.__metadata__ if (text := self._metadata(item)) is not None]
         if not kept:
@@ -101,7 +103,7 @@ class _Writer:
         return subscript(self.names.refer("typing", "Annotated"), [inner, *kept])
 
     def _metadata(self, item: Any) -> str | None:
-        """Write metadata as a literal or as an equivalent call such as ``Meta(gt=0)``. Return None if neither works."""
+        """Return the source of an ``Annotated`` metadata item, such as ``Meta(gt=0)``, or None if it is unsupported."""
         if (text := literal(item, self.names, self.homes)) is not None:
             return text
         describe = getattr(item, "__rich_repr__", None)

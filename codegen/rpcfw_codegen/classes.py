@@ -38,9 +38,10 @@ _STREAM_NOTE = "Implement as `async def` with `yield`."
 
 
 class Constants:
-    """The module-level names in generated code: ``_ORDERS`` for a service, ``_ORDERS_GET`` for a method.
+    """Assigns unique names to the constants in a generated module.
 
-    A default that cannot be written as a literal gets a name when it is first used: ``_ORDERS_GET_PAUSE``.
+    There is a constant for each service (``_ORDERS``), each method (``_ORDERS_GET``), and each default value that is
+    not written as a literal (``_ORDERS_GET_PAUSE``).
     """
 
     def __init__(self, interfaces: Sequence[Interface], taken: set[str]) -> None:
@@ -68,7 +69,7 @@ class Constants:
         return self._methods[interface.qualname, method.attribute]
 
     def default(self, interface: Interface, method: MethodSpec, index: int) -> str:
-        """Return the constant name for a parameter's default."""
+        """Return the name of the generated constant that holds a parameter's default value."""
         names = self._defaults.setdefault((interface.qualname, method.attribute), {})
         if index not in names:
             parameter = method.parameters[index].name.strip("_").upper()
@@ -76,18 +77,18 @@ class Constants:
         return names[index]
 
     def defaults(self, interface: Interface, method: MethodSpec) -> list[tuple[int, str]]:
-        """Return the index and constant name of each parameter whose default needs a constant."""
+        """Return ``(parameter index, constant name)`` for each default value that is stored in a constant."""
         return sorted(self._defaults.get((interface.qualname, method.attribute), {}).items())
 
     def all(self) -> set[str]:
-        """Return all names in use."""
+        """Return the names of all generated constants."""
         defaults = (name for names in self._defaults.values() for name in names.values())
         return {*self._services.values(), *self._methods.values(), *defaults}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ServiceClasses:
-    """Writes the classes of one interface."""
+    """Generates the source code of the client stubs and the server base class for one interface."""
 
     interface: Interface
     names: Names
@@ -96,11 +97,13 @@ class ServiceClasses:
 
     def lines(self) -> Iterator[str]:
         wire = self.interface.spec.name
-        yield from self._class("Stub", f"Calls {wire}.", self._stub_method)
-        yield from self._class("BlockingStub", f"Calls {wire} without asyncio.", self._blocking_method)
+        yield from self._class("Stub", f"Asynchronous client for the {wire} service.", self._stub_method)
+        yield from self._class(
+            "BlockingStub", f"Synchronous client for the {wire} service.", self._blocking_method
+        )
         if self.interface.is_contract:
             yield from self._class(
-                "Skeleton", f"Serves {wire}; subclass it and write the methods.", self._abstract_method
+                "Skeleton", f"Base class for implementing the {wire} service.", self._abstract_method
             )
 
     def _class(
@@ -197,7 +200,7 @@ class ServiceClasses:
         return tuple(dict.fromkeys((self.interface.module, declared_in)))
 
     def _declared_stream(self, method: MethodSpec, parameter: Parameter) -> str:
-        """Return ``AsyncIterable`` if the interface declares it, otherwise ``AsyncIterator``."""
+        """Return the name of a stream parameter's declared type: ``AsyncIterable`` or ``AsyncIterator``."""
         try:
             hint = function_hints(self.interface.function(method), {}, {}).get(parameter.name)
         # the annotation refers to a local variable of the enclosing function
@@ -208,7 +211,7 @@ class ServiceClasses:
 
 
 def _receiver(method: MethodSpec) -> str:
-    """Return ``self``, prefixed with underscores if a parameter already has that name."""
+    """Return a name for a generated method's ``self`` parameter that does not conflict with other parameters."""
     name = "self"
     while any(parameter.name == name for parameter in method.parameters):
         name = f"_{name}"
@@ -216,7 +219,7 @@ def _receiver(method: MethodSpec) -> str:
 
 
 def _constant_case(name: str) -> str:
-    """Convert ``HTTPOrders`` to ``HTTP_ORDERS``."""
+    """Convert a class name to upper snake case, for example ``HTTPOrders`` to ``HTTP_ORDERS``."""
     name = name.strip("_")
     words = ""
     for index, character in enumerate(name):

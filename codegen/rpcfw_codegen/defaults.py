@@ -1,6 +1,7 @@
 """Converts parameter defaults, Literal members and Annotated metadata to source code.
 
-A value is written only if its source evaluates to an equal value. Generated code reads other values from the spec.
+A value is converted only if the resulting code evaluates to an equal value. Other default values are read from the
+service definition at run time.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from rpcfw_codegen.names import Names
 
 
 def literal(value: Any, names: Names, homes: Homes) -> str | None:
-    """Return a value's source in `ruff format` style, or None if it is mutable or cannot be written."""
+    """Return a value as a Python literal, or None if the value is mutable or has no literal form."""
     if isinstance(value, enum.Enum):
         return _member(value, names, homes)
     kind = type(value)
@@ -39,9 +40,9 @@ def literal(value: Any, names: Names, homes: Homes) -> str | None:
 
 
 def is_of(value: Any, hint: Any) -> bool:
-    """Return whether a type checker would accept the value's literal for the given type.
+    """Return whether a static type checker would accept the value as an instance of the given type.
 
-    A plain literal is not accepted for a NewType, although the two are identical at run time.
+    This is always False for a NewType, because type checkers require an explicit conversion.
     """
     origin, arguments = get_origin(hint), get_args(hint)
     if origin is Annotated:
@@ -71,7 +72,7 @@ _SCALARS: dict[Any, tuple[type, ...]] = {
 
 
 def quoted(value: str | bytes) -> str:
-    """Write a string in double quotes, or in single quotes if that saves escapes."""
+    """Return a string literal in double quotes, or in single quotes if that requires fewer escapes."""
     text = repr(value)
     prefix = "b" if isinstance(value, bytes) else ""
     body = text[len(prefix) + 1 : -1]

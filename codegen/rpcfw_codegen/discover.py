@@ -1,7 +1,7 @@
 """Imports a module or package and finds the interfaces that it declares.
 
-An interface belongs to the module that defines it, not to modules that import it. A module that fails to import is
-skipped only if it cannot contain an interface.
+An interface belongs to the module that defines it, not to modules that import it. Import errors are ignored only
+for modules that have no decorated classes other than dataclasses.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from rpcfw_codegen.errors import CodegenError
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SourceModule:
-    """A module or package to read: its dotted name, and the folder from which it is imported."""
+    """The dotted name of a module or package, and the directory from which to import it."""
 
     module: str
     root: Path
@@ -36,7 +36,7 @@ class SourceModule:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Interface:
-    """A declared service, and the name of its class in its module."""
+    """A service interface found in a module, with its module name and qualified class name."""
 
     spec: ServiceSpec
     module: str
@@ -48,21 +48,21 @@ class Interface:
 
     @property
     def is_contract(self) -> bool:
-        """Whether the class is a Protocol or an abstract class, and so has methods left to implement."""
+        """Whether the interface is a Protocol or an abstract class rather than a concrete implementation."""
         return bool(getattr(self.spec.interface, "_is_protocol", False)) or inspect.isabstract(
             self.spec.interface
         )
 
     def function(self, method: MethodSpec) -> Any:
-        """Return the function that declares a method."""
+        """Return the undecorated Python function that defines an RPC method."""
         declared = inspect.getattr_static(self.spec.interface, method.attribute)
         return inspect.unwrap(getattr(declared, "__func__", declared))
 
 
 def source_module(text: str, directory: Path) -> SourceModule:
-    """Resolve a target from the command line: ``shop.contract``, ``shop/contract.py`` or ``shop/``.
+    """Resolve a module name or path, such as ``shop.contract``, ``shop/contract.py`` or ``shop/``.
 
-    Raises CodegenError if it is neither a dotted name nor the path of a module or package.
+    Raises CodegenError if `text` is neither a dotted name nor the path of a module or package.
     """
     path = directory / text
     if is_path(text):
@@ -77,14 +77,12 @@ def source_module(text: str, directory: Path) -> SourceModule:
             )
         return SourceModule(name, root)
     if not all(part.isidentifier() for part in text.split(".")):
-        raise CodegenError(
-            f"{text!r} is neither a module's name (shop.contract) nor a path (shop/contract.py)"
-        )
+        raise CodegenError(f"{text!r} is neither a module name (shop.contract) nor a path (shop/contract.py)")
     return SourceModule(text, _root_of(text, directory.resolve()))
 
 
 def _root_of(name: str, directory: Path) -> Path:
-    """Return the import root of a module, either in the project at `directory` or where it is installed."""
+    """Return the directory from which a module is imported, searching the project and the installed packages."""
     root = root_of(name, directory)
     with importing_from(root):
         spec = importlib.util.find_spec(name.partition(".")[0])
@@ -105,7 +103,7 @@ def _is_module(path: Path) -> bool:
 
 @contextlib.contextmanager
 def importing_from(root: Path) -> Iterator[None]:
-    """Put a folder first on `sys.path`, unless it is there already."""
+    """Temporarily add a directory to the front of `sys.path`, if it is not already listed."""
     importlib.invalidate_caches()
     if str(root) in sys.path:
         yield
@@ -148,13 +146,13 @@ def modules_of(target: SourceModule, leave_out: str = "", *, tolerant: bool = Fa
 
 
 def _check_place(module: ModuleType, target: SourceModule) -> None:
-    """Raise CodegenError if another module of the same name was imported instead."""
+    """Raise CodegenError if the requested module is shadowed by another module with the same name."""
     path = target.root.joinpath(*target.module.split("."))
     expected = next((p for p in (path / "__init__.py", path.with_suffix(".py")) if p.is_file()), None)
     actual = Path(module.__file__).resolve() if module.__file__ else None
     if expected is not None and actual != expected.resolve():
         raise CodegenError(
-            f"{target.module} is not {expected} but {actual or 'built into Python'}, which has the same name; "
+            f"{expected} is shadowed by {actual or 'a built-in module'}, which is also named {target.module}; "
             "rename your module"
         )
 
@@ -162,7 +160,7 @@ def _check_place(module: ModuleType, target: SourceModule) -> None:
 def _modules_below(package: ModuleType, leave_out: str) -> Iterator[ModuleType]:
     prefix = f"{package.__name__}."
     names = {info.name for info in pkgutil.iter_modules(package.__path__, prefix)}
-    if package.__file__ is None:  # a namespace package may contain further ones
+    if package.__file__ is None:  # a namespace package may contain nested namespace packages
         names |= {
             f"{prefix}{folder.name}" for place in package.__path__ for folder in namespaces_in(Path(place))
         }
@@ -202,13 +200,13 @@ def _imported(name: str) -> ModuleType:
         if isinstance(error, ModuleNotFoundError) and error.name and f"{name}.".startswith(f"{error.name}."):
             raise CodegenError(f"no module named {error.name!r}; check the name {name!r}") from None
         raise CodegenError(
-            f"{name} cannot be imported, {type(error).__name__}: {error}; fix it, or name only the modules "
-            "that declare interfaces"
+            f"failed to import {name} ({type(error).__name__}: {error}); fix the error, or specify only the "
+            "modules that declare interfaces"
         ) from error
 
 
 def _may_declare(name: str) -> bool:
-    """Return whether a module's source contains a decorated class other than a dataclass."""
+    """Return whether a module might declare an interface, based on the class decorators in its source code."""
     spec = importlib.util.find_spec(name)
     if spec is None or spec.origin is None or not spec.origin.endswith(".py"):
         return False
@@ -245,7 +243,7 @@ def _interfaces_in(
 
 
 def _own_spec(cls: type) -> ServiceSpec | None:
-    """Return the spec declared directly on a class, ignoring inherited specs."""
+    """Return the `ServiceSpec` declared on a class itself, or None if there is none or it is inherited."""
     try:
         spec = spec_of(cls)
     except TypeError:

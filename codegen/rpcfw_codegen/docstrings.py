@@ -23,7 +23,7 @@ def docstring(text: str, indent: int) -> list[str]:
 
 
 def _tidied(text: str) -> str:
-    """Remove source indentation and trailing spaces, repeating until the text no longer changes."""
+    """Remove common indentation and trailing whitespace from a docstring."""
     while (tidy := "\n".join(line.rstrip() for line in inspect.cleandoc(text).split("\n"))) != text:
         text = tidy
     return text
@@ -34,7 +34,7 @@ def _opened(first: str) -> str:
 
 
 def _ends_open(line: str) -> bool:
-    """Return whether the last character would escape or merge with the closing quotes."""
+    """Return whether a docstring line ends with an unescaped quote or backslash."""
     backslashes = len(line[:-1]) - len(line[:-1].rstrip("\\"))
     return line[-1:] in ('"', "\\") and backslashes % 2 == 0
 

@@ -32,7 +32,7 @@ _NOT_PRODUCT: Final = {"conftest", "noxfile", "setup", "test", "tests"}
 
 
 def services_in(text: str, directory: Path) -> list[Schema]:
-    """Return the schemas of the services in a target, sorted by name.
+    """Return the schemas of the services in a module, package or directory, sorted by name.
 
     Args:
         text: A module name, a file path, a package directory, or a directory of modules and packages.
@@ -44,10 +44,13 @@ def services_in(text: str, directory: Path) -> list[Schema]:
         if other is not interface:
             raise CodegenError(
                 f"{text}: {other.module}.{other.qualname} and {interface.module}.{interface.qualname} both declare the "
-                f"service {interface.spec.name!r}; give one of them another name"
+                f"service {interface.spec.name!r}; rename one of the services"
             )
     if not found:
-        raise CodegenError(f"{text} declares no interface; name the module or folder that has @rpcfw.service")
+        raise CodegenError(
+            f"{text} declares no interface; specify a module or directory that contains a class "
+            "decorated with @rpcfw.service"
+        )
     return [service_schema(found[name].spec) for name in sorted(found)]
 
 

@@ -1,4 +1,4 @@
-"""Generates one module: its imports, specs and the classes for each interface.
+"""Generates the source code of a stub module, including its imports, constants and classes.
 
 The body is generated twice, because name conflicts can be resolved only once all names are known (see `names`).
 """
@@ -13,16 +13,16 @@ from rpcfw_codegen.classes import Constants, ServiceClasses
 from rpcfw_codegen.discover import Interface
 from rpcfw_codegen.docstrings import docstring
 from rpcfw_codegen.errors import CodegenError
-from rpcfw_codegen.import_paths import is_called_so
+from rpcfw_codegen.import_paths import has_original_name
 from rpcfw_codegen.layout import INDENT, Bracket, Layout, subscript, text_width
 from rpcfw_codegen.names import Names, Place, export_order
 
 
 def module_text(interfaces: Sequence[Interface], command: str, place: Place, layout: Layout) -> str:
-    """Write the module for the interfaces of one source module."""
+    """Return the generated source code for the interfaces that one module declares."""
     home = interfaces[0].module
     check_class_names(interfaces)
-    names = Names(place, lambda origin: is_called_so(home, origin))
+    names = Names(place, lambda origin: has_original_name(home, origin))
     constants = _constants(interfaces)
     _body(interfaces, names, constants, layout)
     names.settle(_reserved(interfaces, constants))
@@ -66,7 +66,7 @@ def _heading(source: str, command: str) -> list[str]:
 
 
 def _body(interfaces: Sequence[Interface], names: Names, constants: Constants, layout: Layout) -> list[str]:
-    # Classes come first, because they decide which defaults need a constant.
+    # Classes come first, because they determine which default values need a constant.
     classes = [text for i in interfaces for text in ServiceClasses(i, names, constants, layout).lines()]
     return [*_specs(interfaces, names, constants, layout), *classes]
 
@@ -85,9 +85,9 @@ def _specs(
 
 
 def _assignment(name: str, holder: str, key: str, attribute: str, layout: Layout) -> list[str]:
-    """Write ``name = holder[key].attribute``.
+    """Return the source lines of the assignment ``name = holder[key].attribute``.
 
-    If even the opening bracket does not fit, the value goes into parentheses.
+    The value is wrapped in parentheses if the first line would otherwise be too long.
     """
     value = subscript(holder, [key])
     lines = layout.lines(value, before=f"{name} = ", after=attribute)
@@ -103,7 +103,7 @@ def _constants(interfaces: Sequence[Interface]) -> Constants:
 
 
 def _reserved(interfaces: Sequence[Interface], constants: Constants) -> set[str]:
-    """Return the names that imports must avoid: classes, constants, and methods that would shadow an import."""
+    """Return the class, constant and method names that would conflict with an import in the generated module."""
     methods: set[MethodSpec] = {
         method for interface in interfaces for method in interface.spec.methods.values()
     }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class CodegenError(Exception):
-    """Raised if code generation fails, for example on an import error or to avoid overwriting a user's file.
+    """Raised when code generation fails, for example because a module cannot be imported.
 
     No files are written. The message explains how to fix the problem.
     """

@@ -70,8 +70,8 @@ def generate(
         sources = {module: interfaces for module, interfaces in found.items() if interfaces}
         if not sources:
             raise CodegenError(
-                f"{read.module} declares no interface; put @rpcfw.service above a class there, "
-                "or name the module that has it"
+                f"{read.module} declares no interface; decorate a class with @rpcfw.service, or specify a "
+                "different module"
             )
         stems = _stems(read.module, list(sources))
         files = [
@@ -86,14 +86,14 @@ def generate(
 
 
 def _package_of(target: SourceModule, output: Path) -> str:
-    """Return the dotted name of the output package, or an empty string if it is outside the target's root."""
+    """Return the dotted name of the output package, or an empty string if it is outside the import root."""
     output = output.resolve()
     inside = output.is_relative_to(target.root)
     parts = output.relative_to(target.root).parts if inside else (output.name,)
     package = ".".join(parts)
     if not parts or f"{target.module}.".startswith(f"{package}."):
         raise CodegenError(
-            f"the output folder {output} contains the interfaces themselves; use a separate folder for generated "
+            f"the output folder {output} contains the source modules; use a separate folder for generated "
             f"files, such as {output / 'stubs'}"
         )
     wrong = next((part for part in parts if not part.isidentifier()), None)
@@ -112,7 +112,7 @@ def _project_of(output: Path) -> Path | None:
 
 
 def _command(target: SourceModule, output: Path, base: Path, width: int) -> str:
-    """Return the command that regenerates the files from `base`, regardless of the current directory."""
+    """Return the `rpcfw gen` command that regenerates the files when run in the directory `base`."""
     output = output.resolve()
     path = output.relative_to(base).as_posix() if output.is_relative_to(base) else output.name
     option = "" if width == DEFAULT_WIDTH else f" --width {width}"
@@ -126,7 +126,10 @@ def _command(target: SourceModule, output: Path, base: Path, width: int) -> str:
 
 
 def _stems(target: str, modules: list[str]) -> dict[str, str]:
-    """Choose the generated module names: ``shop.orders.contract`` in package ``shop`` becomes ``orders_contract``."""
+    """Map each source module to the name of its generated module.
+
+    For example, ``shop.orders.contract`` in the package ``shop`` becomes ``orders_contract``.
+    """
     stems: dict[str, str] = {}
     for module in modules:
         stem = (
@@ -154,7 +157,8 @@ def _exports(target: str, interfaces: dict[str, list[Interface]]) -> dict[str, l
         for name in names:
             if owners.setdefault(name, stem) != stem:
                 raise CodegenError(
-                    f"{target} has an interface {name.removesuffix('Stub')} in both {owners[name]} and {stem}, and one "
-                    "folder cannot export both; rename one, or generate each module into its own folder"
+                    f"{target} has an interface {name.removesuffix('Stub')} in both {owners[name]} and "
+                    f"{stem}, so the generated class names would conflict; rename one interface, or generate "
+                    "each module into its own folder"
                 )
     return exports

@@ -18,7 +18,7 @@ from rpcfw_codegen.errors import CodegenError
 from rpcfw_codegen.names import Origin
 
 Homes = tuple[str, ...]
-"""The modules whose globals an annotation may use: the interface's module and that of the method's base class."""
+"""The names of the modules in which an interface and its inherited methods are defined."""
 
 
 def origin_of(thing: Any, homes: Homes) -> Origin:
@@ -42,7 +42,7 @@ def origin_of(thing: Any, homes: Homes) -> Origin:
         if not parents:
             candidates = [module.lstrip("_"), module]
     for candidate in candidates:
-        if candidate and _look_up(candidate, name) is thing:
+        if candidate and _resolve(candidate, name) is thing:
             return Origin(candidate, name)
     for home in homes:
         for name_there, value in globals_of(home).items():
@@ -55,16 +55,16 @@ def _not_importable(thing: Any, module: str, name: str, home: str) -> CodegenErr
     if "<locals>" in name:
         owner = name.split(".<locals>", maxsplit=1)[0]
         return CodegenError(
-            f"{home} uses {thing.__name__!r}, which is defined inside the function {owner}() of {module} and so "
-            "cannot be imported by generated code; define it at module level"
+            f"{home} uses {thing.__name__!r}, which generated code cannot import because it is defined inside "
+            f"the function {owner}() of {module}; define it at module level"
         )
     return CodegenError(
-        f"{home} uses {thing!r}, which is named {module}.{name} but is not found there, so generated code cannot "
-        f"import it; assign it to that name in {module}, or to a global name in {home}"
+        f"{home} uses {thing!r}, which cannot be imported as {module}.{name}; define it under that name "
+        f"in {module}, or assign it to a global variable in {home}"
     )
 
 
-def _look_up(module: str, name: str) -> Any:
+def _resolve(module: str, name: str) -> Any:
     found: Any = sys.modules.get(module)
     if found is None:
         try:
@@ -85,14 +85,14 @@ def globals_of(module: str) -> dict[str, Any]:
     return vars(sys.modules[module]) if module in sys.modules else {}
 
 
-def is_called_so(module: str, origin: Origin) -> bool:
-    """Return whether a module binds the object to its original name."""
+def has_original_name(module: str, origin: Origin) -> bool:
+    """Return whether a module defines or imports the given object without renaming it."""
     known = globals_of(module).get(origin.name)
-    return known is not None and known is _look_up(*origin)
+    return known is not None and known is _resolve(*origin)
 
 
 def assigned_at(module: str, name: str) -> Origin:
-    """Follow imports to the module that defines a name."""
+    """Return the module that originally defines a name, following any re-exports."""
     origin, seen = Origin(module, name), set[Origin]()
     while origin not in seen:
         seen.add(origin)

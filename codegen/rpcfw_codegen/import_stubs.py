@@ -17,7 +17,7 @@ from typing import Any
 
 @contextlib.contextmanager
 def stub_imports(package: str) -> Iterator[None]:
-    """Import placeholders for `package` and its submodules, unless it is imported already.
+    """Temporarily replace `package` and its submodules with placeholder modules, unless it is already imported.
 
     Modules that used a placeholder are removed from `sys.modules` afterwards, so that the next import gets the real
     names.
@@ -44,7 +44,7 @@ def stub_imports(package: str) -> Iterator[None]:
 
 
 class _Anything(type):
-    """The metaclass of placeholders. They can be subclassed, called and subscripted, and have every attribute."""
+    """Metaclass for placeholder classes, which accept any attribute access, subscript or constructor call."""
 
     def __getattr__(cls, name: str) -> Any:
         if name.startswith("__"):
@@ -57,7 +57,7 @@ class _Anything(type):
 
 def _anything(name: str) -> type:
     def accept(self: object, *_: object, **__: object) -> None:
-        """Accept any arguments, as the real class might."""
+        """Accept and ignore any constructor arguments."""
 
     return _Anything(name, (), {"__init__": accept, "__module__": __name__, "_rpcfw_import_stub": True})
 
@@ -86,7 +86,7 @@ class _Finder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         return _StubModule(spec.name)
 
     def exec_module(self, module: ModuleType) -> None:
-        """Do nothing."""
+        """Do nothing, because a placeholder module has no code to execute."""
 
 
 def _users_of_stubs(modules: set[str]) -> list[str]:

@@ -19,11 +19,11 @@ INDENT: Final = 4
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Bracket:
-    """An optional prefix, and items in brackets: ``dict[str, int]``, ``call(a, b)``, ``(a, b)``.
+    """A bracketed expression in generated code, such as ``dict[str, int]``, ``call(a, b)`` or ``(a, b)``.
 
     Attributes:
-        comma_if_single: write a comma after a single item, as a tuple needs it.
-        is_literal: when broken, always write one item per line.
+        comma_if_single: Whether to add a trailing comma after a single item, as in ``(a,)``.
+        is_literal: Whether to put each item on its own line when the expression is wrapped.
     """
 
     head: str
@@ -36,14 +36,14 @@ class Bracket:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Either:
-    """Alternatives joined by ``|``."""
+    """A union type in generated code, such as ``int | None``."""
 
     operands: tuple[Node, ...]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Labelled:
-    """A node with text before and after it: ``name: <node> = default``."""
+    """An expression with a fixed prefix and suffix, such as the type in ``name: int = 0``."""
 
     before: str
     node: Node
@@ -51,21 +51,21 @@ class Labelled:
 
 
 Node = str | Bracket | Either | Labelled
-"""A piece of source code. Strings are never split across lines."""
+"""An expression in generated code. A plain string is never split across lines."""
 
 
 def subscript(head: str, items: Iterable[Node]) -> Bracket:
-    """Return a node for ``head[a, b]``."""
+    """Create a subscript expression, such as ``dict[str, int]``."""
     return Bracket(head, "[", tuple(items), "]")
 
 
 def call(head: str, items: Iterable[Node]) -> Bracket:
-    """Return a node for ``head(a, b)``."""
+    """Create a function call expression, such as ``f(a, b)``."""
     return Bracket(head, "(", tuple(items), ")")
 
 
 def tuple_of(items: Iterable[Node]) -> Bracket:
-    """Return a node for ``(a, b)``, ``(a,)`` or ``()``."""
+    """Create a tuple expression, such as ``(a, b)`` or ``(a,)``."""
     return Bracket("", "(", tuple(items), ")", comma_if_single=True, is_literal=True)
 
 
@@ -80,7 +80,7 @@ def text_width(text: str) -> int:
 
 
 def flat(node: Node) -> str:
-    """Write a node on one line."""
+    """Format an expression as a single line of source code."""
     match node:
         case str():
             return node
@@ -95,18 +95,18 @@ def flat(node: Node) -> str:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Layout:
-    """Breaks nodes over lines of at most `width` columns."""
+    """Formats generated code with a maximum line length of `width` columns."""
 
     width: int
 
     def lines(self, node: Node, indent: int = 0, before: str = "", after: str = "") -> list[str]:
-        """Write a node on as few lines as the rules allow.
+        """Format an expression as lines of source code, wrapping it if it is too long.
 
         Args:
-            node: what to write.
-            indent: indentation of the first line.
-            before: text between the indentation and the node.
-            after: text at the end of the last line.
+            node: The expression to format.
+            indent: The indentation of the first line.
+            before: Text to insert before the expression.
+            after: Text to append to the last line.
         """
         line = f"{' ' * indent}{before}{flat(node)}{after}"
         if text_width(line) <= self.width:

@@ -1,6 +1,6 @@
-"""The names in a generated module, and its import block.
+"""Chooses the imported names in a generated module and builds its import statements.
 
-A module is written twice. The first pass records the names that it needs, `settle` resolves conflicts between them, and
+Generation takes two passes. The first pass records the required names, `settle` resolves conflicts between them, and
 the second pass uses the result. Imports are relative within the source's top-level package and absolute elsewhere, in
 the order of ruff's isort rules.
 """
@@ -17,7 +17,7 @@ from rpcfw_codegen.layout import Bracket, Layout
 
 
 class Origin(NamedTuple):
-    """A module and a name within it. An empty name refers to the module itself."""
+    """The import location of an object. If `name` is empty, the object is the module itself."""
 
     module: str
     name: str
@@ -36,7 +36,7 @@ class Place:
     roots: tuple[Path, ...] = ()
 
     def spell(self, module: str) -> str:
-        """Write a module as in an import statement: ``..contract`` or ``shop.contract``."""
+        """Return the relative or absolute module name to use in an import, such as ``..contract``."""
         own, other = self.package.split("."), module.split(".")
         if not self.package or own[0] != other[0]:
             return module
@@ -57,11 +57,12 @@ class Place:
 
 
 class Names:
-    """The names used in one generated module.
+    """Tracks the imports of a generated module and resolves name conflicts between them.
 
     Args:
         place: The location of the generated module.
-        is_known: Returns whether the source module uses an object's name. That object wins a name conflict.
+        is_known: Returns whether the source module imports an object without renaming it. Such objects keep their
+            name if there is a conflict.
     """
 
     def __init__(self, place: Place, is_known: Callable[[Origin], bool] = lambda _: False) -> None:
@@ -71,7 +72,7 @@ class Names:
         self._settled = False
 
     def refer(self, module: str, name: str = "") -> str:
-        """Return the generated module's name for an object, such as ``Order``, ``BillingOrder`` or ``Outer.Inner``."""
+        """Record that an object must be imported, and return the name to use for it in generated code."""
         first, dot, rest = name.partition(".")
         if module == "builtins" and self._settled and Origin(module, first) not in self._called:
             return f"{self._called[Origin('builtins', '')]}.{name}"
@@ -81,7 +82,7 @@ class Names:
         return f"{self._called[origin]}{dot}{rest}"
 
     def settle(self, reserved: Iterable[str]) -> None:
-        """Choose a unique name for everything recorded so far, avoiding `reserved`."""
+        """Assign a unique name to each recorded import, avoiding the names in `reserved`."""
         taken = set(reserved)
         wanted = sorted(self._called, key=self._precedence)
         self._called = {}
@@ -141,7 +142,7 @@ class Names:
 
 
 def export_order(names: Iterable[str]) -> list[str]:
-    """Sort names as ruff does within an import and in ``__all__``."""
+    """Sort names in the order that Ruff expects in imports and in ``__all__``."""
     return sorted(names, key=_member_order)
 
 

@@ -1,4 +1,4 @@
-"""`rpcfw check OLD NEW`: reports the changes between two versions of interfaces and flags breaking ones.
+"""Implements `rpcfw check`, which compares two versions of an interface and reports breaking changes.
 
 This module loads the schemas and formats the report. The comparison is in
 `rpcfw._core.interface.versions.compatibility`.
@@ -31,9 +31,9 @@ class Finding:
         method: The changed method, or empty for a change to the service or a message type.
         path: The changed element, such as ``shop.Orders.place.coupon`` or the message field ``Order.price``.
         kind: The kind of change, such as "parameter added".
-        breaking: Whether existing messages fail between the old and the new version.
+        breaking: Whether the change makes existing calls fail between the old and the new version.
         message: A description of the change, its effect and how to fix it.
-        warning: Whether other data may be lost or rejected, such as a value that only the new version knows.
+        warning: Whether some data may be lost or rejected, such as a value that exists only in the new version.
     """
 
     service: str
@@ -52,7 +52,7 @@ class Finding:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class CompatibilityReport:
-    """The changes between two versions, with breaking changes first and warnings second."""
+    """The result of comparing two versions of an interface. Breaking changes are listed first, then warnings."""
 
     old: str
     new: str
@@ -153,8 +153,8 @@ def schemas_of(side: str, directory: Path | None = None) -> list[Schema]:
     command = [sys.executable, "-P", "-m", "rpcfw_codegen.dump", side]
     done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, check=False)
     if done.returncode != 0:
-        said = done.stderr.decode(errors="backslashreplace").strip()
-        raise CodegenError(f"{side}: loading failed with exit code {done.returncode}:\n{said}")
+        stderr = done.stderr.decode(errors="backslashreplace").strip()
+        raise CodegenError(f"{side}: loading failed with exit code {done.returncode}:\n{stderr}")
     document = json.loads(done.stdout)
     if "error" in document:
         raise CodegenError(f"{side}: {document['error']}")
@@ -163,7 +163,9 @@ def schemas_of(side: str, directory: Path | None = None) -> list[Schema]:
 
 
 def schema_document(side: str, directory: Path | None = None) -> str:
-    """Return the content of a schema file, which `check` accepts in place of source code.
+    """Return the schemas of the services in a module or package as a JSON string.
+
+    Save the result to a file to use it with `check` later.
 
     Raises:
         CodegenError: If the target cannot be loaded.

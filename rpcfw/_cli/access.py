@@ -53,7 +53,7 @@ class Access:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ServerOptions:
-    """The connection options as given on the command line. Call `access` to validate them."""
+    """The connection options from the command line, before validation."""
 
     endpoint: str | None = None
     registry: str | None = None
@@ -64,7 +64,7 @@ class ServerOptions:
     key: Path | None = None
 
     def access(self, place: str = "", *, prefers_registry: bool = False) -> Access:
-        """Resolve the server from the command line, the environment or the default, in that order.
+        """Return the connection settings, using command line options first, then environment variables, then defaults.
 
         Args:
             place: The URL given as the first positional argument; see `split_url`.
@@ -76,7 +76,7 @@ class ServerOptions:
         named = [url for url in (place, self.endpoint, self.registry) if url]
         if len(named) > 1:
             both = " and ".join(repr(without_password(url)) for url in named)
-            raise CommandError(f"{both} both specify the server; use only one of them", Exit.USAGE)
+            raise CommandError(f"multiple servers specified ({both}); use only one of them", Exit.USAGE)
         specified = plain_url(named[0]) if named else _of_environment(prefers_registry=prefers_registry)
         url = specified or (DEFAULT_REGISTRY if prefers_registry else DEFAULT_ENDPOINT)
         sent = read_metadata(self.metadata, self.token_file)
@@ -96,7 +96,7 @@ class ServerOptions:
 
 
 def split_url(words: Sequence[str | None]) -> tuple[str, list[str]]:
-    """Return the URL at the start of a command's arguments, if there is one, and the remaining arguments."""
+    """Split command line arguments into the leading server URL (empty if absent) and the remaining arguments."""
     given = [word for word in words if word is not None]
     if given and (_URL.match(given[0]) or _HOST_AND_PORT.fullmatch(given[0])):
         return given[0], given[1:]
@@ -175,11 +175,11 @@ def asks_server(**own: Any) -> Callable[[Callable[..., None]], Callable[..., Non
 
         @functools.wraps(command)
         def run(**given: Any) -> None:
-            told = {name: given.pop(name) for name in _OPTIONS}
+            values = {name: given.pop(name) for name in _OPTIONS}
             log = logging.getLogger("rpcfw")
             if not (log.handlers or given.get("debug")):
                 log.addHandler(logging.NullHandler())  # the command prints the error itself
-            command(**given, server=ServerOptions(**{**told, "metadata": told["metadata"] or ()}))
+            command(**given, server=ServerOptions(**{**values, "metadata": values["metadata"] or ()}))
 
         run.__signature__ = typed.replace(parameters=parameters)  # type: ignore[attr-defined]  # Typer reads this signature
         run.__annotations__ = {}

@@ -60,7 +60,8 @@ def output_folder(output: Path | None) -> Path:
     """Return the output folder. Raises CommandError if none was given."""
     if output is None:
         raise CommandError(
-            "-o DIR is missing: specify an output directory, or print the schema with --schema", Exit.USAGE
+            "missing option -o DIR; specify an output directory, or use --schema to print the schema",
+            Exit.USAGE,
         )
     return output
 

@@ -20,7 +20,7 @@ from rpcfw._cli.output import Exit, reporting, say, to_json
 
 _MAX_WIDTH = 100
 _MIN_WORDS = 36
-"""Minimum width of the description column. With less room, descriptions go below the option names."""
+"""Minimum width of the description column in help output. If it is narrower, descriptions go on a new line."""
 _USAGE_ERROR: Any = typer.BadParameter.__bases__[0]
 """The base class of all usage errors, which Typer does not export."""
 

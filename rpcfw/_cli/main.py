@@ -41,7 +41,7 @@ def options(
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version and exit.")
     ] = False,
 ) -> None:
-    """Declare the top-level options. The help text comes from `app`."""
+    """Define the global options of the `rpcfw` command."""
 
 
 _COMMANDS: dict[str, Callable[..., None]] = {

@@ -16,11 +16,11 @@ from rpcfw._cli.output import CommandError, Exit, say
 from rpcfw._core.text.text_input import TextError, text_of
 
 AUTHORIZATION = "authorization"
-"""The metadata name for credentials, as in HTTP and gRPC."""
+"""The metadata key that carries credentials, like the HTTP Authorization header."""
 TOKEN_VARIABLE = "RPCFW_TOKEN"  # the name of a variable, not a secret
 _BEARER = "Bearer "
 _SHOWN = 8
-"""Number of characters of a possibly secret value to show in an error."""
+"""Maximum number of characters of a metadata value to include in an error message, since it may be a secret."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -52,11 +52,15 @@ def read_metadata(pairs: Sequence[str], token_file: Path | None = None) -> Typed
         name = name.strip().lower()
         if not equals or not name:
             shown = pair if len(pair) <= _SHOWN else f"{pair[:_SHOWN]}..."
-            raise CommandError(f"--metadata {shown!r} is not key=value, such as trace=7", Exit.USAGE)
+            raise CommandError(
+                f"invalid --metadata {shown!r}: expected key=value, such as trace=7", Exit.USAGE
+            )
         try:
             pair.encode()
         except UnicodeEncodeError:  # Python represents invalid UTF-8 bytes as surrogates
-            message = f"--metadata {name}=... is not UTF-8; set terminal and locale to UTF-8"
+            message = (
+                f"the value of --metadata {name} is not valid UTF-8; set your terminal and locale to UTF-8"
+            )
             raise CommandError(message, Exit.USAGE) from None
         content = _content(name, text)
         values[name] = text if content is None else content
@@ -65,7 +69,7 @@ def read_metadata(pairs: Sequence[str], token_file: Path | None = None) -> Typed
 
 
 def _token(file: Path | None) -> tuple[dict[str, str], list[str]]:
-    """Read the bearer token from a file or the environment. Return its metadata and the matching command options."""
+    """Read the bearer token from a file or the environment, and return ``(metadata, command line options)``."""
     if file is None:
         token, where, options = os.environ.get(TOKEN_VARIABLE, ""), TOKEN_VARIABLE, list[str]()
         if not token.strip():
@@ -75,7 +79,7 @@ def _token(file: Path | None) -> tuple[dict[str, str], list[str]]:
         options = ["--token-file", shlex.quote(str(file))]
     token = token.strip().removeprefix(_BEARER).strip()
     if not token or len(token.split()) > 1:
-        what = "has several words" if token else "is empty"
+        what = "contains whitespace" if token else "is empty"
         raise CommandError(f"{where} {what}; it must contain only a token", Exit.USAGE)
     return {AUTHORIZATION: f"{_BEARER}{token}"}, options
 
@@ -88,9 +92,11 @@ def _content(name: str, text: str) -> str | None:
     if file.exists():
         return _read(file, f"--metadata {name}={text}").removesuffix("\n")
     if name == AUTHORIZATION:
-        message = f"--metadata {name}={text}: there is no such file; @ must be followed by the path of the token file"
+        message = (
+            f"--metadata {name}={text}: no such file; '@' must be followed by the path of the token file"
+        )
         raise CommandError(message, Exit.USAGE)
-    say(f"--metadata {name}={text}: there is no such file, so the text {text!r} is sent")
+    say(f"--metadata {name}={text}: no such file; sending the literal value {text!r} instead")
     return None
 
 
@@ -100,4 +106,4 @@ def _read(file: Path, where: str) -> str:
     except OSError as error:
         raise CommandError(f"{where}: {(error.strerror or str(error)).lower()}", Exit.USAGE) from None
     except TextError:
-        raise CommandError(f"{where} is not UTF-8; save the file as UTF-8", Exit.USAGE) from None
+        raise CommandError(f"{where} is not valid UTF-8; save the file as UTF-8", Exit.USAGE) from None

@@ -62,7 +62,7 @@ def _marker(marker: Mapping[str, Any]) -> str:
 
 
 def messages(schema: Schema, methods: Mapping[str, Schema]) -> list[str]:
-    """Format a class definition for each type that the methods use, in order of first use."""
+    """Return a Python class definition for each message type that the given methods use."""
     return list(_Messages(schema["definitions"]).of_all(methods.values()))
 
 

@@ -66,11 +66,11 @@ _REFUSED = (
 
 _INDENTATION = re.compile(r"\n *")
 _NULL_BYTES = "source code string cannot contain null bytes"
-"""Python's message for a module that is saved as UTF-16."""
+"""The error message that Python produces when it imports a UTF-16 encoded file."""
 
 
 class CommandError(Exception):
-    """An error that ends a command. The message explains the cause and the fix."""
+    """An error that is printed to the user and makes the command exit with `code`."""
 
     def __init__(self, message: str, code: Exit = Exit.FAILED) -> None:
         super().__init__(message)
@@ -140,7 +140,7 @@ def put_content(text: str) -> None:
 
 
 def put_rendered(text: str) -> None:
-    """Print text that is already sanitized, such as the output of `table_lines`, preserving its colors."""
+    """Print preformatted text on stdout without escaping terminal control sequences."""
     _write(text)
 
 
@@ -170,7 +170,7 @@ def put_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 
 
 def table_lines(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Format rows as the lines of a table, in the same layout as `put_table`."""
+    """Format rows as a text table with aligned columns."""
     from rich.console import Console
 
     console = Console(width=None if sys.stdout.isatty() else 1_000, highlight=False)
@@ -211,7 +211,7 @@ def _classify(error: Exception) -> tuple[Exit, dict[str, Any]]:
         return Exit.FAILED, {"error": type(error).__name__, **_fields(error)}
     code = error.code if isinstance(error, CommandError) else Exit.FAILED
     message = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
-    message = message.replace(_NULL_BYTES, f"{_NULL_BYTES}; save the file as UTF-8, it is UTF-16")
+    message = message.replace(_NULL_BYTES, f"{_NULL_BYTES}; the file appears to be UTF-16, save it as UTF-8")
     return code, {"error": type(error).__name__, "message": message}
 
 

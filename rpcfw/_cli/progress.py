@@ -32,7 +32,7 @@ class ProgressLine:
         self._shown = 0
 
     def due(self) -> bool:
-        """Return whether it is time to redraw the progress line, and restart the timer if it is."""
+        """Return True and reset the timer if the progress line is due to be redrawn."""
         now_s = self._clock()
         if now_s - self._shown_at_s < self.every_s:
             return False

@@ -12,30 +12,30 @@ from typing import Any
 
 from rpcfw._core.endpoint import Endpoint
 
-PATIENCE_S = 0.3
-"""How long to wait for a response. Servers of other protocols respond immediately."""
+TIMEOUT_S = 0.3
+"""Seconds to wait for a response when detecting a server's protocol."""
 _MAX_BYTES = 2048
 _HTTP = b"GET / HTTP/1.0\r\n\r\n"  # no Host header, which Redis treats as an attack
 _POSTGRES = b"\x00\x00\x00\x08\x04\xd2\x16\x2f"
-"""SSLRequest. Every version of PostgreSQL answers it with one letter ("Message Formats" in its manual)."""
+"""The PostgreSQL SSLRequest message, to which a PostgreSQL server replies with ``S`` or ``N``."""
 _RPCFW = b"does not speak rpcfw"
-"""Part of an rpcfw server's response to an HTTP request."""
+"""The text that identifies an rpcfw server in its response to an HTTP request."""
 _TLS_ALERT = b"\x15\x03"
 _BEGINNINGS = (
     (b"SSH-", "SSH"),
     (b"-ERR ", "Redis"),
     (b"-NOAUTH ", "Redis"),
     (b"-DENIED ", "Redis"),
-    (b"AMQP", "AMQP, as RabbitMQ does"),
+    (b"AMQP", "AMQP (such as RabbitMQ)"),
     (b"INFO {", "NATS"),
     (b"ERROR\r\n", "memcached's protocol"),
     (b"220", "SMTP or FTP"),
     (b"* OK", "IMAP"),
 )
-_KNOWN = {"MySQL's protocol", "HTTP/2, as gRPC does", *(name for _, name in _BEGINNINGS)}
+_KNOWN = {"MySQL's protocol", "HTTP/2 (such as gRPC)", *(name for _, name in _BEGINNINGS)}
 _MYSQL = re.compile(rb"...\x00(\x0a[0-9]|\xff)", re.DOTALL)
 _HTTP2 = re.compile(rb"\x00\x00.\x04[\x00\x01]\x00\x00\x00\x00", re.DOTALL)
-"""The first frame of HTTP/2, SETTINGS (RFC 9113, section 3.4)."""
+"""Matches the SETTINGS frame that starts an HTTP/2 connection (RFC 9113, section 3.4)."""
 
 
 async def other_protocol(endpoint: Endpoint, connecting: asyncio.Future[Any]) -> str:
@@ -59,21 +59,21 @@ async def detect_protocol(endpoint: Endpoint) -> str:
     """
     if endpoint.scheme not in ("tcp", "tls", "unix"):
         return ""
-    asking = [
-        asyncio.ensure_future(_answer(endpoint, words, tls=tls))
-        for words, tls in ((_HTTP, False), (_HTTP, True), (_POSTGRES, False))
+    probes = [
+        asyncio.ensure_future(_probe(endpoint, request, tls=tls))
+        for request, tls in ((_HTTP, False), (_HTTP, True), (_POSTGRES, False))
     ]
     try:
-        plain_reply = await asking[0]
+        plain_reply = await probes[0]
         has_tls = endpoint.scheme == "tls"
         if plain_reply is not None and _RPCFW in plain_reply:
-            return f"it is an rpcfw server without TLS: write tcp{endpoint.address[3:]}" if has_tls else ""
+            return f"the server does not use TLS; use tcp{endpoint.address[3:]}" if has_tls else ""
         if plain_reply and not plain_reply.startswith(b"HTTP/") and _protocol(plain_reply) in _KNOWN:
             return _mismatch_message(_protocol(plain_reply))
         # an HTTPS server may also answer plain HTTP
-        tls_reply, postgres = await asyncio.gather(*asking[1:])
+        tls_reply, postgres = await asyncio.gather(*probes[1:])
         if tls_reply is not None and _RPCFW in tls_reply:
-            return "" if has_tls else f"it is an rpcfw server with TLS: write tls{endpoint.address[3:]}"
+            return "" if has_tls else f"the server requires TLS; use tls{endpoint.address[3:]}"
         if postgres in (b"S", b"N"):
             return _mismatch_message("PostgreSQL")
         if tls_reply:
@@ -81,17 +81,17 @@ async def detect_protocol(endpoint: Endpoint) -> str:
         if tls_reply is not None or (plain_reply or b"").startswith(_TLS_ALERT):
             # TLS without a response. An rpcfw server behaves like this if it is slow or requires a client certificate.
             if endpoint.scheme == "tcp":
-                return f"it speaks TLS: if it is an rpcfw server, write tls{endpoint.address[3:]}"
+                return f"the server uses TLS; if it is an rpcfw server, use tls{endpoint.address[3:]}"
             return "" if has_tls else _mismatch_message("TLS")
         return _mismatch_message(_protocol(plain_reply)) if plain_reply else ""
     finally:
-        for one in asking:
+        for one in probes:
             one.cancel()
-        await asyncio.gather(*asking, return_exceptions=True)
+        await asyncio.gather(*probes, return_exceptions=True)
 
 
 def _mismatch_message(protocol: str) -> str:
-    return f"it speaks {protocol}, not rpcfw; use the address that `rpcfw run` printed"
+    return f"the server speaks {protocol}, not rpcfw; use the address that `rpcfw run` printed"
 
 
 def _protocol(reply: bytes) -> str:
@@ -104,21 +104,21 @@ def _protocol(reply: bytes) -> str:
         server = re.search(rb"^server: *([ -~]{1,40})", reply, re.IGNORECASE | re.MULTILINE)
         return f"HTTP ({server[1].decode().strip()})" if server else "HTTP"
     if _HTTP2.match(reply):
-        return "HTTP/2, as gRPC does"
+        return "HTTP/2 (such as gRPC)"
     if _MYSQL.match(reply):
         return "MySQL's protocol"
     known = next((name for begin, name in _BEGINNINGS if reply.startswith(begin)), "")
-    return known or f"something else, beginning with {reply[:16]!r}"
+    return known or f"an unknown protocol (response starts with {reply[:16]!r})"
 
 
-async def _answer(endpoint: Endpoint, words: bytes, *, tls: bool = False) -> bytes | None:
-    """Send `words` over a new connection and return the first bytes of the reply, or None if connecting fails."""
+async def _probe(endpoint: Endpoint, request: bytes, *, tls: bool = False) -> bytes | None:
+    """Send `request` over a new connection and return the first bytes of the reply, or None if connecting fails."""
     # skip certificate verification, because this only identifies the protocol
     context = ssl._create_unverified_context() if tls else None
     host = endpoint.host if tls else None
     connected = False
     try:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             if endpoint.scheme == "unix":
                 opening = asyncio.open_unix_connection(endpoint.path, ssl=context, server_hostname=host)
             else:
@@ -128,7 +128,7 @@ async def _answer(endpoint: Endpoint, words: bytes, *, tls: bool = False) -> byt
             reader, writer = await opening
             connected = True
             try:
-                writer.write(words)
+                writer.write(request)
                 return await reader.read(_MAX_BYTES)
             finally:
                 # A clean TLS shutdown may read an alert, which OpenSSL would then report on an unrelated connection.

@@ -62,15 +62,17 @@ class _Sampler:
     def of(self, schema: Schema, depth: int = 0) -> Any:
         """Return an example value for a type, or ``...`` if none can be generated."""
         self._left -= 1
-        kind, rules = schema["kind"], schema.get("constraints", {})
-        if depth > _MAX_DEPTH or self._left < 0 or "pattern" in rules:
+        kind, constraints = schema["kind"], schema.get("constraints", {})
+        if depth > _MAX_DEPTH or self._left < 0 or "pattern" in constraints:
             return "..."
         if kind == "int":
-            return math.ceil(_within(1, rules, step=1))
+            return math.ceil(_within(1, constraints, step=1))
         if kind == "float":
-            return _within(1.5, rules, step=0.5)
+            return _within(1.5, constraints, step=0.5)
         if kind == "str":
-            return "text".ljust(min(rules.get("min_length", 0), _MAX_CHARS), "t")[: rules.get("max_length")]
+            return "text".ljust(min(constraints.get("min_length", 0), _MAX_CHARS), "t")[
+                : constraints.get("max_length")
+            ]
         if kind == "enum":
             return schema["values"][0]
         if kind == "union":
@@ -97,8 +99,8 @@ class _Sampler:
         }
 
 
-def _within(value: float, rules: Mapping[str, Any], step: float) -> float:
-    """Clamp a number to a field's ``ge``, ``gt``, ``le`` and ``lt`` limits, staying `step` inside exclusive ones."""
-    least = max(rules.get("ge", -math.inf), rules.get("gt", -math.inf) + step)
-    most = min(rules.get("le", math.inf), rules.get("lt", math.inf) - step)
+def _within(value: float, constraints: Mapping[str, Any], step: float) -> float:
+    """Clamp a number to a field's minimum and maximum. Exclusive bounds are first moved inward by `step`."""
+    least = max(constraints.get("ge", -math.inf), constraints.get("gt", -math.inf) + step)
+    most = min(constraints.get("le", math.inf), constraints.get("lt", math.inf) - step)
     return float(min(max(value, least), most))

@@ -24,7 +24,7 @@ def new(name: str, parent: Path) -> None:
         )
     folder = parent / name
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
-        raise CommandError(f"{folder} already exists; nothing was written. Choose another name", Exit.USAGE)
+        raise CommandError(f"{folder} already exists; choose another project name", Exit.USAGE)
     for path, template in _FILES.items():
         (folder / path).parent.mkdir(parents=True, exist_ok=True)
         text = string.Template(template).substitute(Service=service, name=name)
@@ -55,7 +55,7 @@ class Greeting:
 
 
 class UnknownLanguage(rpcfw.ServiceError):
-    """A declared error. The client raises it as the same exception type."""
+    """Raised if the language is not supported. Clients can catch this exception type."""
 
     language: str
     known: list[str]

@@ -25,7 +25,7 @@ def play_many(
 ) -> None:
     """Run a simulation once per random seed and print a summary. Exits with `Exit.FAILED` if any run fails.
 
-    A seed fails if it takes longer than `limit_s` of real time.
+    A run also fails if it takes longer than `limit_s` seconds of wall-clock time.
     """
     began_s = time.monotonic()
     sweep = Sweep(

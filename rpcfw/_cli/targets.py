@@ -31,13 +31,13 @@ from rpcfw.transport.certificates import FollowingContext
 
 OWN = {HEALTH: Health, REFLECTION: Reflection}
 """The built-in services that every server has. They are omitted from listings."""
-_ASKED = 8
+_MAX_SCHEMA_SERVERS = 8
 """Maximum number of servers to try when fetching a service's schema."""
 _AT_A_TIME = 16
 _SILENT_S = 0.25
 """Seconds to wait before checking whether an unresponsive server speaks another protocol.
 
-This is long enough for a distant server to respond.
+The delay allows for high network latency.
 """
 _UNREACHABLE_ERRORS = (
     ConnectionRefusedError,
@@ -46,7 +46,7 @@ _UNREACHABLE_ERRORS = (
     TimeoutError,
     socket.gaierror,
 )
-"""Connection errors which mean that no server is reachable, so protocol detection is skipped."""
+"""Connection errors that indicate an unreachable server."""
 
 
 class TargetServers:
@@ -55,7 +55,7 @@ class TargetServers:
     Args:
         access: The URL and credentials.
         timeout_s: Timeout for unary calls and registry requests.
-        tells: Print a notice on stderr if the server is slow to respond.
+        show_notices: Print a notice on stderr if the server is slow to respond.
 
     Attributes:
         client: The client for making calls. It retries only if there are several servers.
@@ -65,13 +65,13 @@ class TargetServers:
     """
 
     def __init__(
-        self, access: Access, timeout_s: float | None = DEFAULT_TIMEOUT_S, *, tells: bool = True
+        self, access: Access, timeout_s: float | None = DEFAULT_TIMEOUT_S, *, show_notices: bool = True
     ) -> None:
         url = plain_url(access.url)
         self._timeout_s = timeout_s
         self._transports = transports = transports_of(*access.tls, url)
         self._metadata = access.metadata
-        self._tells = tells
+        self._show_notices = show_notices
         self._is_named = access.is_named
         self.registry = opened(url) if is_registry_url(url) else None
         self.where = shown(url)
@@ -124,12 +124,12 @@ class TargetServers:
             parts = service, method
         if parts[0] in known or (self.registry is None and parts[0] in OWN):
             return parts
-        has = ", ".join(sorted(known)) or "nothing"
-        place = f"at this server; it serves {has}"
+        has = ", ".join(sorted(known)) or "none"
+        place = f"on this server; available services: {has}"
         if self.registry is not None:
-            place = f"at {self.where}, which lists {has}"
+            place = f"in {self.where}; available services: {has}"
         hint = _suggest_services(parts[0], parts[1], known)
-        raise CommandError(f"there is no service {parts[0] or name!r} {place}{hint}", Exit.REFUSED)
+        raise CommandError(f"unknown service {parts[0] or name!r} {place}{hint}", Exit.REFUSED)
 
     async def infos(self) -> list[ServiceInfo]:
         """Return a description of every service.
@@ -178,10 +178,10 @@ class TargetServers:
             with contextlib.suppress(_NoServerError):
                 async with self._servers(candidate) as client:
                     return {service.name: service.methods for service in await self._services_at(client)}
-        raise _NoServerError(f"{self.where} has no server for {' or '.join(candidates)}")
+        raise _NoServerError(f"no server is registered for {' or '.join(candidates)} in {self.where}")
 
     async def _greet(self, channel: Channel) -> None:
-        """Connect, and fail early if the server speaks another protocol.
+        """Connect to the server, and raise RpcError if it uses a protocol other than rpcfw.
 
         If the server is merely slow to respond, this method returns and later calls wait for the connection.
         """
@@ -198,7 +198,7 @@ class TargetServers:
                 await asyncio.wait([connecting], timeout=_SILENT_S)
             if connecting.done():
                 connecting.result()
-            elif self._tells:
+            elif self._show_notices:
                 say(
                     f"{channel.endpoint.address} has not answered yet: "
                     "it may be busy, slow to reach, or not an rpcfw server; waiting"
@@ -217,9 +217,9 @@ class TargetServers:
         """Open a client to the servers that provide a service, in order to fetch the service's description."""
         assert self.registry is not None
         found = await first_snapshot(self.registry, service, self._timeout_s, self.where)
-        endpoints = sorted((registration.endpoint for registration in found), key=str)[:_ASKED]
+        endpoints = sorted((registration.endpoint for registration in found), key=str)[:_MAX_SCHEMA_SERVERS]
         if not endpoints:
-            raise _NoServerError(f"{self.where} lists no server for {service}")
+            raise _NoServerError(f"no server is registered for {service} in {self.where}")
         async with rpcfw.connect(
             *endpoints, timeout_s=self._timeout_s, transports=self._transports
         ) as client:
@@ -273,12 +273,11 @@ def _unknown(url: str) -> str:
     near = near_scheme(url, [*SCHEMES, *registries]) if "://" in url else ""
     fix = f"; did you mean {near}://?" if near else ""
     if re.fullmatch(r"\S+:\d+", url) and "://" not in url:
-        fix = f"; write tcp://{url}"
+        fix = f"; use tcp://{url}"
     return (
-        f"{url!r} is neither an endpoint nor a registry: start it with one of "
+        f"invalid server or registry URL {url!r}: expected one of "
         f"{', '.join(f'{scheme}://' for scheme in SCHEMES)} for a server, or "
-        f"{', '.join(f'{scheme}://' for scheme in registries)} for a registry"
-        f"{fix}"
+        f"{', '.join(f'{scheme}://' for scheme in registries)} for a registry{fix}"
     )
 
 
@@ -310,7 +309,7 @@ async def first_snapshot(
 
 
 def _silent(registry: Registry, where: str) -> RpcError:
-    why = registry.problem or "it does not answer"
+    why = registry.problem or "the request timed out"
     return RpcError(Code.UNAVAILABLE, f"cannot query {where}: {why}", executed=False)
 
 

@@ -27,7 +27,7 @@ _SECONDS = re.compile(r"-?\d+(\.\d+)?")
 _ANY: Schema = {"kind": "any"}
 _WITH_PARTS = ("array", "set", "tuple", "map", "ref")
 _AS_IN_SCHEMA = ("str", "enum", "decimal", "uuid", "date", "time", "datetime")
-"""The kinds whose default values have the same form in a schema as on the wire."""
+"""The types whose default values are encoded identically in a schema and in a request."""
 
 
 class ValueProblem(ValueError):
@@ -119,7 +119,7 @@ class ValueReader:
         for text, item in value.items():
             key = text if keys["kind"] == "any" else self.from_text(text, keys, f"a key of {path}")
             if key in read:
-                raise ValueProblem(f"{path}: the key {text!r} duplicates the key {key!r}; keep one of them")
+                raise ValueProblem(f"{path}: the key {text!r} duplicates the key {key!r}; remove one of them")
             read[key] = self.from_json(item, schema["values"], f"{path}.{text}")
         return read
 
@@ -167,8 +167,8 @@ class ValueReader:
                 values.append(self.from_json(field["default"], field["type"], f"{path}.{name}"))
             else:
                 raise ValueProblem(
-                    f"{path}: {name!r} is required here; {definition['name']} is sent by position, and only the server "
-                    "knows the default of that field"
+                    f"{path}: the field {name!r} must be specified because {definition['name']} is serialized "
+                    "as an array and its schema has no usable default for that field"
                 )
         return values
 
@@ -187,7 +187,7 @@ class ValueReader:
         return self.from_text(text, textual, path)
 
     def _member(self, value: Any, union: Schema) -> Schema | None:
-        """Choose which type in a union, such as ``int | str``, a JSON value belongs to. Returns None if none fits."""
+        """Return the member of a union type that matches a JSON value, or None if no member matches."""
         members = [member for member in union["members"] if self._takes(member, value)]
         if _is_number(value) and (not members or _is_rounded(value)):
             members = [member for member in union["members"] if member["kind"] == "decimal"] or members
@@ -244,7 +244,7 @@ class ValueReader:
     def _bool(self, text: str, path: str) -> bool:
         if text.lower() in (*_TRUE, *_FALSE):
             return text.lower() in _TRUE
-        raise ValueProblem(f"{path}={text!r} is not a bool; write {path}=true or {path}=false")
+        raise ValueProblem(f"invalid boolean {path}={text!r}; use {path}=true or {path}=false")
 
     def _typed_bytes(self, text: str, path: str) -> bytes:
         return content_of(text, path) if text.startswith("@") else self._bytes(text, path)
@@ -255,20 +255,21 @@ class ValueReader:
                 return text.encode()
             except UnicodeEncodeError:
                 raise ValueProblem(
-                    f"{path}: {text[:40]!r} is not valid Unicode; write bytes as {BASE64}..."
+                    f"{path}: {text[:40]!r} is not valid Unicode; use {BASE64}DATA for binary data"
                 ) from None
         try:
             return base64.b64decode(text.removeprefix(BASE64), validate=True)
         except (binascii.Error, ValueError) as error:
             raise ValueProblem(
-                f"{path}: {text[:40]!r} is not base64 ({error}); text without {BASE64!r} is sent unchanged"
+                f"{path}: {text[:40]!r} is not valid base64 ({error}); omit the {BASE64!r} prefix to send "
+                "plain text"
             ) from None
 
     def _parsed_file(self, text: str, path: str) -> Any:
         try:
             return parse_json(text_of(content_of(text, path)))
         except TextError as error:
-            raise ValueProblem(f"{path}={text}: the file is not JSON: {error}") from None
+            raise ValueProblem(f"{path}={text}: the file is not valid JSON: {error}") from None
 
     def _parsed(self, text: str, schema: Schema, path: str) -> Any:
         try:
@@ -280,9 +281,10 @@ class ValueReader:
         wanted = spell(schema, self._definitions)
         if schema["kind"] in _WITH_PARTS:
             return ValueProblem(
-                f"{path}={text!r} is not JSON; write {wanted} as {path}='{self._sample(schema)}'"
+                f"{path}={text!r} is not valid JSON; expected {wanted}, such as "
+                f"{path}='{self._sample(schema)}'"
             )
-        return ValueProblem(f"{path}={text!r} is not {wanted}")
+        return ValueProblem(f"invalid value {path}={text!r}; expected {wanted}")
 
     def _sample(self, schema: Schema) -> str:
         if schema["kind"] == "ref":
@@ -310,7 +312,7 @@ def jsonable(value: Any) -> Any:
 
 
 def _float(text: str, path: str) -> float:
-    """Convert a number to the nearest float. Raises ValueProblem if it would become infinite or zero."""
+    """Parse a float. Raises ValueProblem if the number overflows to infinity or underflows to zero."""
     number = float(text)
     digits = text.lower().partition("e")[0]
     if (math.isinf(number) or number == 0) and re.search("[1-9]", digits):
@@ -342,7 +344,7 @@ _FROM_NUMBER: Mapping[str, Callable[[str, str], Any]] = {
 
 
 def _untyped(value: Any, path: str) -> Any:
-    """Convert the non-integer numbers from `parse_json`, which retain their source text, into plain floats."""
+    """Recursively convert the decimal numbers in a value returned by `parse_json` to built-in floats."""
     if isinstance(value, dict):
         return {key: _untyped(item, f"{path}.{key}") for key, item in value.items()}
     if isinstance(value, list):
@@ -387,7 +389,7 @@ def content_of(text: str, path: str) -> bytes:
     try:
         return Path(text[1:]).expanduser().read_bytes()
     except OSError as error:
-        raise ValueProblem(f"{path}={text}: {error.strerror}; @ must be followed by a file path") from None
+        raise ValueProblem(f"{path}={text}: {error.strerror}; '@' must be followed by a file path") from None
 
 
 def _is_number(value: Any) -> bool:

@@ -42,13 +42,16 @@ def test_every_command_takes_a_server_and_a_registry_in_every_way(
     [
         (
             ["list", "tcp://127.0.0.1:1", "-e", "zeroconf://"],
-            "'tcp://127.0.0.1:1' and 'zeroconf://' both specify",
+            "multiple servers specified ('tcp://127.0.0.1:1' and 'zeroconf://')",
         ),
-        (["call", "127.0.0.1:7000", "A.b"], "'127.0.0.1:7000' is neither an endpoint nor a registry"),
-        (["call", "127.0.0.1:7000", "A.b"], "write tcp://127.0.0.1:7000"),
-        (["call", "tcp://127.0.0.1:7000"], "add a method after it: tcp://127.0.0.1:7000 SERVICE.METHOD"),
-        (["describe", "A", "B"], "'A' is not a URL"),
-        (["bench"], "missing method; expected: SERVICE.METHOD"),
+        (["call", "127.0.0.1:7000", "A.b"], "invalid server or registry URL '127.0.0.1:7000'"),
+        (["call", "127.0.0.1:7000", "A.b"], "use tcp://127.0.0.1:7000"),
+        (
+            ["call", "tcp://127.0.0.1:7000"],
+            "must be followed by a method name: tcp://127.0.0.1:7000 SERVICE.METHOD",
+        ),
+        (["describe", "A", "B"], "expected a server URL such as tcp://127.0.0.1:7000, got 'A'"),
+        (["bench"], "missing method name; expected: SERVICE.METHOD"),
     ],
 )
 def test_a_server_that_is_named_wrongly_is_told(rpcfw: Rpcfw, arguments: Sequence[str], said: str) -> None:

@@ -149,7 +149,7 @@ async def test_the_server_of_a_module_is_what_is_served(
     (tmp_path / "guarded.py").write_text(GUARDED + ending)
     found = load("guarded.py")
     assert found is sys.modules["guarded"].server
-    is_left_out = "not served: Mine; guarded.py:server is served, and does not include it\n"
+    is_left_out = "not served: Mine (not included in the server guarded.py:server)\n"
     assert capsys.readouterr().err == (is_left_out if "import server" in ending else "")
 
 
@@ -182,7 +182,7 @@ async def test_a_class_is_not_served_silently_without_the_middleware_of_its_modu
     (tmp_path / "guarded.py").write_text(GUARDED + ending)
     with pytest.raises(CommandError) as caught:
         load("guarded.py")
-    assert f"guarded.py has {place} that `rpcfw run guarded.py` would leave out" in str(caught.value)
+    assert f"`rpcfw run guarded.py` would ignore the {place} that guarded.py configures" in str(caught.value)
     async with load_to_serve("guarded.py:Mine", float):
         pass
     warning = f"warning: guarded.py:Mine is served without the {place} of guarded.py\n"
@@ -218,9 +218,10 @@ async def test_a_server_that_names_no_port_has_the_usual_one_where_its_module_is
     [
         (
             "targets",
-            "Fulfils and Needy of targets both serve 'a.Contract'; choose one of them: targets:Needy",
+            "Fulfils and Needy in targets both implement the service 'a.Contract'; "
+            "specify one of them, such as targets:Needy",
         ),
-        ("targets:Nothing", "targets has no 'Nothing'; its services are Fulfils, Alone, Needy"),
+        ("targets:Nothing", "targets has no attribute 'Nothing'; available services: Fulfils, Alone, Needy"),
         (
             "targets:Needy",
             "targets:Needy cannot be instantiated without arguments: missing a required argument: 'database'",
@@ -228,15 +229,15 @@ async def test_a_server_that_names_no_port_has_the_usual_one_where_its_module_is
         ("targets:needy", "targets:needy cannot be called without arguments"),
         ("targets:Contract", "targets:Contract is an interface; specify a class that implements it"),
         ("targets:Abstract", "targets:Abstract is an interface"),
-        ("targets:Plain", "targets:Plain cannot be served; specify a class decorated with @rpcfw.service"),
+        ("targets:Plain", "targets:Plain cannot be served; expected a class decorated with @rpcfw.service"),
         ("contract", "contract defines no class to serve"),
         ("nowhere", "no module named 'nowhere'"),
-        ("nowhere.py", "no file"),
+        ("nowhere.py", "file not found"),
         ("", "'' is not a module or file name"),
-        ("two.py", "two has 2 servers, one and other; choose one of them: two:one"),
+        ("two.py", "two has 2 servers, one and other; specify one of them, such as two:one"),
         ("broken.py", "broken.py:2: ZeroDivisionError: division by zero"),
         ("needs.py", "needs.py:1: ModuleNotFoundError: No module named 'not_installed_at_all'"),
-        ("json.py", "the name json conflicts with"),
+        ("json.py", "the module name json conflicts with"),
     ],
 )
 async def test_what_cannot_be_served_is_told_with_the_fix(tmp_path: Path, target: str, said: str) -> None:
@@ -254,7 +255,7 @@ def test_a_module_in_utf_16_is_told_as_such(rpcfw: Rpcfw, folder: Path) -> None:
         ["gen", "wide.py", "--schema"],
         ["sim", "run", "wide.py:x", "--seed", "1"],
     ):
-        assert "save the file as UTF-8, it is UTF-16" in rpcfw(*command).err
+        assert "the file appears to be UTF-16, save it as UTF-8" in rpcfw(*command).err
 
 
 OPEN = """
@@ -337,7 +338,10 @@ async def test_what_is_served_is_entered_once(tmp_path: Path, thing: str, expect
 @pytest.mark.parametrize(
     ("thing", "fix"),
     [
-        ("undecorated", "undecorated lacks a decorator: put @contextlib.asynccontextmanager above it"),
+        (
+            "undecorated",
+            "undecorated is an async generator function; decorate it with @contextlib.asynccontextmanager",
+        ),
         ("plain", "plain is not an async context manager: define it with async def"),
     ],
 )

@@ -261,7 +261,7 @@ def test_what_an_open_loop_could_not_start_is_told(bench: Bench) -> None:
     assert told["calls"] + told["not_started"] == 20
     assert 4 <= told["calls"] < 20
     done = bench("shop.Counter.wait", *options)
-    assert re.search(r"\d+ calls were not started, as 4 were in flight", done.out)
+    assert re.search(r"\d+ calls were not started because 4 were already in flight", done.out)
 
 
 def test_a_stream_is_read_to_its_end_and_its_items_counted(bench: Bench) -> None:
@@ -322,18 +322,26 @@ def test_the_report_for_people_is_aligned(bench: Bench) -> None:
 @pytest.mark.parametrize(
     ("arguments", "code", "said"),
     [
-        (["shop.Counter.ad", "[1]"], 4, "shop.Counter has no method 'ad'; it has add, made"),
-        (["shp.Counter.add", "[1]"], 4, "no service 'shp.Counter' at this server; it serves shop.Counter"),
+        (["shop.Counter.ad", "[1]"], 4, "shop.Counter has no method 'ad'; available methods: add, made"),
+        (
+            ["shp.Counter.add", "[1]"],
+            4,
+            "unknown service 'shp.Counter' on this server; available services: shop.Counter",
+        ),
         (["shop.Counter", "[1]"], 2, "specify one of its methods: add, made"),
-        (["shop.Counter.add"], 2, "'first' is missing; the method is add(first: int, second: int = 0)"),
-        (["shop.Counter.add", "first=x"], 2, "first='x' is not int"),
+        (
+            ["shop.Counter.add"],
+            2,
+            "missing required argument 'first'; method signature: add(first: int, second: int = 0)",
+        ),
+        (["shop.Counter.add", "first=x"], 2, "first='x'; expected int"),
         (
             ["shop.Counter.add", "[1, 2, 3]"],
             2,
-            "'[1, 2, 3]' has too many arguments (3); the method is add(first",
+            "too many arguments in '[1, 2, 3]': expected at most 2, got 3; method signature: add(first",
         ),
-        (["shop.Counter.add", "[1"], 2, "'[1' is not JSON"),
-        (["shop.Counter.add", "[1]", "--args", "{}"], 2, "--args and '[1]' both provide the arguments"),
+        (["shop.Counter.add", "[1"], 2, "invalid JSON '[1'"),
+        (["shop.Counter.add", "[1]", "--args", "{}"], 2, "cannot pass arguments both in --args and as '[1]'"),
         (["shop.Counter.add", '["x"]'], 4, "INVALID_ARGUMENT: shop.Counter/add: first: expected `int`"),
         (["shop.Counter.add", '["x"]', "--processes", "2"], 4, "INVALID_ARGUMENT: shop.Counter/add: first"),
         (
@@ -357,10 +365,18 @@ def test_the_report_for_people_is_aligned(bench: Bench) -> None:
             2,
             "takes a stream, which rpcfw bench does not support; supported methods: add, made",
         ),
-        (["shop.Counter.tell", "what=x"], 2, "is one-way: without a reply"),
-        (["shop.Counter.add", "[1]", "-m", "x"], 2, "--metadata 'x' is not key=value"),
-        (["shop.Counter.add", "[1]", "-p", "9", "-n", "8"], 2, "--processes 9 is more than --in-flight 8"),
-        (["shop.Counter.add", "[1]", "-p", "9", "-c", "8"], 2, "--processes 9 is more than --calls 8"),
+        (["shop.Counter.tell", "what=x"], 2, "because it is a one-way method"),
+        (["shop.Counter.add", "[1]", "-m", "x"], 2, "invalid --metadata 'x': expected key=value"),
+        (
+            ["shop.Counter.add", "[1]", "-p", "9", "-n", "8"],
+            2,
+            "--processes (9) must not be greater than --in-flight (8)",
+        ),
+        (
+            ["shop.Counter.add", "[1]", "-p", "9", "-c", "8"],
+            2,
+            "--processes (9) must not be greater than --calls (8)",
+        ),
         (["shop.Counter.add", "[1]", "--rate", "fast"], 2, "'fast'"),
     ],
 )
@@ -375,7 +391,7 @@ def test_what_cannot_be_called_is_told_with_the_fix(
 def test_an_endpoint_that_is_none_or_where_nobody_is_is_told(rpcfw: Rpcfw, tmp_path: Path) -> None:
     done = rpcfw("bench", "127.0.0.1:7000", "shop.Counter.add")
     assert (done.code, done.out) == (2, "")
-    assert "'127.0.0.1:7000' is neither an endpoint nor a registry" in done.err
+    assert "invalid server or registry URL '127.0.0.1:7000'" in done.err
     done = rpcfw("bench", f"unix://{tmp_path}/nobody.sock", "shop.Counter.add", "--json")
     assert (done.code, done.out) == (3, "")
     assert json.loads(done.err)["error"] == "UNAVAILABLE"

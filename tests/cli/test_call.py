@@ -116,7 +116,7 @@ def test_stdin_in_a_legacy_code_page_is_refused_with_its_line(shop: str) -> None
             check=False,
         )
         assert done.returncode == 2
-        assert b"error: stdin, line 2: not UTF-8" in done.stderr
+        assert b"error: failed to read stdin: line 2: not UTF-8" in done.stderr
         assert b"save it as UTF-8" in done.stderr
 
 
@@ -156,7 +156,7 @@ def test_a_stream_of_text_whose_first_line_is_json_is_json(at_shop: Rpcfw) -> No
     assert [json.loads(line) for line in raw] == ['"a\\n"', "", '"b"']
     mixed = at_shop("call", "shop.Orders.echo", stdin='"a"\nb\n')
     assert mixed.code == 2
-    assert "line 2 of stdin is not JSON" in mixed.err
+    assert "invalid JSON on line 2 of stdin" in mixed.err
     assert "--raw-input sends each line as text" in mixed.err
 
 
@@ -171,8 +171,10 @@ def test_items_and_messages_come_from_files(at_shop: Rpcfw, folder: Path) -> Non
     (folder / "item.json").write_text('{"sku": "tea",}')
     wrong = at_shop("call", "shop.Orders.place", "item=@item.json")
     assert wrong.code == 2
-    assert "item=@item.json: the file is not JSON: line 1" in wrong.err
-    assert "@ must be followed by a file path" in at_shop("call", "shop.Orders.upload", "items=@nowhere").err
+    assert "item=@item.json: the file is not valid JSON: line 1" in wrong.err
+    assert (
+        "'@' must be followed by a file path" in at_shop("call", "shop.Orders.upload", "items=@nowhere").err
+    )
 
 
 def test_bytes_stream_as_they_are_from_a_file(at_shop: Rpcfw, folder: Path) -> None:
@@ -188,7 +190,7 @@ def test_both_sides_may_stream(at_shop: Rpcfw) -> None:
 def test_a_line_of_stdin_that_is_no_json_is_told_by_its_number(at_shop: Rpcfw) -> None:
     done = at_shop("call", "shop.Orders.double", stdin="1\ntwo\n")
     assert done.code == 2
-    assert "line 2 of stdin is not JSON" in done.err
+    assert "invalid JSON on line 2 of stdin" in done.err
 
 
 def test_replies_of_one_way_calls_and_of_nothing(at_shop: Rpcfw) -> None:
@@ -229,40 +231,52 @@ def test_an_undeclared_error_exits_with_1_and_shows_no_traceback_of_ours(at_shop
     [
         (
             ["shop.Orders.get"],
-            "'order_id' is missing; the method is get(order_id: int, color: Color = 'red')",
+            "missing required argument 'order_id'; method signature: get(order_id: int, color: Color = 'red')",
         ),
-        (["shop.Orders.get", "7"], "'7' is not key=value; write order_id=7; the method is get("),
-        (["shop.Orders.get", "color", "red"], "'color' is not key=value; write color=VALUE"),
-        (["shop.Orders.get", "tcp://127.0.0.1:1"], "the server goes before the method, or after -e"),
-        (["shop.Orders.get", "order_id=x"], "order_id='x' is not int"),
-        (["shop.Orders.get", "order=7"], "no parameter 'order'"),
+        (["shop.Orders.get", "7"], "'7': expected key=value; use order_id=7; method signature: get("),
+        (["shop.Orders.get", "color", "red"], "'color': expected key=value; use color=VALUE"),
+        (
+            ["shop.Orders.get", "tcp://127.0.0.1:1"],
+            "specify the server URL before the method name, or use -e URL",
+        ),
+        (["shop.Orders.get", "order_id=x"], "order_id='x'; expected int"),
+        (["shop.Orders.get", "order=7"], "unknown parameter 'order'"),
         (["shop.Orders.upload", "items=[]"], "read from stdin"),
         (
             ["shop.Orders.place", 'item={"skuu": "x"}'],
             "Item has no field 'skuu'; its fields are sku, count, picture",
         ),
-        (["shop.Orders.place", "item=x"], "item='x' is not JSON; write Item as item='{\"sku\": ..."),
-        (["shop.Orders.back", "data=base64:?"], "is not base64"),
-        (["shop.Orders.back", "data=@nowhere"], "@ must be followed by a file path"),
-        (["shop.Orders.get", "--args", "[]"], "--args is '[]'; expected a JSON object"),
-        (["shop.Orders.get", '[7, "red", 1]'], "has too many arguments (3); the method is get(order_id: int"),
-        (["shop.Orders.get", '{"order": 7}'], "no parameter 'order'"),
-        (["shop.Orders.get", "[7"], "'[7' is not JSON"),
-        (["shop.Orders.get", "[7]", "color=red"], "'[7]' is not key=value"),
-        (["shop.Orders.get", "[7]", "--args", "{}"], "--args and '[7]' both provide the arguments"),
+        (
+            ["shop.Orders.place", "item=x"],
+            "item='x' is not valid JSON; expected Item, such as item='{\"sku\": ...",
+        ),
+        (["shop.Orders.back", "data=base64:?"], "is not valid base64"),
+        (["shop.Orders.back", "data=@nowhere"], "'@' must be followed by a file path"),
+        (
+            ["shop.Orders.get", "--args", "[]"],
+            "--args must be a JSON object such as {\"key\": ...}, got '[]'",
+        ),
+        (
+            ["shop.Orders.get", '[7, "red", 1]'],
+            "expected at most 2, got 3; method signature: get(order_id: int",
+        ),
+        (["shop.Orders.get", '{"order": 7}'], "unknown parameter 'order'"),
+        (["shop.Orders.get", "[7"], "invalid JSON '[7'"),
+        (["shop.Orders.get", "[7]", "color=red"], "'[7]': expected key=value"),
+        (["shop.Orders.get", "[7]", "--args", "{}"], "cannot pass arguments both in --args and as '[7]'"),
         (["shop.Orders.place", 'item={"sku": "x", "sku": "y"}'], "'sku' appears twice; keep one of them"),
-        (["shop.Orders.place", "item={“sku”: 1}"], '“ is a typographic quote, write "'),
+        (["shop.Orders.place", "item={“sku”: 1}"], 'replace the typographic quote “ with "'),
         (["shop.Orders.get", "--args", '{"order_id": 1, "order_id": 2}'], "'order_id' appears twice"),
         (
             ["shop.Orders.kinds", "note=\udcfc"],
-            "'note=\\udcfc' is not UTF-8; set your terminal and locale to UTF-8",
+            "'note=\\udcfc' is not valid UTF-8; set your terminal and locale to UTF-8",
         ),
-        (["shop.Orders.nothing", "-m", "a=\udcfc"], "--metadata a=... is not UTF-8"),
-        (["shop.Orders.nothing", "-m", "x"], "--metadata 'x' is not key=value"),
+        (["shop.Orders.nothing", "-m", "a=\udcfc"], "the value of --metadata a is not valid UTF-8"),
+        (["shop.Orders.nothing", "-m", "x"], "invalid --metadata 'x': expected key=value"),
         (["shop.Orders"], "specify one of its methods: get, place"),
         (
             ["shop.Orders.get", "-e", "127.0.0.1:7000"],
-            "is neither an endpoint nor a registry: start it with one of tcp://",
+            "expected one of tcp://",
         ),
     ],
 )
@@ -277,10 +291,19 @@ def test_wrong_usage_is_told_with_the_fix_and_exits_with_2(
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["shop.Orders.gett", "order_id=7"], "shop.Orders has no method 'gett'; it has get, place, "),
+        (
+            ["shop.Orders.gett", "order_id=7"],
+            "shop.Orders has no method 'gett'; available methods: get, place, ",
+        ),
         (["shop.Orders.gett", "order_id=7"], "; did you mean get?"),
-        (["shp.Orders.get", "order_id=7"], "no service 'shp.Orders' at this server; it serves shop.Orders"),
-        (["get"], "no service 'get' at this server; it serves shop.Orders; did you mean shop.Orders.get?"),
+        (
+            ["shp.Orders.get", "order_id=7"],
+            "unknown service 'shp.Orders' on this server; available services: shop.Orders",
+        ),
+        (
+            ["get"],
+            "unknown service 'get' on this server; available services: shop.Orders; did you mean shop.Orders.get?",
+        ),
         (["Orders.get"], "did you mean shop.Orders?"),
         (
             ["shop.Orders.place", 'item={"sku": 1}'],
@@ -334,7 +357,7 @@ def test_a_call_that_ends_does_not_wait_for_a_silent_stdin(shop: str) -> None:
 def test_an_argument_given_twice_is_refused(at_shop: Rpcfw) -> None:
     done = at_shop("call", "shop.Orders.get", "order_id=1", "order_id=2")
     assert done.code == 2
-    assert "'order_id' is given twice, the second time as 'order_id=2'" in done.err
+    assert "duplicate argument 'order_id' in 'order_id=2'" in done.err
 
 
 @pytest.mark.parametrize("written", ['"{}"\r', " '{}'", "{}\n", "TCP{}"])

@@ -85,10 +85,10 @@ def test_a_command_line_to_copy_has_the_file_of_the_token_and_no_secret(
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        (["-m", "authorization: Bearer sesame"], "--metadata 'authoriz...' is not key=value"),
-        (["-m", "authorization=@nowhere"], "--metadata authorization=@nowhere: there is no such file"),
+        (["-m", "authorization: Bearer sesame"], "invalid --metadata 'authoriz...': expected key=value"),
+        (["-m", "authorization=@nowhere"], "--metadata authorization=@nowhere: no such file"),
         (["--token-file", "empty"], "--token-file empty is empty; it must contain only a token"),
-        (["--token-file", "two"], "--token-file two has several words"),
+        (["--token-file", "two"], "--token-file two contains whitespace"),
     ],
 )
 def test_what_cannot_be_sent_is_told_without_its_value(
@@ -107,7 +107,7 @@ def test_a_value_with_an_at_that_names_no_file_is_sent_as_it_is(
 ) -> None:
     done = rpcfw("call", "shop.Users.get", "-e", guarded, "--token-file", token, "-m", "trace=@ada")
     assert done.out == "@ada7\n"
-    assert done.err == "--metadata trace=@ada: there is no such file, so the text '@ada' is sent\n"
+    assert done.err == "--metadata trace=@ada: no such file; sending the literal value '@ada' instead\n"
 
 
 def test_what_is_sent_to_a_registry_s_servers_lets_in_as_well(

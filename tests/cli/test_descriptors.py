@@ -49,7 +49,7 @@ def test_a_server_without_descriptors_refuses_clients_with_a_reason_until_others
     with contextlib.ExitStack() as open_links:
         for _ in range(60):
             open_links.enter_context(socket.create_connection((endpoint.host, endpoint.port)))
-        with pytest.raises(RpcError, match="almost none of its 40 file descriptors left"):
+        with pytest.raises(RpcError, match=r"running out of file descriptors \(limit: 40\)"):
             hello()
     greeting = ""
     while not greeting:  # as soon as the server has noticed that they are gone
@@ -58,7 +58,7 @@ def test_a_server_without_descriptors_refuses_clients_with_a_reason_until_others
     assert greeting == "hello"
     running.process.terminate()
     assert running.code() == 0
-    assert running.text.count("refusing clients") == 1
+    assert running.text.count("rejecting new connections") == 1
     assert len(running.lines) < 10
 
 

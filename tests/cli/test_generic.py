@@ -103,7 +103,7 @@ async def test_unknown_services_and_methods_are_told_with_those_that_exist(clien
     with pytest.raises(rpcfw.RpcError, match=r"available: shop\.Stock"):
         await generic_stub(client, "shop.Stok")
     stub = await generic_stub(client, "shop.Stock")
-    with pytest.raises(rpcfw.RpcError, match="it has take, load, watch") as caught:
+    with pytest.raises(rpcfw.RpcError, match="available methods: take, load, watch") as caught:
         stub.call("tke")
     assert caught.value.code is rpcfw.Code.UNIMPLEMENTED
     assert [service.name for service in await services_of(client)] == ["shop.Stock"]

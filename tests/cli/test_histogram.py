@@ -88,5 +88,5 @@ def test_a_histogram_without_values_says_zero() -> None:
 
 @pytest.mark.parametrize("value", [-1e-9, math.nan, math.inf])
 def test_what_is_no_size_is_refused(value: float) -> None:
-    with pytest.raises(ValueError, match="finite and not negative"):
+    with pytest.raises(ValueError, match="finite and non-negative"):
         _ = recorded([1.0, value]).count

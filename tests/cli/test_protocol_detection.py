@@ -25,7 +25,7 @@ HTTP = b"HTTP/1.1 400 Bad Request\r\nServer: nginx\r\n\r\n"
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Check servers at once, and give them time to answer on a busy machine."""
     monkeypatch.setattr(targets, "_SILENT_S", 0.02)
-    monkeypatch.setattr(protocol_detection, "PATIENCE_S", 2.0)
+    monkeypatch.setattr(protocol_detection, "TIMEOUT_S", 2.0)
 
 
 @contextlib.asynccontextmanager
@@ -67,9 +67,9 @@ async def problem_at(url: str) -> str:
         ({"http": b"-ERR wrong number of arguments for 'get' command\r\n"}, "Redis"),
         ({"unasked": b"J\0\0\0\x0a8.0.36\0"}, "MySQL's protocol"),
         ({"unasked": b"SSH-2.0-OpenSSH_9.2\r\n"}, "SSH"),
-        ({"unasked": b"\0\0\x12\x04\0\0\0\0\0"}, "HTTP/2, as gRPC does"),
+        ({"unasked": b"\0\0\x12\x04\0\0\0\0\0"}, "HTTP/2 (such as gRPC)"),
         ({"postgres": b"N"}, "PostgreSQL"),
-        ({"unasked": b"hello there"}, "something else, beginning with b'hello there'"),
+        ({"unasked": b"hello there"}, "an unknown protocol (response starts with b'hello there')"),
     ],
 )
 async def test_a_server_of_another_protocol_is_told_by_its_name(
@@ -78,8 +78,8 @@ async def test_a_server_of_another_protocol_is_told_by_its_name(
     async with answering(**server) as where:
         told = await problem_at(f"tcp://{where}")
     assert (
-        told
-        == f"no connection to tcp://{where}: it speaks {protocol}, not rpcfw; use the address that `rpcfw run` printed"
+        told == f"no connection to tcp://{where}: the server speaks {protocol}, not rpcfw; "
+        "use the address that `rpcfw run` printed"
     )
 
 
@@ -94,11 +94,11 @@ async def test_tls_in_place_of_none_is_told_and_the_other_way_round(tmp_path: Pa
         answering(http=HTTP, tls=context) as https,
         rpcfw.serve(Shop(), listen=["tcp://127.0.0.1:0", f"tls://127.0.0.1:0?cert={own}"]) as server,
     ):
-        assert "it speaks HTTP (nginx) over TLS, not rpcfw" in await problem_at(f"tcp://{https}")
+        assert "the server speaks HTTP (nginx) over TLS, not rpcfw" in await problem_at(f"tcp://{https}")
         plain, secret = (endpoint.address for endpoint in server.endpoints)
         as_tls, as_tcp = plain.replace("tcp", "tls"), secret.replace("tls", "tcp")
-        assert (await problem_at(as_tls)).endswith(f"it is an rpcfw server without TLS: write {plain}")
-        assert (await problem_at(as_tcp)).endswith(f"it is an rpcfw server with TLS: write {secret}")
+        assert (await problem_at(as_tls)).endswith(f"the server does not use TLS; use {plain}")
+        assert (await problem_at(as_tcp)).endswith(f"the server requires TLS; use {secret}")
 
 
 @pytest.fixture
@@ -147,7 +147,7 @@ async def test_a_server_that_asks_for_certificates_is_not_taken_for_another_prot
         assert "cert" in without
         assert "not rpcfw" not in without
         told = await problem_at(address.replace("tls", "tcp"))
-        assert told.endswith(f"it speaks TLS: if it is an rpcfw server, write {address}")
+        assert told.endswith(f"the server uses TLS; if it is an rpcfw server, use {address}")
 
 
 async def test_the_alert_for_a_check_that_was_given_up_does_not_hit_another_connection(mutual: str) -> None:
@@ -173,7 +173,7 @@ async def test_the_alert_for_a_check_that_was_given_up_does_not_hit_another_conn
     ):
         assert await other.stub(Shop).get() == 1
         endpoint = rpcfw.Endpoint.parse(f"tls://127.0.0.1:{slow.sockets[0].getsockname()[1]}")
-        checking = asyncio.create_task(protocol_detection._answer(endpoint, b"hello", tls=True))
+        checking = asyncio.create_task(protocol_detection._probe(endpoint, b"hello", tls=True))
         await greeted.wait()
         checking.cancel()
         await asyncio.wait([checking])
@@ -201,13 +201,13 @@ async def test_a_connection_counts_for_more_than_what_a_check_finds(monkeypatch:
 async def test_a_silent_server_is_told_soon_and_waited_for(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(protocol_detection, "PATIENCE_S", 0.01)
+    monkeypatch.setattr(protocol_detection, "TIMEOUT_S", 0.01)
     async with answering() as where:
         async with TargetServers(Access(f"tcp://{where}")):
             assert capsys.readouterr().err == (
                 f"tcp://{where} has not answered yet: it may be busy, slow to reach, or not an rpcfw server; waiting\n"
             )
-        async with TargetServers(Access(f"tcp://{where}"), tells=False):
+        async with TargetServers(Access(f"tcp://{where}"), show_notices=False):
             assert capsys.readouterr().err == ""
 
 

@@ -89,7 +89,7 @@ def test_workers_are_listed_once_for_all_as_long_as_they_serve(
     (entry,) = entries(listed)
     assert (entry["service"], entry["version"], entry["endpoint"]) == ("shop.Orders", "2.1", endpoint)
     assert rpcfw("call", "shop.Orders.crash", "-e", endpoint).code == 3
-    running.wait_for("a new one starts in")
+    running.wait_for("restarting in")
     running.serving()
     assert entries(listed) == [entry]
     running.signal(signal.SIGTERM)
@@ -106,7 +106,7 @@ def test_what_waits_for_a_registry_ends_at_the_first_signal(
 ) -> None:
     listed.rmdir()  # so that it cannot be registered
     running = start("run", "shop.py", *FREE_PORT, *workers, "--register", f"folder://{listed}")
-    running.wait_for("it cannot be reached; retrying")
+    running.wait_for("the registry is unreachable; retrying")
     running.signal(signal.SIGTERM)
     assert running.code() == 0
     assert "Traceback" not in running.text
@@ -116,9 +116,9 @@ def test_what_waits_for_a_registry_ends_at_the_first_signal(
 def test_a_registry_that_comes_later_gets_the_registration_then(listed: Path, start: Start) -> None:
     listed.rmdir()
     running = start("run", "shop.py", *FREE_PORT, "--register", f"folder://{listed}")
-    running.wait_for("it cannot be reached; retrying")
+    running.wait_for("the registry is unreachable; retrying")
     listed.mkdir()
-    running.wait_for("is registered now")
+    running.wait_for("is now registered")
     assert len(entries(listed)) == 1
 
 
@@ -130,7 +130,7 @@ def test_a_wildcard_address_is_not_listed_but_what_is_advertised_is(
     everywhere = ("--listen", "tcp://0.0.0.0:0", "--register", f"folder://{listed}", *workers)
     refused = start("run", "shop.py", *everywhere)
     assert refused.code() == 2
-    assert "set the server's address with --advertise tcp://HOST:" in refused.text
+    assert "specify a reachable address with --advertise tcp://HOST:" in refused.text
     assert "serving" not in refused.text
     running = start("run", "shop.py", *everywhere, "--advertise", "tcp://shop.test:7000?zone=b")
     running.wait_for("registered at")
@@ -144,8 +144,8 @@ def test_a_registry_that_takes_no_registrations_ends_it_with_the_reason(
 ) -> None:
     running = start("run", "shop.py", *FREE_PORT, *workers, "--register", "static://127.0.0.1:7000")
     assert running.code() == 1
-    assert "--register static://127.0.0.1:7000: tcp://127.0.0.1:" in running.text
-    assert "cannot be registered: this list is fixed" in running.text
+    assert "--register static://127.0.0.1:7000: cannot register tcp://127.0.0.1:" in running.text
+    assert "because the static registry is read-only" in running.text
     assert "serving" not in running.text
     assert "Traceback" not in running.text
 
@@ -155,8 +155,11 @@ def test_a_registry_that_takes_no_registrations_ends_it_with_the_reason(
     [
         (["--register", "nowhere://"], "'nowhere://' is not a registry"),
         (["--register", "tcp://127.0.0.1:7000"], "tcp:// is the address of a single server"),
-        (["--register", "static://127.0.0.1:1", "--label", "zone"], "--label 'zone' is not key=value"),
-        (["--register", "static://127.0.0.1:1", "--advertise", "here"], "'here' is not an endpoint"),
+        (
+            ["--register", "static://127.0.0.1:1", "--label", "zone"],
+            "invalid --label 'zone': expected key=value",
+        ),
+        (["--register", "static://127.0.0.1:1", "--advertise", "here"], "invalid endpoint 'here'"),
         (["--weight", "3"], "--weight requires a registry: add --register URL"),
         (["--advertise", "tcp://127.0.0.1:1"], "--advertise requires a registry"),
         (["--label", "zone=a"], "--label requires a registry"),

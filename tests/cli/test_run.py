@@ -149,7 +149,7 @@ async def test_a_handler_that_blocks_its_thread_does_not_keep_the_process(folder
     call = await call_in_progress(running, "held", "holding", fifo=str(folder / "fifo"))
     running.signal(signal.SIGTERM)
     assert await asyncio.to_thread(running.code) == 0
-    assert "a handler still blocks its thread after the grace period" in running.text
+    assert "a handler or background thread is still running after the grace period" in running.text
     with pytest.raises(rpcfw.RpcError):
         await call
 

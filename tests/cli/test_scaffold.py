@@ -53,7 +53,7 @@ def test_nothing_is_overwritten(rpcfw: Rpcfw, folder: Path) -> None:
     (folder / "taken" / "mine.txt").write_text("mine")
     done = rpcfw("new", "taken")
     assert done.code == 2
-    assert "already exists; nothing was written" in done.err
+    assert "already exists; choose another project name" in done.err
     assert [path.name for path in (folder / "taken").iterdir()] == ["mine.txt"]
 
 

@@ -137,7 +137,7 @@ async def test_a_live_census_hears_of_servers_that_come_go_and_fall_ill(registry
                         pass
                 while await anext(items):
                     pass
-                assert not live._asking
+                assert not live._pollers
                 assert not live._states
                 assert not live._clients._clients
         await items.aclose()  # type: ignore[attr-defined]  # a generator
@@ -240,7 +240,7 @@ def test_a_registry_that_cannot_be_asked_is_told(rpcfw: Rpcfw, shop: str, listed
     assert "there is no folder" in away.err
     unnamed = rpcfw("services", "-r", f"static://{shop.removeprefix('tcp://')}")
     assert unnamed.code == 2
-    assert "specify them by name: rpcfw services SERVICE --registry URL" in unnamed.err
+    assert "specify the service names: rpcfw services SERVICE --registry URL" in unnamed.err
     named = rpcfw("services", "shop.Orders", "-r", f"static://{shop.removeprefix('tcp://')}")
     assert "SERVING" in named.out
 
@@ -250,7 +250,7 @@ def test_a_watch_of_a_registry_that_is_away_says_so_and_not_that_nobody_is_there
     for names in ([], ["shop.Orders"]):
         running = start("services", *names, "--registry", "rpcfw://127.0.0.1:1", "--watch")
         line = running.wait_for("is unavailable: ")
-        assert "the registry rpcfw://127.0.0.1:1 cannot be reached: connection refused; is rpcfw" in line
+        assert "the registry rpcfw://127.0.0.1:1 cannot be reached: connection refused; check that" in line
         assert "is registered" not in running.text
 
 

@@ -106,7 +106,10 @@ def test_a_schema_is_what_check_compares(at_shop: Rpcfw, rpcfw: Rpcfw, folder: P
 
 
 def test_what_is_not_there_exits_with_4_and_names_what_is(at_shop: Rpcfw) -> None:
-    for name, said in (("shop.Nothing", "it serves shop.Orders"), ("shop.Orders.nope", "it has get, place")):
+    for name, said in (
+        ("shop.Nothing", "available services: shop.Orders"),
+        ("shop.Orders.nope", "available methods: get, place"),
+    ):
         done = at_shop("describe", name)
         assert done.code == 4
         assert said in done.err

@@ -134,7 +134,7 @@ async def test_a_worker_that_is_told_to_stop_by_itself_is_replaced(start: Start,
     _, pid = await asyncio.to_thread(running.serving)
     await asyncio.to_thread(running.wait_for, "2 workers serve")
     os.kill(pid, signal.SIGTERM)
-    line = await asyncio.to_thread(running.wait_for, "a new one starts")
+    line = await asyncio.to_thread(running.wait_for, "restarting in")
     assert f"(pid {pid}) ended with exit code 0" in line
     await asyncio.to_thread(running.serving)
 

@@ -145,8 +145,11 @@ def test_a_replay_as_json_is_the_outcome_with_the_timeline_if_asked(rpcfw: Rpcfw
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [
-        (["cluster.py:nothing"], "cluster.py has no 'nothing'; it has cluster.py:passes"),
-        (["cluster.py:nothing", "--seed", "1"], "cluster.py has no 'nothing'"),
+        (
+            ["cluster.py:nothing"],
+            "scenario 'nothing' not found in cluster.py; available scenarios: cluster.py:passes",
+        ),
+        (["cluster.py:nothing", "--seed", "1"], "scenario 'nothing' not found in cluster.py"),
         (["cluster.py:passes", "--trace"], "requires --seed SEED"),
         (["cluster.py:passes", "--html", "x.html"], "--html applies to a single run"),
         (["cluster.py:passes", "--seed", "1", "--seeds", "5"], "cannot be combined with --seeds"),

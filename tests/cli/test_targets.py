@@ -82,7 +82,7 @@ def test_what_a_registry_does_not_list_exits_with_4_and_names_what_it_does(
     done = at_list("call", "shop.Stock.left")
     assert done.code == 4
     assert done.err == (
-        f"error: there is no service 'shop.Stock' at folder://{listed}, which lists shop.Orders\n"
+        f"error: unknown service 'shop.Stock' in folder://{listed}; available services: shop.Orders\n"
     )
 
 
@@ -115,7 +115,7 @@ def test_a_url_that_cannot_be_used_exits_with_2(rpcfw: Rpcfw, url: str) -> None:
 def test_an_unknown_scheme_is_told_with_those_of_servers_and_registries(rpcfw: Rpcfw) -> None:
     done = rpcfw("list", "-e", "zerconf://")
     assert done.code == 2
-    assert "neither an endpoint nor a registry" in done.err
+    assert "invalid server or registry URL" in done.err
     assert "tcp://" in done.err
     assert done.err.rstrip().endswith("for a registry; did you mean zeroconf://?")
 
@@ -130,7 +130,7 @@ def test_a_registry_of_ours_that_is_away_is_named_once_with_the_fix(rpcfw: Rpcfw
     done = rpcfw("list", "-e", "rpcfw://127.0.0.1:1")
     assert done.err == (
         "error: UNAVAILABLE: the registry rpcfw://127.0.0.1:1 cannot be reached: connection refused; "
-        "is rpcfw registry running there?\n"
+        "check that `rpcfw registry` is running at that address\n"
     )
 
 
@@ -156,18 +156,18 @@ def test_files_for_tls_that_cannot_be_used_exit_with_2(rpcfw: Rpcfw, tmp_path: P
     nothing.write_text("nothing")
     done = rpcfw("list", "--ca", str(nothing))
     assert done.code == 2
-    assert f"cannot use roots {nothing}" in done.err
+    assert f"failed to load CA certificates from {nothing}" in done.err
     assert "--key requires --cert" in rpcfw("list", "--key", str(nothing)).err
 
 
 def test_why_tells_on_stderr_who_decided_what(at_list: Rpcfw, shop: str) -> None:
     done = at_list("call", "shop.Orders.nothing", "--why")
     assert done.out == "null\n"
-    assert f"balancer  {shop}: the only one" in done.err
+    assert f"balancer  {shop}: only candidate" in done.err
     notes = json.loads(at_list("call", "shop.Orders.nothing", "--why", "--json").err)
     assert notes[0]["at_ms"] == 0
     assert [note["what"].split(";")[0] for note in notes if note["who"] == "balancer"] == [
-        f"{shop}: the only one"
+        f"{shop}: only candidate"
     ]
 
 

@@ -100,7 +100,7 @@ async def test_a_value_arrives_as_it_was_written(declared: Any, text: str, expec
     ("declared", "text", "message"),
     [
         (Transfer, '{"fee": 1, "amount": 500}', "the field 'account' of Transfer is missing"),
-        (Defaults, '{"last": 1}', "'salt' is required here"),
+        (Defaults, '{"last": 1}', "the field 'salt' must be specified"),
         (Pay, '["Pay", 1, 2, 3, 4]', "has 5 items, but Pay takes at most 4"),
         (Pay, '{"type": "Wait", "amount": 1}', "Wait"),
         (dict[int, str], '{"1": "a", "01": "b"}', "the key '01' duplicates the key 1"),

@@ -48,7 +48,7 @@ def test_workers_share_a_port_and_a_crashed_one_is_replaced_after_a_growing_dela
     crashed: list[int] = []
     for _ in range(3):
         assert rpcfw("call", "shop.Orders.crash", "-e", endpoint).code == 3
-        line = running.wait_for("was ended by SIGKILL; a new one starts in")
+        line = running.wait_for("was ended by SIGKILL; restarting in")
         number, pid, delay_s = int(line.split()[1]), int(line.split()[3][:-1]), float(line.split()[-2])
         crashed.append(number)
         assert delay_s == 0.1 * 2 ** (crashed.count(number) - 1)
@@ -222,7 +222,7 @@ def test_workers_end_when_their_supervisor_is_killed(start: Start) -> None:
     running.signal(signal.SIGKILL)
     assert running.code() == -signal.SIGKILL  # after the end of all who share its output
     for pid in pids:
-        assert f"the supervisor is gone: worker {pid} is shutting down" in running.text
+        assert f"the supervisor has exited; worker {pid} is shutting down" in running.text
 
 
 @pytest.mark.slow

@@ -153,7 +153,7 @@ def test_a_dotted_name_is_imported_from_the_folder(versions: Project) -> None:
         ("other.json", "^other.json: the file is valid JSON, but not a service schema"),
         ("empty", "^empty: empty declares no interface"),
         ("twice", "^twice: twice: a.Orders and b.Orders both declare the service 'shop.Orders'"),
-        ("wrong", r"^wrong: Bad\.get, parameter 'x': the annotation is missing"),
+        ("wrong", r"^wrong: Bad\.get, parameter 'x': missing type annotation"),
         ("exits.py", "^exits.py: loading failed with exit code 7"),
     ],
 )

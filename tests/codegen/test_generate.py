@@ -350,7 +350,8 @@ def test_a_message_class_inside_a_function_is_refused_with_its_name(project: Pro
         head=HEAD_NOT_POSTPONED,
     )
     with pytest.raises(
-        CodegenError, match=r"contract uses 'Hidden', which is defined inside the function make\(\)"
+        CodegenError,
+        match=r"contract uses 'Hidden', which .* because it is defined inside the function make\(\)",
     ):
         project.generate("contract", "stubs")
 
@@ -380,9 +381,9 @@ def test_an_interface_inside_a_function_is_refused_with_its_name(project: Projec
         ("x = 1", "contract declares no interface"),
         (
             "import nothing_of_this_name",
-            "contract cannot be imported, ModuleNotFoundError: .*nothing_of_this_name",
+            "failed to import contract .ModuleNotFoundError: .*nothing_of_this_name",
         ),
-        ("raise SystemExit(3)", "contract cannot be imported, SystemExit: 3"),
+        ("raise SystemExit(3)", "failed to import contract .SystemExit: 3"),
         (
             """
             class A:
@@ -408,7 +409,7 @@ def test_a_wrong_declaration_is_told_in_its_own_words(project: Project) -> None:
     project.module(
         "contract.py", "@rpcfw.service\nclass Bad(Protocol):\n    async def get(self, x) -> int: ...\n"
     )
-    with pytest.raises(InterfaceError, match=r"Bad\.get, parameter 'x': the annotation is missing"):
+    with pytest.raises(InterfaceError, match=r"Bad\.get, parameter 'x': missing type annotation"):
         project.generate("contract", "stubs")
 
 
@@ -418,10 +419,10 @@ def test_a_wrong_declaration_is_told_in_its_own_words(project: Project) -> None:
         ("nowhere", "stubs", "no module named 'nowhere'"),
         ("shop.nowhere", "stubs", "no module named 'shop.nowhere'"),
         ("shop/nowhere.py", "stubs", "no file or folder 'shop/nowhere.py'"),
-        ("a-b", "stubs", "'a-b' is neither a module's name"),
-        ("shop", "shop", "contains the interfaces themselves; .*such as .*shop/stubs"),
-        ("shop.contract", "shop", "contains the interfaces themselves"),
-        ("shop", ".", "contains the interfaces themselves"),
+        ("a-b", "stubs", "'a-b' is neither a module name"),
+        ("shop", "shop", "contains the source modules; .*such as .*shop/stubs"),
+        ("shop.contract", "shop", "contains the source modules"),
+        ("shop", ".", "contains the source modules"),
         ("shop", "gen-stubs", "'gen-stubs' is not a valid package name"),
     ],
 )
@@ -494,7 +495,9 @@ def test_a_module_that_is_hidden_by_another_of_its_name_is_told_apart(project: P
     import queue
 
     assert queue
-    with pytest.raises(CodegenError, match=r"queue is not .*which has the same name; rename your module"):
+    with pytest.raises(
+        CodegenError, match=r"queue\.py is shadowed by .*which is also named queue; rename your module"
+    ):
         project.generate("queue.py", "stubs")
 
 
@@ -504,7 +507,7 @@ def test_a_broken_module_without_interfaces_does_not_stop_the_others(project: Pr
     project.module("shop/migration.py", "import nothing_of_this_name")
     assert "contract.py" in project.generate("shop", "shop/stubs")
     project.module("shop/migration.py", ORDERS + "import nothing_of_this_name")
-    with pytest.raises(CodegenError, match=r"shop\.migration cannot be imported"):
+    with pytest.raises(CodegenError, match=r"failed to import shop\.migration"):
         project.generate("shop", "shop/stubs")
 
 

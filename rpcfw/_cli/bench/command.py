@@ -65,16 +65,16 @@ def bench(options: BenchOptions) -> None:
     target = asyncio.run(_resolved(options))
     progress = ProgressLine(PROGRESS_INTERVAL_S)
 
-    def tell(results: Results) -> None:
+    def on_progress(results: Results) -> None:
         progress.show(_progress_line(results))
 
     try:
         if options.processes == 1:
             with asyncio.Runner(loop_factory=loop_factory(None)) as runner:
-                results, interrupted = runner.run(_generate(target, options, tell, progress.every_s))
+                results, interrupted = runner.run(_generate(target, options, on_progress, progress.every_s))
         else:
             with GeneratorProcesses(target, options.plan, options.warm_up_s, options.processes) as generators:
-                results, interrupted = generators.run(tell, progress.every_s), generators.interrupted
+                results, interrupted = generators.run(on_progress, progress.every_s), generators.interrupted
     finally:
         progress.clear()
     report = BenchReport(target, options.plan, options.processes, options.warm_up_s, results, interrupted)
@@ -86,7 +86,7 @@ def bench(options: BenchOptions) -> None:
 
 
 async def _generate(
-    target: BenchTarget, options: BenchOptions, tell: Callable[[Results], None], every_s: float
+    target: BenchTarget, options: BenchOptions, on_progress: Callable[[Results], None], every_s: float
 ) -> tuple[Results, bool]:
     """Run one load generator in this process."""
     gc.collect()
@@ -96,21 +96,24 @@ async def _generate(
         loop.add_signal_handler(signal.SIGINT, generator.stop)
         try:
             await generator.warm_up(options.warm_up_s)
-            return await generator.measure(tell, every_s), generator.stopped
+            return await generator.measure(on_progress, every_s), generator.stopped
         finally:
             loop.remove_signal_handler(signal.SIGINT)
 
 
 async def _resolved(options: BenchOptions) -> BenchTarget:
     """Fetch the schema of the method to benchmark, validate the arguments against it, and return a `BenchTarget`."""
-    async with TargetServers(options.access, tells=not options.as_json) as servers:
+    async with TargetServers(options.access, show_notices=not options.as_json) as servers:
         service, name = await servers.split(options.method)
         schema = await _schema(servers, service, options.interface)
     if name is None:
-        message = f"{service} is a service; specify one of its methods: {', '.join(schema['methods'])}"
+        message = (
+            f"{service} is a service, not a method; specify one of its methods: "
+            f"{', '.join(schema['methods'])}"
+        )
         raise CommandError(message, Exit.USAGE)
     method = method_in(schema, name)
-    _refuse_unmeasurable(schema, method)
+    _check_method_supported(schema, method)
     try:
         arguments = read_arguments(method, schema["definitions"], options.pairs, document=options.arguments)
     except ValueProblem as problem:
@@ -139,19 +142,19 @@ async def _schema(servers: TargetServers, service: str, interface: str | None) -
     _, spec = interface_of(interface)
     if spec.name != service:
         message = (
-            f"--interface {interface} is {spec.name}, but the method belongs to {service}; "
-            f"specify the interface of {service}"
+            f"--interface {interface} declares {spec.name}, but the method belongs to {service}; specify the "
+            f"interface of {service}"
         )
         raise CommandError(message, Exit.USAGE)
     return service_schema(spec)
 
 
-def _refuse_unmeasurable(schema: Schema, method: Schema) -> None:
+def _check_method_supported(schema: Schema, method: Schema) -> None:
     path = f"{schema['service']}/{method['name']}"
     if CallKind(method["kind"]).streams_in:
         problem = f"{path} takes a stream, which rpcfw bench does not support"
     elif method["oneway"]:
-        problem = f"{path} is one-way: without a reply there is no latency to measure"
+        problem = f"cannot measure the latency of {path} because it is a one-way method"
     else:
         return
     others = [
@@ -166,7 +169,7 @@ def _check(options: BenchOptions) -> None:
     plan, processes = options.plan, options.processes
     for option, number in (("--in-flight", plan.in_flight), ("--calls", plan.calls)):
         if number is not None and number < processes:
-            message = f"--processes {processes} is more than {option} {number}: some processes would be idle"
+            message = f"--processes ({processes}) must not be greater than {option} ({number})"
             raise CommandError(message, Exit.USAGE)
     if plan.rate is not None and not plan.scheduled:
         raise CommandError(

@@ -31,13 +31,14 @@ from rpcfw.errors import InterfaceError
 from rpcfw.generic import GenericStub, service_from_schema
 
 BUSY_FROM = 32
-"""Busy polling (`busy_poll_turns`) is disabled with at least this many calls in flight. It has no benefit at that
-level, and without it CPU time reflects the client's real load.
+"""The number of concurrent calls at which the benchmark client disables busy polling.
+
+Under this much load, busy polling does not reduce latency and only inflates the measured CPU time.
 """
 GRACE_S = DEFAULT_TIMEOUT_S
-"""Seconds that a stream without a timeout may continue after the test ends."""
+"""Seconds to wait for a streaming call without a timeout to finish after the load test ends."""
 _MARGIN_S = 1.0
-"""Seconds added to a call's timeout, so that a slow call is counted as an error instead of being cancelled."""
+"""Extra seconds to wait for unfinished calls, so that they can time out and be counted as errors."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -47,8 +48,8 @@ class BenchTarget:
     Attributes:
         url: The URL of a server or registry.
         schema: The service's schema.
-        method: The method's wire name.
-        arguments: The arguments by name, in wire form.
+        method: The method's name in the schema.
+        arguments: The arguments by name, as values ready for serialization.
         metadata: Sent with each call.
         timeout_s: Timeout for each call, or None for the interface's or the client's default.
         interface: ``module:Class`` to use typed stubs, or None to use plain values.
@@ -95,7 +96,9 @@ def typed_arguments(method: MethodSpec, given: Mapping[str, Any]) -> tuple[Any, 
 
 
 class Generator:
-    """A load generator. Enter it with ``async with``, then call `warm_up` and `measure`.
+    """A client that calls one method repeatedly and measures its latency.
+
+    Use it as an async context manager, and call `warm_up` before `measure`.
 
     Args:
         target: The call to make.
@@ -135,13 +138,15 @@ class Generator:
             self._load = Load(self._call, plan, self._clock, grace_s=0.0)
             await self._load.run()
 
-    async def measure(self, tell: Callable[[Results], None], every_s: float) -> Results:
+    async def measure(self, on_progress: Callable[[Results], None], every_s: float) -> Results:
         """Run the load test and report progress periodically. Raises RpcError if the server rejects the call."""
         if self.stopped:
             return Results()
         self._shares.begin()
         self._load = Load(self._call, self._plan, self._clock, grace_s=self._grace_s)
-        reporter = asyncio.get_running_loop().create_task(_report_periodically(self._load, tell, every_s))
+        reporter = asyncio.get_running_loop().create_task(
+            _report_periodically(self._load, on_progress, every_s)
+        )
         try:
             await self._load.run()
         finally:
@@ -157,7 +162,7 @@ class Generator:
 
 
 class _Shares:
-    """Counts the calls sent to each node after `begin` is called, including nodes that later leave the registry."""
+    """Counts the calls that each server completes during a load test."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -231,7 +236,7 @@ def _call(
     return read
 
 
-async def _report_periodically(load: Load, tell: Callable[[Results], None], every_s: float) -> None:
+async def _report_periodically(load: Load, on_progress: Callable[[Results], None], every_s: float) -> None:
     while True:
         await asyncio.sleep(every_s)
-        tell(load.measure())
+        on_progress(load.measure())

@@ -28,7 +28,7 @@ from rpcfw.errors import Code, RpcError
 _SETTLE_S = 5.0
 """Seconds to wait for a process to exit before killing it."""
 _REPORT_INTERVAL_S = 0.5
-"""Interval between interim results. Each report takes about 1 ms and delays the calls in flight."""
+"""Seconds between progress reports from a load generator. Each report blocks its calls for about 1 ms."""
 _GO, _STOP = "go", "stop"
 
 
@@ -77,12 +77,12 @@ class GeneratorProcesses:
             process.kill()
             process.join()
 
-    def run(self, tell: Callable[[Results], None], every_s: float) -> Results:
+    def run(self, on_progress: Callable[[Results], None], every_s: float) -> Results:
         """Wait for all processes and return their merged results, which are partial after Ctrl-C.
 
         Args:
-            tell: Called with the merged interim results.
-            every_s: Interval between calls to `tell`, in seconds.
+            on_progress: Called with the merged interim results.
+            every_s: Interval between calls to `on_progress`, in seconds.
 
         Raises:
             RpcError: If the server rejected the call.
@@ -106,7 +106,7 @@ class GeneratorProcesses:
             now_s = time.monotonic()
             if now_s - reported_s >= every_s:
                 reported_s = now_s
-                tell(merged(self._results.values()))
+                on_progress(merged(self._results.values()))
         return merged(self._results.values())
 
     def _interrupt(self, number: int, frame: FrameType | None) -> None:
@@ -168,7 +168,7 @@ async def _measured(target: BenchTarget, plan: Plan, warm_up_s: float, link: Con
                 generator.stop()
             go.set()
 
-        def tell(results: Results) -> None:
+        def on_progress(results: Results) -> None:
             with contextlib.suppress(OSError):
                 link.send(("results", results))
 
@@ -177,6 +177,6 @@ async def _measured(target: BenchTarget, plan: Plan, warm_up_s: float, link: Con
             await generator.warm_up(warm_up_s)
             link.send(("ready", None))
             await go.wait()
-            return await generator.measure(tell, _REPORT_INTERVAL_S)
+            return await generator.measure(on_progress, _REPORT_INTERVAL_S)
         finally:
             loop.remove_reader(link.fileno())

@@ -17,11 +17,11 @@ from itertools import accumulate
 from typing import NamedTuple
 
 _DROPPED_BITS = 42
-"""A double has 52 bits of fraction; 10 of them are kept."""
+"""The number of low mantissa bits to discard when computing a bucket index. The top 10 of 52 bits are kept."""
 _FOLDED_AT = 128
 """Number of values to buffer before adding them to buckets, which is faster in batches.
 
-A batch takes 20 microseconds. A longer pause would distort the measurement.
+Processing one batch takes about 20 microseconds. Larger batches would distort the measured latencies.
 """
 MAX_RELATIVE_ERROR = 1 / 2048
 """Maximum relative error of a percentile (0.05 %), which is reported as the midpoint of its bucket."""
@@ -119,7 +119,9 @@ class Histogram:
             return
         least, greatest, total = min(recent), max(recent), math.fsum(recent)
         if not (least >= 0.0 and total < math.inf):  # also true for NaN
-            raise ValueError(f"values must be finite and not negative, got {least!r} to {greatest!r}")
+            raise ValueError(
+                f"histogram values must be finite and non-negative, got values from {least!r} to {greatest!r}"
+            )
         self._recent = array("d")
         self._buckets.update([bits >> _DROPPED_BITS for bits in memoryview(recent).cast("B").cast("Q")])
         self._min, self._max = min(self._min, least), max(self._max, greatest)

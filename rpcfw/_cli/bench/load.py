@@ -1,4 +1,4 @@
-"""Schedules calls in a closed or an open loop and records the results.
+"""Schedules the calls of a load test and records the results.
 
 A closed loop keeps a fixed number of calls in flight. A stalled server then receives fewer calls, so the results
 understate the stall. An open loop starts calls on a fixed schedule and measures latency from the scheduled time. This
@@ -18,18 +18,20 @@ from rpcfw._cli.bench.results import Results
 from rpcfw.errors import Code, Origin, RpcError
 
 FATAL_CODES = (Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.UNIMPLEMENTED)
-"""Error codes that abort the test if the first call fails with one, because every other call would fail too."""
+"""Error codes that indicate a permanent failure. The load test stops if its first call fails with one of them."""
 _MAX_BURST = 64
-"""Maximum number of calls to start per event loop iteration, so that a lagging generator still reads replies."""
+"""Maximum number of calls to start per event loop iteration, which leaves time to process responses."""
 _PAUSE_S = 0.01
-"""Delay after a call that was never sent, to avoid retrying a failed connection 100,000 times a second."""
+"""Seconds to wait after a call could not be sent, to avoid reconnecting in a tight loop."""
 _COARSE_S = 0.002
-"""Event loop timers have millisecond precision, so waits shorter than this busy-wait instead."""
+"""Delays shorter than this many seconds use busy waiting, because event loop timers are not precise enough."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Plan:
-    """How many calls a load test makes, and how fast. It ends after `seconds` or `calls`, whichever comes first.
+    """The duration, concurrency and call rate of a load test.
+
+    The test ends after `seconds` or `calls`, whichever limit is reached first.
 
     Attributes:
         in_flight: Number of concurrent calls in a closed loop, or their upper limit in an open loop.
@@ -47,7 +49,7 @@ class Plan:
 
     @property
     def scheduled(self) -> int | None:
-        """The number of calls scheduled in an open-loop test, or None in a closed-loop test."""
+        """The total number of calls in a fixed-rate load test, or None if no rate is set."""
         if self.rate is None:
             return None
         in_time = (
@@ -64,17 +66,17 @@ class Clock(Protocol):
         ...
 
     async def wait(self, seconds: float) -> None:
-        """Yield to the event loop for at most `seconds`. May return much earlier."""
+        """Sleep for up to `seconds`. This may return early, so the caller must check the time again."""
         ...
 
 
 class WallClock:
-    """The system clock. It busy-waits for the last milliseconds of a delay, which uses CPU time."""
+    """A clock based on `time.perf_counter` that uses busy waiting for precise delays."""
 
     now = staticmethod(time.perf_counter)
 
     async def wait(self, seconds: float) -> None:
-        """Sleep for most of a long delay, or yield to the event loop once for a short one."""
+        """Sleep until 2 ms before the delay ends. For shorter delays, only yield to the event loop."""
         await asyncio.sleep(seconds - _COARSE_S if seconds > _COARSE_S else 0)
 
 
@@ -114,7 +116,7 @@ class Load:
         self._refusal: RpcError | None = None
 
     async def run(self) -> None:
-        """Make the calls, then wait up to the grace period for those still running.
+        """Run the load test, then wait up to `grace_s` seconds for unfinished calls.
 
         Raises:
             RpcError: If the first call fails with one of the codes in `FATAL_CODES`.
@@ -164,7 +166,7 @@ class Load:
         return True
 
     async def _caller(self) -> None:
-        """Run one worker of a closed-loop test, starting each call as soon as the previous call ends."""
+        """Make calls one after another until the load test ends."""
         clock, results = self._clock.now, self.results
         record, call = results.latencies.record, self._call
         while self._left > 0 and not self._stopped:
@@ -185,7 +187,7 @@ class Load:
                 record(clock() - started)
 
     async def _keep_schedule(self, rate: float) -> None:
-        """Run an open-loop test, starting each call at its scheduled time."""
+        """Start calls at a fixed rate, without waiting for earlier calls to finish."""
         clock, total = self._clock, self._plan.scheduled or 0
         began, number = self._began + self._plan.phase / rate, 0
         while number < total and not self._stopped:

@@ -20,9 +20,9 @@ PERCENTILES = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p99.9": 99.9}
 BUSY = 0.95
 """CPU utilization above which the client is considered the bottleneck."""
 LATE_S = 0.001
-"""An open loop has fallen behind its schedule if more than a tenth of the calls started later than this."""
+"""The start delay, in seconds, above which a call is considered late. A warning is shown if over 10% are late."""
 JUDGED_FROM_S = 0.25
-"""Minimum duration of a run for warnings about a busy client or late calls to be meaningful."""
+"""Minimum test duration in seconds. Shorter tests never warn that the client was the bottleneck."""
 _ROWS, _BAR = 10, 40
 _EXAMPLE = 100
 """Maximum number of characters to show from an error message."""
@@ -45,7 +45,7 @@ class BenchReport:
     interrupted: bool
 
     def as_data(self) -> dict[str, Any]:
-        """Return the document that `--json` prints. Latencies are in microseconds."""
+        """Return the report as JSON-compatible data for ``--json``. Latencies are in microseconds."""
         target, plan, results = self.target, self.plan, self.results
         return {
             "target": shown(target.url),
@@ -200,8 +200,9 @@ class BenchReport:
         if not self.results.not_started:
             return ""
         return (
-            f"{self.results.not_started:,} calls were not started, as {self.plan.in_flight:,} were in flight: "
-            "the latencies leave them out, and look better than they are; lower --rate, or raise --in-flight."
+            f"{self.results.not_started:,} calls were not started because {self.plan.in_flight:,} were "
+            "already in flight. The reported latencies exclude these calls and are therefore too low; lower "
+            "--rate, or raise --in-flight."
         )
 
 

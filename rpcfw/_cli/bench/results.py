@@ -9,7 +9,7 @@ from rpcfw._cli.bench.histogram import Histogram
 from rpcfw.errors import RpcError
 
 MAX_ERRORS = 100
-"""Maximum number of distinct errors to count separately. The rest share one entry."""
+"""Maximum number of distinct errors to count separately. Additional errors are grouped under "others"."""
 OTHER_ERRORS = "others"
 
 
@@ -33,10 +33,10 @@ class Results:
 
     Attributes:
         latencies: Latencies of successful calls, in seconds.
-        delays: How late each call of an open loop started, in seconds.
+        delays: Seconds between the scheduled and actual start of each call in a fixed-rate test.
         errors: Failures by error code, or by class name for declared errors.
         items: Number of stream items received.
-        not_started: Number of open loop calls skipped because too many were in flight.
+        not_started: Number of scheduled calls skipped because too many were in flight.
         unfinished: Number of calls still running when the test ended.
         elapsed_s: Time until the last call ended.
         cpu_s: CPU time used by the client.
@@ -65,13 +65,13 @@ class Results:
 
     def fail(self, error: Exception, took_s: float) -> None:
         """Record a call that ended in an error."""
-        name, said = type(error).__name__, str(error)
+        name, message = type(error).__name__, str(error)
         if isinstance(error, RpcError):
-            name, said = error.code.name, error.message
+            name, message = error.code.name, error.message
         failures = self._failures(name)
         failures.count += 1
         failures.total_s += took_s
-        failures.example = failures.example or said
+        failures.example = failures.example or message
 
     def merge(self, other: Results) -> None:
         """Merge in the results of another load generator that ran at the same time."""

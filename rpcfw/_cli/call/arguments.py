@@ -26,7 +26,7 @@ def read_arguments(
     document: str | None = None,
     stdin: bool = False,
 ) -> dict[str, Any]:
-    """Return a call's arguments by name, in wire form. ``key=value`` pairs override values from a JSON document.
+    """Return a call's arguments as a dictionary. ``key=value`` pairs override values from a JSON document.
 
     Args:
         method: The method's schema.
@@ -45,7 +45,7 @@ def read_arguments(
     path = f"{method['name']}({takes})"
     if stdin:
         if document is not None:
-            raise ValueProblem("--args and --stdin both provide the arguments; use only one of them")
+            raise ValueProblem("--args cannot be combined with --stdin")
         document, where = _decoded(sys.stdin.buffer.read(), "stdin"), "stdin"
     else:
         where = "--args"
@@ -55,7 +55,7 @@ def read_arguments(
     named = {} if document is None else _object(document, where)
     if len(typed) == 1 and typed[0].lstrip()[:1] in ("[", "{"):
         if document is not None:
-            raise ValueProblem(f"{where} and {typed[0]!r} both provide the arguments; use only one of them")
+            raise ValueProblem(f"cannot pass arguments both in {where} and as {typed[0]!r}")
         named, typed = _whole(typed[0], list(parameters), path), ()
     found = {
         name: reader.from_json(value, _known(parameters, name, path)["type"], name)
@@ -67,14 +67,16 @@ def read_arguments(
         name = name.strip()
         if not equals:
             fix = _as_pair(pair, [name for name in parameters if name not in seen])
-            raise ValueProblem(f"{pair!r} is not key=value{fix}; the method is {path}")
+            raise ValueProblem(
+                f"invalid argument {pair!r}: expected key=value{fix}; method signature: {path}"
+            )
         if name in seen:
-            raise ValueProblem(f"{name!r} is given twice, the second time as {pair!r}; the method is {path}")
+            raise ValueProblem(f"duplicate argument {name!r} in {pair!r}; method signature: {path}")
         seen.add(name)
         found[name] = reader.from_text(text, _known(parameters, name, path)["type"], name)
     missing = [name for name, parameter in parameters.items() if parameter["required"] and name not in found]
     if missing:
-        raise ValueProblem(f"the argument {missing[0]!r} is missing; the method is {path}")
+        raise ValueProblem(f"missing required argument {missing[0]!r}; method signature: {path}")
     return found
 
 
@@ -84,16 +86,18 @@ def _check_encoding(typed: Sequence[str]) -> None:
         try:
             text.encode()
         except UnicodeEncodeError:
-            raise ValueProblem(f"{text!r} is not UTF-8; set your terminal and locale to UTF-8") from None
+            raise ValueProblem(
+                f"{text!r} is not valid UTF-8; set your terminal and locale to UTF-8"
+            ) from None
 
 
 def _as_pair(word: str, missing: Sequence[str]) -> str:
     """Suggest the ``key=value`` form for an argument that was given without a key."""
     if "://" in word:
-        return "; the server goes before the method, or after -e"
+        return "; specify the server URL before the method name, or use -e URL"
     if word in missing:
-        return f"; write {word}=VALUE"
-    return f"; write {missing[0]}={shlex.quote(word)}" if missing else ""
+        return f"; use {word}=VALUE"
+    return f"; use {missing[0]}={shlex.quote(word)}" if missing else ""
 
 
 def _known(parameters: Mapping[str, Schema], name: str, path: str) -> Schema:
@@ -101,10 +105,10 @@ def _known(parameters: Mapping[str, Schema], name: str, path: str) -> Schema:
         streamed = (
             ""
             if f"{name}: AsyncIterator" not in path
-            else f" beside the stream, whose items are read from stdin, or from a file by {name}=@FILE"
+            else f"; stream items are read from stdin, or from a file with {name}=@FILE"
         )
         hint = suggestion(name, parameters)
-        raise ValueProblem(f"there is no parameter {name!r}{streamed}; the method is {path}{hint}")
+        raise ValueProblem(f"unknown parameter {name!r}{streamed}; method signature: {path}{hint}")
     return parameters[name]
 
 
@@ -112,29 +116,30 @@ def _decoded(data: bytes, where: str) -> str:
     try:
         return text_of(data)
     except TextError as error:
-        raise ValueProblem(f"{where}, {error}") from None
+        raise ValueProblem(f"failed to read {where}: {error}") from None
 
 
 def _object(text: str, where: str) -> dict[str, Any]:
     try:
         value = parse_json(text)
     except TextError as error:
-        raise ValueProblem(f"{where} is not JSON: {error}") from None
+        raise ValueProblem(f"invalid JSON in {where}: {error}") from None
     if not isinstance(value, dict):
-        raise ValueProblem(
-            f'{where} is {text.strip()[:40]!r}; expected a JSON object of named arguments: {{"key": ...}}'
-        )
+        raise ValueProblem(f'{where} must be a JSON object such as {{"key": ...}}, got {text.strip()[:40]!r}')
     return value
 
 
 def _whole(text: str, names: Sequence[str], path: str) -> dict[str, Any]:
-    """Read all arguments from one JSON object, or from a list in the order of the signature."""
+    """Parse a JSON object of keyword arguments, or a JSON list of positional arguments, into a dictionary."""
     try:
         value = parse_json(text)
     except TextError as error:
-        raise ValueProblem(f"{text[:40]!r} is not JSON: {error.reason}; the method is {path}") from None
+        raise ValueProblem(f"invalid JSON {text[:40]!r}: {error.reason}; method signature: {path}") from None
     if isinstance(value, dict):
         return value
     if len(value) > len(names):
-        raise ValueProblem(f"{text[:40]!r} has too many arguments ({len(value)}); the method is {path}")
+        raise ValueProblem(
+            f"too many arguments in {text[:40]!r}: expected at most {len(names)}, got {len(value)}; "
+            f"method signature: {path}"
+        )
     return dict(zip(names, value, strict=False))

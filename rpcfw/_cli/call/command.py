@@ -57,12 +57,13 @@ def call(options: CallOptions) -> None:
 
 
 async def _call(options: CallOptions) -> None:
-    async with TargetServers(options.access, tells=not options.as_json) as servers:
+    async with TargetServers(options.access, show_notices=not options.as_json) as servers:
         service, name = await servers.split(options.method)
         schema = await servers.schema(service)
         if name is None:
             raise CommandError(
-                f"{service} is a service; specify one of its methods: {', '.join(schema['methods'])}",
+                f"{service} is a service, not a method; specify one of its methods: "
+                f"{', '.join(schema['methods'])}",
                 Exit.USAGE,
             )
         method = method_in(schema, name)
@@ -98,7 +99,7 @@ def _arguments(method: Schema, definitions: Mapping[str, Schema], options: CallO
     if stream is not None:
         source, pairs = _input_of(stream, pairs, raw=options.raw_input)
     elif options.raw_input:
-        raise ValueProblem(f"--raw-input requires a method that takes a stream; {method['name']} does not")
+        raise ValueProblem(f"cannot use --raw-input because {method['name']} does not take a stream")
     stdin = options.stdin and (stream is None or source is not None)
     found = read_arguments(method, definitions, pairs, document=options.arguments, stdin=stdin)
     if stream is not None:

@@ -22,12 +22,12 @@ from rpcfw.registry import Registration, Registry
 from rpcfw.transport import Transport
 
 POLL_S = 1.25
-"""Interval between status requests to a server. Servers accept one ping per second."""
+"""Seconds between status requests to a server. Servers accept at most one ping per second."""
 NAMES_S = 5.0
 """Interval between requests for the list of service names."""
 MAX_SERVICES = 1000
 MAX_SERVERS = 1000
-"""Maximum number of servers to query. The rest are omitted."""
+"""Maximum number of registry entries that `rpcfw services` lists."""
 _AT_A_TIME = 32
 _MAX_BACKOFF_S = 0.8
 
@@ -72,15 +72,15 @@ class Entry:
 
     def document(self) -> dict[str, Any]:
         """Return the entry as JSON-compatible data."""
-        said, endpoint = self.registration, self.registration.endpoint
+        registration, endpoint = self.registration, self.registration.endpoint
         return {
-            "service": said.service,
-            "version": said.version,
+            "service": registration.service,
+            "version": registration.version,
             "address": endpoint.address,
             "weight": endpoint.weight,
             "labels": dict(endpoint.labels),
-            "instance": said.instance,
-            "started_at": _instant(said.started_at),
+            "instance": registration.instance,
+            "started_at": _instant(registration.started_at),
             "health": self.health,
             "running": self.running,
             "lag_ms": self.lag_ms,
@@ -171,7 +171,7 @@ async def service_names(registry: Registry, timeout_s: float, where: str) -> lis
         async with asyncio.timeout(timeout_s):
             return sorted(await registry.services())[:MAX_SERVICES]
     except TimeoutError:
-        problem = registry.problem or f"it did not answer within {timeout_s:g} s"
+        problem = registry.problem or f"no response within {timeout_s:g} s"
         raise RpcError(rpcfw.Code.UNAVAILABLE, f"cannot query {where}: {problem}") from None
 
 
@@ -198,7 +198,7 @@ class LiveInventory:
         self._listed: dict[str, frozenset[Registration]] = {}
         self._states: dict[str, ServerState] = {}
         self._following: dict[str, asyncio.Task[None]] = {}
-        self._asking: dict[str, asyncio.Task[None]] = {}
+        self._pollers: dict[str, asyncio.Task[None]] = {}
         self._naming: asyncio.Task[None] | None = None
         self._updated = asyncio.Event()
         self._problem = ""
@@ -210,9 +210,9 @@ class LiveInventory:
 
     @property
     def silent(self) -> bool:
-        """Whether the registry has yet to respond, in which case the list of servers may be incomplete."""
-        unheard = [name for name in self._names if name not in self._listed]
-        return bool(unheard) if self._names else bool(self._problem and not self._listed)
+        """Whether the first response from the registry is still pending, so the list of servers may be incomplete."""
+        pending = [name for name in self._names if name not in self._listed]
+        return bool(pending) if self._names else bool(self._problem and not self._listed)
 
     async def __aenter__(self) -> Self:
         loop = asyncio.get_running_loop()
@@ -225,13 +225,13 @@ class LiveInventory:
                 if error.code is not rpcfw.Code.UNAVAILABLE:
                     raise
                 self._problem = error.message
-            self._naming = loop.create_task(self._look_for_names())
+            self._naming = loop.create_task(self._poll_service_names())
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        tasks = [*self._following.values(), *self._asking.values()]
+        tasks = [*self._following.values(), *self._pollers.values()]
         tasks += [self._naming] if self._naming is not None else []
         for task in tasks:
             task.cancel()
@@ -243,14 +243,14 @@ class LiveInventory:
         while True:
             self._updated.clear()
             listed = in_order(registration for snapshot in self._listed.values() for registration in snapshot)
-            await self._ask_these({one.endpoint.address: one.endpoint for one in listed})
+            await self._update_pollers({one.endpoint.address: one.endpoint for one in listed})
             yield [entry_of(one, self._states.get(one.endpoint.address)) for one in listed]
             until = loop.time() + POLL_S
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(until):
                     await self._updated.wait()
 
-    async def _look_for_names(self) -> None:
+    async def _poll_service_names(self) -> None:
         while True:
             await asyncio.sleep(NAMES_S)
             try:
@@ -274,17 +274,17 @@ class LiveInventory:
                 self._listed[name] = snapshot
                 self._updated.set()
 
-    async def _ask_these(self, endpoints: Mapping[str, Endpoint]) -> None:
+    async def _update_pollers(self, endpoints: Mapping[str, Endpoint]) -> None:
         """Start polling newly listed servers, and stop polling those that were removed."""
-        for address in [address for address in self._asking if address not in endpoints]:
-            self._asking.pop(address).cancel()
+        for address in [address for address in self._pollers if address not in endpoints]:
+            self._pollers.pop(address).cancel()
             self._states.pop(address, None)
             await self._clients.forget(address)
         for address, endpoint in endpoints.items():
-            if address not in self._asking:
-                self._asking[address] = asyncio.get_running_loop().create_task(self._keep_asking(endpoint))
+            if address not in self._pollers:
+                self._pollers[address] = asyncio.get_running_loop().create_task(self._poll_status(endpoint))
 
-    async def _keep_asking(self, endpoint: Endpoint) -> None:
+    async def _poll_status(self, endpoint: Endpoint) -> None:
         address = endpoint.address
         while True:
             before = self._states.get(address)

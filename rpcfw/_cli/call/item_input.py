@@ -56,7 +56,7 @@ class ItemInput:
         """
         file = Path(path).expanduser()
         if not file.exists() or file.is_dir():
-            raise ValueProblem(f"@{path}: no such file; @ must be followed by a file path")
+            raise ValueProblem(f"@{path}: no such file; '@' must be followed by a file path")
         return cls(path, lambda: io.FileIO(file), raw=raw)
 
     def items(self, reader: ValueReader, schema: Schema) -> AsyncIterator[Any]:
@@ -111,12 +111,12 @@ class ItemInput:
         try:
             return reader.from_json(parse_json(line), schema, "item")
         except TextError as error:
-            fix = "write one value per line, text in double quotes"
+            fix = "use one JSON value per line, with strings in double quotes"
             if _is_text(schema):
                 fix = (
                     "if the first line is JSON, every line must be JSON; --raw-input sends each line as text"
                 )
-            message = f"line {number} of {self._name} is not JSON ({error.reason}); {fix}"
+            message = f"invalid JSON on line {number} of {self._name} ({error.reason}); {fix}"
             raise CommandError(message, Exit.USAGE) from None
         except ValueProblem as problem:
             raise CommandError(f"line {number} of {self._name}: {problem}", Exit.USAGE) from None
@@ -146,7 +146,7 @@ class ItemInput:
                             room.acquire()
                             loop.call_soon_threadsafe(parts.put_nowait, (part, None))
                 except (TextError, OSError) as error:
-                    end = CommandError(f"{self._name}, {error}", Exit.USAGE)
+                    end = CommandError(f"failed to read {self._name}: {error}", Exit.USAGE)
                 loop.call_soon_threadsafe(parts.put_nowait, (None, end))
 
         threading.Thread(target=read, name="rpcfw-input", daemon=True).start()

@@ -40,7 +40,7 @@ HEADERS = (
     "NOTE",
 )
 _OPTIONAL_COLUMNS = ("INSTANCE", "UP SINCE", "WEIGHT", "LABELS", "VERSION")
-"""Columns to leave out in a narrow terminal, in this order."""
+"""The table columns that are hidden, in this order, when the terminal is too narrow."""
 _GAP = 3
 _NOTE_WIDTH = 40
 """Width reserved for the NOTE column if it has any content."""
@@ -107,7 +107,7 @@ async def _json_lines(live: LiveInventory, url: str, names: Sequence[str]) -> No
 
 
 async def _on_change(live: LiveInventory, url: str, names: Sequence[str]) -> None:
-    """Reprint the table whenever something other than the load changes. Used if stdout is not a terminal."""
+    """Print the table of services whenever a registration or health status changes. Used for non-terminal output."""
     printed: object = None
     async for entries in live:
         known = [(entry.registration, entry.health, entry.reason) for entry in entries]
@@ -163,19 +163,19 @@ def _table(entries: Sequence[Entry]) -> tuple[list[str], list[list[str]]]:
 
 
 def _row(entry: Entry) -> tuple[str, ...]:
-    said, endpoint = entry.registration, entry.registration.endpoint
+    registration, endpoint = entry.registration, entry.registration.endpoint
     labels = ",".join(f"{name}={value}" for name, value in sorted(endpoint.labels.items()))
     cells = (
-        said.service,
-        said.version,
+        registration.service,
+        registration.version,
         endpoint.address,
         entry.health,
         "-" if entry.running is None else str(entry.running),
         "-" if entry.lag_ms is None else f"{entry.lag_ms:.1f} ms",
         str(endpoint.weight),
         labels or "-",
-        said.instance[:8] or "-",
-        _since(said.started_at),
+        registration.instance[:8] or "-",
+        _since(registration.started_at),
     )
     return (*(_fit(cell, _LONGEST) for cell in cells), _fit(entry.reason, 4 * _LONGEST))
 
@@ -199,10 +199,11 @@ def _nothing(url: str, names: Sequence[str]) -> str:
 
 
 def _named(error: RpcError, url: str) -> Exception:
-    """Turn a registry's UNIMPLEMENTED error into one that asks for service names. Return other errors unchanged."""
+    """Convert a registry's UNIMPLEMENTED error to a usage error. Other errors are returned unchanged."""
     if error.code is not Code.UNIMPLEMENTED:
         return error
     return CommandError(
-        f"{shown(url)} does not list its services; specify them by name: rpcfw services SERVICE --registry URL",
+        f"{shown(url)} does not support listing services; specify the service names: "
+        "rpcfw services SERVICE --registry URL",
         Exit.USAGE,
     )

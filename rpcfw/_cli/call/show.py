@@ -14,10 +14,10 @@ from rpcfw._core.text.printable import as_line
 
 
 def list_services(access: Access, *, as_json: bool, timeout_s: float) -> None:
-    """Print one line per service."""
+    """Print a table of the services that a server or registry provides."""
 
     async def ask() -> list[Schema]:
-        async with TargetServers(access, timeout_s, tells=not as_json) as servers:
+        async with TargetServers(access, timeout_s, show_notices=not as_json) as servers:
             return [
                 {"name": s.name, "version": s.version, "methods": s.methods, "doc": s.doc}
                 for s in await servers.infos()
@@ -35,10 +35,10 @@ def list_services(access: Access, *, as_json: bool, timeout_s: float) -> None:
 
 
 def describe(name: str | None, access: Access, *, as_json: bool, as_schema: bool, timeout_s: float) -> None:
-    """Print one service, one method, or all of the server's services."""
+    """Print the documentation of a service or method, or of all services if `name` is None."""
 
     async def ask() -> tuple[list[Schema], str | None]:
-        async with TargetServers(access, timeout_s, tells=not as_json) as servers:
+        async with TargetServers(access, timeout_s, show_notices=not as_json) as servers:
             if name is None:
                 return [await servers.schema(service.name) for service in await servers.infos()], None
             service, method = await servers.split(name)
@@ -47,7 +47,7 @@ def describe(name: str | None, access: Access, *, as_json: bool, as_schema: bool
     schemas, method = asyncio.run(ask())
     if as_schema and method is not None:
         raise CommandError(
-            f"--schema applies to a whole service, not a method: rpcfw describe {schemas[0]['service']} --schema",
+            f"--schema requires a service, not a method; use `rpcfw describe {schemas[0]['service']} --schema`",
             Exit.USAGE,
         )
     if as_schema:
@@ -64,7 +64,8 @@ def method_in(schema: Schema, name: str) -> Schema:
     if found is None:
         known = ", ".join(schema["methods"])
         raise CommandError(
-            f"{schema['service']} has no method {name!r}; it has {known}{suggestion(name, schema['methods'])}",
+            f"{schema['service']} has no method {name!r}; available methods: "
+            f"{known}{suggestion(name, schema['methods'])}",
             Exit.REFUSED,
         )
     return found

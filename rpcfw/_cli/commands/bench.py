@@ -20,7 +20,7 @@ DEFAULT_SECONDS = 10.0
 DEFAULT_WARM_UP_S = 1.0
 DEFAULT_IN_FLIGHT = 64
 DEFAULT_BOUND = 10_000
-"""Default limit on calls in flight in an open loop. That many calls use about 50 MB."""
+"""Default limit on concurrent calls when ``--rate`` is used. At this limit, the calls use about 50 MB of memory."""
 
 
 @asks_server()

@@ -185,7 +185,8 @@ def describe(  # noqa: PLR0913  # one parameter per option
         place, names = split_url([name, rest])
         if len(names) > 1:
             message = (
-                f"{names[0]!r} is not a URL such as tcp://127.0.0.1:7000; describe one service at a time"
+                f"expected a server URL such as tcp://127.0.0.1:7000, got {names[0]!r}; only one service name "
+                "can be specified"
             )
             raise CommandError(message, Exit.USAGE)
         chosen = names[0] if names else None

@@ -11,7 +11,7 @@ from rpcfw._cli.options import DebugOption
 from rpcfw._cli.output import CommandError, Exit, reporting
 
 DEFAULT_REGISTRY_ENDPOINT = "tcp://127.0.0.1:7400"
-"""Where `rpcfw registry` listens by default."""
+"""The default listening address of `rpcfw registry`."""
 
 
 def run(  # noqa: PLR0913  # one parameter per option
@@ -147,7 +147,8 @@ def run(  # noqa: PLR0913  # one parameter per option
             raise CommandError("--reload cannot be combined with --workers", Exit.USAGE)
         if worker_timeout is not None and not worker_timeout > 0:
             raise CommandError(
-                f"--worker-timeout {worker_timeout:g} must be more than 0 seconds; omit it for no timeout",
+                f"--worker-timeout must be greater than 0, got {worker_timeout:g}; omit the option to disable "
+                "the timeout",
                 Exit.USAGE,
             )
         if worker_timeout is not None and reload:

@@ -26,7 +26,7 @@ app = typer.Typer(
 
 @app.callback()
 def options() -> None:
-    """Do nothing. This callback exists because Typer would otherwise merge the only subcommand, `run`, into `sim`."""
+    """Prevent Typer from merging the only subcommand, `run`, into the `sim` command."""
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)

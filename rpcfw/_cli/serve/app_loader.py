@@ -28,10 +28,10 @@ from rpcfw._server.server import Server
 from rpcfw.errors import InterfaceError
 
 _ANY_PORT = "tcp://127.0.0.1:0"
-"""The endpoint of a server that was created without `listen`."""
+"""The default endpoint of a server, which listens on a free local port."""
 RPCFW = Path(__file__).resolve().parents[2]
 _MACHINERY = ("importlib", "/asyncio/", "uvloop/")
-"""Frames of these files are not part of the user's code."""
+"""Path fragments that identify traceback frames from importlib and the event loop."""
 LIBRARIES = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
 
 
@@ -93,8 +93,8 @@ def _thing_in(module: ModuleType, target: str) -> Any:
             known = ", ".join(
                 name for name, value in vars(module).items() if _is_service_class(value, module)
             )
-            hint = f"; its services are {known}" if known else ""
-            raise CommandError(f"{where} has no {thing!r}{hint}", Exit.USAGE)
+            hint = f"; available services: {known}" if known else ""
+            raise CommandError(f"{where} has no attribute {thing!r}{hint}", Exit.USAGE)
         found = getattr(found, part)
     return found
 
@@ -154,7 +154,8 @@ def _import(target: str) -> ModuleType:
         name = make_importable(where)
     except FileNotFoundError:
         raise CommandError(
-            f"no file {str(Path(where).resolve())!r}; {target!r} is resolved relative to the current directory",
+            f"file not found: {str(Path(where).resolve())!r}; {target!r} is resolved relative to the current "
+            "directory",
             Exit.USAGE,
         ) from None
     try:
@@ -168,13 +169,13 @@ def _import(target: str) -> ModuleType:
                 "specify a module name or a file path"
             )
             raise CommandError(message, Exit.USAGE) from error
-        raise CommandError(f"{where} cannot be imported: {origin_of(error)}") from error
+        raise CommandError(f"failed to import {where}: {origin_of(error)}") from error
     except Exception as error:
-        raise CommandError(f"{where} cannot be imported: {origin_of(error)}") from error
+        raise CommandError(f"failed to import {where}: {origin_of(error)}") from error
     found = Path(module.__file__ or "").resolve()
     if name != where and found not in (Path(where).resolve(), Path(where).resolve() / "__init__.py"):
         raise CommandError(
-            f"{where} cannot be imported: the name {name} conflicts with {found}; rename the file"
+            f"cannot import {where} because the module name {name} conflicts with {found}; rename the file"
         )
     return module
 
@@ -189,9 +190,9 @@ def _served_by(module: ModuleType, where: str) -> Server | list[Any]:
         found = _services_in(module)
         if lost := dropped_settings(module):
             raise CommandError(
-                f"{where} has {lost} that `rpcfw run {where}` would leave out. To keep this setting, "
-                "define `server = rpcfw.serve(...)` at the top level of the module, or specify a function that "
-                f"returns the server, such as {where}:create. To run without the setting, use "
+                f"`rpcfw run {where}` would ignore the {lost} that {where} configures. To keep this setting, "
+                "define `server = rpcfw.serve(...)` at the top level of the module, or specify a function "
+                f"that returns the server, such as {where}:create. To run without the setting, use "
                 f"{where}:{found[0].__name__}",
                 Exit.USAGE,
             )
@@ -204,7 +205,7 @@ def _served_by(module: ModuleType, where: str) -> Server | list[Any]:
         if _is_service_class(value, module) and spec_of(value).name not in names
     ]
     if others:
-        say(f"not served: {', '.join(others)}; {where}:{name} is served, and does not include it")
+        say(f"not served: {', '.join(others)} (not included in the server {where}:{name})")
     return server
 
 
@@ -217,8 +218,8 @@ def _services_in(module: ModuleType) -> list[Any]:
         other = found.setdefault(name, value)
         if other is not value:
             raise CommandError(
-                f"{other.__name__} and {value.__name__} of {module.__name__} both serve {name!r}; "
-                f"choose one of them: {module.__name__}:{value.__name__}",
+                f"{other.__name__} and {value.__name__} in {module.__name__} both implement the service "
+                f"{name!r}; specify one of them, such as {module.__name__}:{value.__name__}",
                 Exit.USAGE,
             )
     if not found:
@@ -246,9 +247,9 @@ def _is_service(value: Any) -> bool:
 
 
 async def _made(factory: Any) -> tuple[Any, bool]:
-    """Call a factory function. Return its result and whether the function was synchronous.
+    """Call a factory function, await the result if necessary, and return ``(result, is_synchronous)``.
 
-    A synchronous function cannot have entered the result as an async context manager.
+    If the factory is synchronous, the caller is responsible for entering any async context manager that it returns.
     """
     try:
         signature_of(factory).bind()
@@ -260,7 +261,10 @@ async def _made(factory: Any) -> tuple[Any, bool]:
         raise CommandError(message, Exit.USAGE) from None
     made = factory()
     if inspect.isasyncgen(made):
-        message = f"{_name(factory)} lacks a decorator: put @contextlib.asynccontextmanager above it"
+        message = (
+            f"{_name(factory)} is an async generator function; decorate it with "
+            "@contextlib.asynccontextmanager"
+        )
         raise CommandError(message, Exit.USAGE)
     if isinstance(made, AbstractContextManager) and not _is_service(made):
         fix = "define it with async def and decorate it with @contextlib.asynccontextmanager"
@@ -272,8 +276,8 @@ def _instance(thing: Any) -> Any:
     if not _is_service(thing):
         shown = _name(thing) if isinstance(thing, type) or callable(thing) else repr(thing)
         raise CommandError(
-            f"{shown} cannot be served; specify a class decorated with @rpcfw.service, an instance of one, "
-            "a list of these, a rpcfw.Server, or a function without parameters that returns one of them",
+            f"{shown} cannot be served; expected a class decorated with @rpcfw.service, a service instance, a "
+            "list of services, an rpcfw.Server, or a factory function that takes no arguments",
             Exit.USAGE,
         )
     if not isinstance(thing, type):

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     import rpcfw
 
-PATIENCE_S = 3.0
+TIMEOUT_S = 3.0
 """Timeout for reading a worker's metrics. A worker that exceeds it is omitted and reported as down."""
 
 
@@ -142,12 +142,12 @@ def _with_worker(labels: dict[str, str], number: str) -> dict[str, str]:
 async def _read(path: Path) -> list[Any] | None:
     """Return the metrics of one worker, or None if the worker does not respond."""
     try:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             reader, writer = await asyncio.open_unix_connection(path)
             try:
-                told: list[Any] = json.loads(await reader.read())
+                families: list[Any] = json.loads(await reader.read())
             finally:
                 writer.close()
-            return told
+            return families
     except (OSError, ValueError):  # TimeoutError is an OSError
         return None

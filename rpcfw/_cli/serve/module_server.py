@@ -32,7 +32,7 @@ def server_of(module: ModuleType) -> tuple[str, Server] | None:
     if len(found) > 1:
         names = [name for name, _ in found.values()]
         raise CommandError(
-            f"{module.__name__} has {len(names)} servers, {' and '.join(names)}; choose one of them: "
+            f"{module.__name__} has {len(names)} servers, {' and '.join(names)}; specify one of them, such as "
             f"{module.__name__}:{names[0]}",
             Exit.USAGE,
         )
@@ -42,7 +42,7 @@ def server_of(module: ModuleType) -> tuple[str, Server] | None:
 def dropped_settings(
     module: ModuleType, kinds: Sequence[str] = ("middleware", "observers", "lifespan")
 ) -> str:
-    """Search a module's source for server settings, such as middleware, that `rpcfw run` would not pick up.
+    """Search a module's source code for server settings, such as middleware, that `rpcfw run` would ignore.
 
     Args:
         module: The imported module.
@@ -94,7 +94,7 @@ def _makes_server(called: ast.expr, module: ModuleType) -> bool:
 
 
 def _given(call: ast.Call, module: ModuleType, kinds: Sequence[str]) -> dict[str, ast.expr]:
-    """Return the keyword arguments named in `kinds` that an AST call node passes, directly or via ``**OPTIONS``."""
+    """Return the server settings, such as ``middleware=``, that an AST call node passes as keyword arguments."""
     given: dict[str, ast.expr] = {}
     for keyword in call.keywords:
         value = keyword.value

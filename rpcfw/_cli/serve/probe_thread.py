@@ -19,7 +19,7 @@ from rpcfw.probes import Check, ServerChecks, probe_pages
 class ProbeThread:
     """A context manager that answers HTTP liveness and readiness requests from a background thread.
 
-    Outside the `checking` context, the process is reported as alive but not ready.
+    Before the server starts and after it stops, the process is reported as alive but not ready.
 
     Args:
         listen: The host and port.

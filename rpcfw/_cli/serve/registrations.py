@@ -50,10 +50,10 @@ class RegistrationOptions:
 
 
 class Registrations:
-    """An async context manager that lists a server in service registries and serves its HTTP health checks.
+    """An async context manager that registers a server for service discovery and serves its health checks.
 
     Enter it before the server starts and exit it after the server stops. Registrations last from the call to `register`
-    until the server starts to drain.
+    until the server begins its graceful shutdown.
 
     Raises:
         CommandError: If an option is invalid.
@@ -90,7 +90,7 @@ class Registrations:
         endpoints = [_parsed(url) for url in listen]
         if self._memberships and not self._options.advertise:
             for endpoint in endpoints:
-                _refuse_wildcard(endpoint)
+                _reject_wildcard(endpoint)
         for url, membership in self._memberships:
             why = membership.refusal(endpoints[0] if endpoints else DEFAULT_ENDPOINT)
             if why:
@@ -132,7 +132,7 @@ class Registrations:
         """
         if self._memberships and not self._options.advertise:
             for endpoint in self._server.endpoints:
-                _refuse_wildcard(endpoint)
+                _reject_wildcard(endpoint)
         entering = (self._stack.enter_async_context(membership) for _, membership in self._memberships)
         for outcome in await asyncio.gather(*entering, return_exceptions=True):
             if isinstance(outcome, asyncio.CancelledError):
@@ -143,7 +143,7 @@ class Registrations:
             if membership.registered.is_set():
                 say(f"registered at {shown(url)}")
             else:
-                say(f"not registered at {shown(url)} yet: it cannot be reached; retrying")
+                say(f"not registered at {shown(url)} yet: the registry is unreachable; retrying")
 
 
 @contextlib.contextmanager
@@ -163,7 +163,7 @@ def labels_of(pairs: Sequence[str]) -> dict[str, str]:
     """Parse ``key=value`` labels. Raises CommandError if a label has a different format."""
     for pair in pairs:
         if not pair.partition("=")[0] or "=" not in pair:
-            raise CommandError(f"--label {pair!r} is not key=value", Exit.USAGE)
+            raise CommandError(f"invalid --label {pair!r}: expected key=value", Exit.USAGE)
     return dict(pair.split("=", 1) for pair in pairs)
 
 
@@ -174,10 +174,10 @@ def _parsed(url: str) -> Endpoint:
         raise CommandError(str(error), Exit.USAGE) from None
 
 
-def _refuse_wildcard(endpoint: Endpoint) -> None:
+def _reject_wildcard(endpoint: Endpoint) -> None:
     if endpoint.host in LOOPBACK and endpoint.scheme in NETWORK_SCHEMES:
         raise CommandError(
-            f"{endpoint.address} is not an address that clients can connect to: set the server's address with "
-            f"--advertise {endpoint.scheme}://HOST:{endpoint.port}",
+            f"cannot register the wildcard address {endpoint.address} because clients cannot connect to it; "
+            f"specify a reachable address with --advertise {endpoint.scheme}://HOST:{endpoint.port}",
             Exit.USAGE,
         )

@@ -82,7 +82,7 @@ def _peers(options: PeerOptions) -> list[str]:
                 raise CommandError(message, Exit.USAGE)
         return []
     if not options.data:
-        message = "--peers needs --data FOLDER, where this member keeps its log"
+        message = "--peers requires --data FOLDER, the directory that stores the replication log"
         raise CommandError(message, Exit.USAGE)
     peers = [_url(text) for text in texts]
     try:
@@ -91,11 +91,12 @@ def _peers(options: PeerOptions) -> list[str]:
         raise CommandError(f"--peers: {error}", Exit.USAGE) from error
     for address, count in counts.items():
         if count > 1:
-            raise CommandError(f"--peers names {address} {count} times; list each member once", Exit.USAGE)
+            raise CommandError(f"--peers contains {address} {count} times; list each member once", Exit.USAGE)
     if len(peers) % 2 == 0:
         spared = len(peers) // 2 - 1
         say(
-            f"note: {len(peers)} peers tolerate {spared} failed, the same as {len(peers) - 1} peers; use an odd number"
+            f"note: {len(peers)} peers tolerate no more failures than {len(peers) - 1} ({spared}); use an odd "
+            "number of peers"
         )
     return peers
 

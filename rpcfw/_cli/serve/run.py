@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 GRACE_S = 10.0
 """Default number of seconds to wait for running calls during shutdown."""
 LATE_S = 7.0
-"""Seconds after the grace period when a worker that is still running is killed."""
+"""Seconds to wait after the shutdown grace period before killing a worker that has not exited."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -75,13 +75,13 @@ OnServing = Callable[[rpcfw.Server, str], None]
 It receives the server and an example command, which is empty if the server has no services.
 """
 ClaimPorts = Callable[[Sequence[Endpoint]], Awaitable[Sequence[str]]]
-"""Reserves the ports of endpoints that several processes will share. Returns the endpoints with their port numbers."""
+"""A callback that reserves listening ports for worker processes and returns the resulting endpoint URLs."""
 
 
 def run(options: RunOptions) -> None:
-    """Serve in this process until it receives a stop signal."""
+    """Run the server in the current process until it receives SIGTERM or SIGINT."""
 
-    def tell(server: rpcfw.Server, hint: str) -> None:
+    def print_hint(server: rpcfw.Server, hint: str) -> None:
         if hint:
             say(*f"call it: {hint}".splitlines())
 
@@ -91,7 +91,7 @@ def run(options: RunOptions) -> None:
             from rpcfw._cli.serve.probe_thread import ProbeThread
 
             probes = stack.enter_context(ProbeThread(options.registration.probes))
-        serve(options, tell, shutdown, probes=probes)
+        serve(options, print_hint, shutdown, probes=probes)
 
 
 def serve(
@@ -130,7 +130,7 @@ def serve(
             raise CommandError(f"{options.target} failed {when}: {origin_of(error)}") from error
         raise
     except asyncio.CancelledError:  # stopped during startup
-        if not shutdown.is_asked:
+        if not shutdown.is_requested:
             raise
     shutdown.end()
 
@@ -199,7 +199,7 @@ async def serve_opened(
                 with probes.checking(registrations.checks()) if probes else contextlib.nullcontext():
                     on_serving(server, _announce(server))
                     await registrations.register()
-                    if claim is None and not shutdown.is_asked:  # a supervisor notifies for its workers
+                    if claim is None and not shutdown.is_requested:  # a supervisor notifies for its workers
                         notify(READY)
                     await server.wait_closed()
                 await shutdown.finished()

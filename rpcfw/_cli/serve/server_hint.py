@@ -15,7 +15,7 @@ from rpcfw.transport import TlsConfig
 from rpcfw.transport.x509 import is_own_root
 
 LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}
-"""Maps each wildcard address to the loopback address that reaches it."""
+"""Maps each wildcard address, such as ``0.0.0.0``, to the corresponding loopback address."""
 
 
 def hint_of(server: Server) -> str:

@@ -20,48 +20,45 @@ from typing import Any, NoReturn, Self
 
 import rpcfw
 from rpcfw._cli.output import say
-from rpcfw._cli.serve.signals import SignalListener, asks_again
+from rpcfw._cli.serve.signals import SignalListener, is_force_request
 from rpcfw._cli.serve.systemd import STOPPING, notify
 from rpcfw._server.lifespan import PATIENCE_S
 
 STUCK_S = 1.0
-"""The minimum time to wait for threads after the server has ended, even if the grace period is over."""
+"""Minimum number of seconds to wait for other threads to finish after the server has stopped."""
 HOOKS_S = 2.0
 """Time limit for `atexit` hooks if the process exits without waiting for its threads."""
 CANCELLED_S = 1.5
-"""Extra time after the grace period for cancelled handlers and other tasks to finish."""
+"""Seconds to wait for cancelled tasks to finish after the shutdown grace period has expired."""
 SUPERVISOR_S = 3.0
-"""How long a worker that receives a signal directly waits for its supervisor to start the drain."""
+"""Seconds that a worker waits for a shutdown command from its supervisor after receiving a signal."""
 OUTPUT_S = 1.0
-"""Time limit for printing the final message, in case the output is no longer being read."""
-_STUCK = (
-    "a handler still blocks its thread after the grace period, or ignores its cancellation, or another thread is "
-    "still running: exiting anyway"
-)
+"""Seconds to wait for the final message to be written before exiting, in case stdout or stderr is blocked."""
+_STUCK = "a handler or background thread is still running after the grace period; exiting anyway"
 _running_hooks = threading.RLock()
-"""Acquired, and never released, by the thread that runs the `atexit` hooks."""
+"""A lock that ensures that only one thread runs the `atexit` hooks. It is never released."""
 
 
 class Shutdown:
     """Coordinates graceful shutdown.
 
-    The first stop request drains the server. The process exits on a second request, or if draining takes too long.
+    The first stop request lets running calls finish. The process exits on a second request, or after a timeout.
 
     Enter this context manager in the main thread before importing user code. SIGTERM and SIGINT are then handled as
     stop requests.
 
     Args:
-        tell: Prints status messages.
+        report: Prints status messages.
         supervised: Whether a supervisor controls the shutdown. Signals may be sent to every process of a service, so a
-            worker waits for its supervisor's order first, and never exits immediately on a signal.
+            worker waits for its supervisor's command first, and never exits immediately on a signal.
     """
 
-    def __init__(self, tell: Callable[[str], None], *, supervised: bool = False) -> None:
-        self._tell = tell
+    def __init__(self, report: Callable[[str], None], *, supervised: bool = False) -> None:
+        self._report = report
         self._supervised = supervised
         self._signals = SignalListener(self._signalled)
-        self._asked_at: float | None = None
-        self._asking = threading.Lock()
+        self._requested_at: float | None = None
+        self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._serving: asyncio.Task[Any] | None = None
         self._server: rpcfw.Server | None = None
@@ -81,30 +78,30 @@ class Shutdown:
         self._signals.__exit__(kind, error, trace)
 
     @property
-    def is_asked(self) -> bool:
+    def is_requested(self) -> bool:
         """Whether the process has been asked to shut down, for example by SIGTERM or Ctrl-C."""
-        return self._asked_at is not None
+        return self._requested_at is not None
 
     def begin(self) -> None:
-        """Make later shutdown requests, such as SIGTERM, cancel the current task so that it can clean up.
+        """Register the current task to be cancelled if a shutdown is requested during startup.
 
-        Before this is called, a stop request exits the process.
+        Until this method is called, a shutdown request exits the process immediately.
         """
-        with self._asking:
+        with self._lock:
             self._loop, self._serving = asyncio.get_running_loop(), asyncio.current_task()
         self._signals.take_over()
 
     def watch(self, server: rpcfw.Server, *, has_lifespan: bool) -> None:
-        """Make later shutdown requests, such as SIGTERM, stop `server` gracefully.
+        """Register the server to be stopped gracefully when a shutdown is requested.
 
         If `has_lifespan` is true, the application's cleanup code runs even on a forced exit.
         """
-        with self._asking:
+        with self._lock:
             self._server, self._has_lifespan = server, has_lifespan
         self._signals.take_over()
 
     def patience_s(self) -> float:
-        """Return the seconds allowed for cleanup: the rest of the shutdown grace period, but at least `PATIENCE_S`."""
+        """Return the timeout for application cleanup: the remaining grace period, but at least `PATIENCE_S` seconds."""
         left_s = 0.0 if self._ends_at is None or self._code else self._ends_at - monotonic()
         return max(left_s, PATIENCE_S)
 
@@ -131,41 +128,44 @@ class Shutdown:
         if self._supervised:
             if not self._is_closed:
                 _after(SUPERVISOR_S, self.drain, number.name)
-        elif self._asked_at is None:
+        elif self._requested_at is None:
             self.drain(number.name)
-        elif asks_again(number, monotonic() - self._asked_at):
-            self._asked_at = monotonic()
-            self._tell(f"{number.name} again: exiting immediately, {self._calls()} aborted")
+        elif is_force_request(number, monotonic() - self._requested_at):
+            self._requested_at = monotonic()
+            self._report(f"{number.name} again: exiting immediately, {self._calls()} aborted")
             self.end_soon(128 + number)
 
     def drain(self, reason: str, grace_s: float | None = None) -> None:
         """Start the server's graceful shutdown, optionally with a shorter timeout, unless it has already started."""
-        with self._asking:
-            if self._asked_at is not None:
+        with self._lock:
+            if self._requested_at is not None:
                 return
-            self._asked_at = monotonic()
+            self._requested_at = monotonic()
             if self._is_closed:
                 return
             if not self._supervised:
                 notify(STOPPING)
             if self._loop is None or self._serving is None:
-                end_now(0, lambda: self._tell(f"{reason}: exiting before the server has started"))
+                end_now(0, lambda: self._report(f"{reason}: exiting before the server has started"))
             server = self._server
         if server is None:
-            self._tell(f"{reason}: exiting before the server has started")
+            self._report(f"{reason}: exiting before the server has started")
             _end_after(CANCELLED_S + PATIENCE_S)
             self._on_loop(self._serving.cancel)
             return
         grace_s = server.grace_s if grace_s is None else min(grace_s, server.grace_s)
-        self._ends_at = self._asked_at + grace_s
+        self._ends_at = self._requested_at + grace_s
         _end_after(grace_s + CANCELLED_S + (PATIENCE_S if self._has_lifespan else 0.0))
-        self._tell(
+        self._report(
             f"{reason}: draining {self._calls()}, for up to {grace_s:g} s; signal again to exit immediately"
         )
         self._on_loop(self._run, server.drain, grace_s)
 
     def end_soon(self, code: int) -> None:
-        """Give the application's cleanup code a moment to run, then exit with `code`. A second call exits at once."""
+        """Force the process to exit with `code`, allowing a short time for application cleanup.
+
+        If this method is called again, the process exits immediately.
+        """
         if self._code or self._is_closed or not self._has_lifespan or self._server is None:
             end_now(code)
         self._code = code
@@ -185,18 +185,18 @@ class Shutdown:
         return f"{running:,} call{'' if running == 1 else 's'}"
 
 
-def end_now(code: int, tell: Callable[[], None] | None = None) -> NoReturn:
+def end_now(code: int, print_message: Callable[[], None] | None = None) -> NoReturn:
     """Exit immediately and kill all child processes.
 
     Args:
         code: The exit code.
-        tell: Prints a final message.
+        print_message: Prints a final message.
     """
     with contextlib.suppress(RuntimeError):  # Python 3.12 cannot start threads while the interpreter exits
         _after(OUTPUT_S, os._exit, code)
     _kill_children()
-    if tell is not None:
-        tell()
+    if print_message is not None:
+        print_message()
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(code)
@@ -222,7 +222,7 @@ def _end_after(delay_s: float) -> None:
 
 
 def _join_threads_within(timeout_s: float, code: int) -> None:
-    """Limit how long the exiting interpreter waits for other threads. Call it in the main thread."""
+    """Set a timeout for joining other threads at interpreter exit. Must be called from the main thread."""
 
     def joined() -> None:
         if _running_hooks.acquire() and threading.current_thread() is threading.main_thread():

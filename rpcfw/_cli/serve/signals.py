@@ -23,8 +23,8 @@ STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 SAME_REQUEST_S = 1.0
 
 
-def asks_again(number: signal.Signals, since_first_s: float) -> bool:
-    """Return whether a repeated SIGTERM or SIGINT is a deliberate request to force an exit, or just a duplicate.
+def is_force_request(number: signal.Signals, since_first_s: float) -> bool:
+    """Return whether a repeated SIGTERM or SIGINT should force the process to exit.
 
     systemd signals every process of a service, and wrappers such as `uv run` forward signals, so one request may arrive
     twice. A second Ctrl-C always counts as a new request.
@@ -53,18 +53,18 @@ def _ignore_stop_signals() -> None:
 
 
 class SignalListener:
-    """A context manager that calls `hear` from a dedicated thread for each stop signal.
+    """A context manager that calls `callback` from a dedicated thread for each stop signal.
 
-    Enter the context in the main thread. While it is active, every stop signal goes to `hear` and has no other effect.
+    Enter the context in the main thread. While it is active, stop signals only invoke `callback`.
     Signal handlers are also installed, because PID 1 in a container ignores signals without a handler. The previous
     handlers are restored in a forked child.
 
     Attributes:
-        hear: The callback, which may be replaced.
+        callback: The callback, which may be replaced.
     """
 
-    def __init__(self, hear: Callable[[signal.Signals], None]) -> None:
-        self.hear = hear
+    def __init__(self, callback: Callable[[signal.Signals], None]) -> None:
+        self.callback = callback
         self._received, self._written = socket.socketpair()
         self._written.setblocking(False)
         self._handlers: dict[signal.Signals, Any] = {}
@@ -105,7 +105,7 @@ class SignalListener:
             os.close(descriptor)
 
     def take_over(self) -> bool:
-        """Restore the signal wakeup descriptor and the signal handlers. Starting an event loop replaces the descriptor.
+        """Reinstall the signal handlers and the wakeup file descriptor, which an event loop may have replaced.
 
         Other signals are still forwarded to the event loop. Call this in the main thread. Returns whether the
         descriptor had been replaced.
@@ -154,4 +154,4 @@ class SignalListener:
                     os.write(self._others[-1], others)
             for number in numbers:
                 if number in STOP_SIGNALS:
-                    self.hear(signal.Signals(number))
+                    self.callback(signal.Signals(number))

@@ -23,7 +23,7 @@ from rpcfw._cli.serve.ports import reserve
 from rpcfw._cli.serve.registrations import RegistrationOptions, Registrations
 from rpcfw._cli.serve.run import GRACE_S, LATE_S, RunOptions
 from rpcfw._cli.serve.shutdown import end_now
-from rpcfw._cli.serve.signals import SignalListener, asks_again
+from rpcfw._cli.serve.signals import SignalListener, is_force_request
 from rpcfw._cli.serve.source_watch import SourceWatch
 from rpcfw._cli.serve.systemd import READY, STOPPING, notify
 from rpcfw._cli.serve.worker_group import WorkerGroup
@@ -35,20 +35,20 @@ from rpcfw.transport import without_overlap
 FIRST_DELAY_S = 0.1
 MAX_DELAY_S = 10.0
 STEADY_S = 30.0
-"""The restart backoff is reset once a worker has run for this long."""
+"""Seconds that a worker must run without crashing before its restart delay is reset."""
 HURRY_S = 5.0
-"""Time for workers to close their resources during a forced shutdown."""
+"""Seconds that workers are given to release their resources during a forced shutdown."""
 MAX_FAILED_STARTS = 5
 """The supervisor exits after this many consecutive failed starts if no worker is serving."""
 MAX_MISSED_HEARTBEATS = 10
 """A worker is considered hung after missing this many consecutive heartbeats.
 
-Heartbeats are counted instead of timed, so a pause of the supervisor itself counts as only one.
+Counting heartbeats instead of measuring time avoids false alarms when the supervisor itself is suspended.
 """
 RENEWAL_S = 1.0
-"""Grace period for running calls during a reload."""
+"""Seconds to wait for running calls to finish when ``--reload`` restarts the server."""
 SIGNALLED_S = 0.5
-"""If a service manager signals all processes, the supervisor gets its signal within this time of a worker."""
+"""Seconds to wait for a stop signal after a worker exits, in case all processes are being stopped together."""
 
 _UNSHARED = ("unix", "udp", "mem")
 
@@ -95,7 +95,7 @@ class Supervisor:
         self._ending = asyncio.Event()
         self._starting = asyncio.Lock()
         self._stopping = asyncio.Event()
-        self._asked_at: float | None = None
+        self._requested_at: float | None = None
         self._group = WorkerGroup()
         group: Any = self._group  # implements the part of Server that `Registrations` uses
         self._registrations = Registrations(group, registration)
@@ -137,7 +137,7 @@ class Supervisor:
                 with contextlib.suppress(RuntimeError):  # the loop is closed, as all workers have ended
                     loop.call_soon_threadsafe(self._signalled, number)
 
-            signals.hear = pass_on
+            signals.callback = pass_on
             signals.take_over()
             keepers = [loop.create_task(self._keep_running(number)) for number in range(1, self._count + 1)]
             others = [loop.create_task(self._kill_overdue()), loop.create_task(self._register(registrations))]
@@ -154,7 +154,7 @@ class Supervisor:
         return self._code
 
     async def _register(self, registrations: Registrations) -> None:
-        """Add the server to the service registries once all workers are ready. Shut down if a registry refuses it."""
+        """Register the server for service discovery once all workers are ready. Shut down if registration fails."""
         await self._all_serve.wait()
         try:
             await registrations.register()
@@ -197,13 +197,13 @@ class Supervisor:
                 return
             crashes = 1 if loop.time() - started_at >= STEADY_S else crashes + 1
             delay_s = min(MAX_DELAY_S, FIRST_DELAY_S * 2 ** (crashes - 1))
-            say(f"{worker} {exit_reason(code)}; a new one starts in {delay_s:g} s")
+            say(f"{worker} {exit_reason(code)}; restarting in {delay_s:g} s")
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(delay_s):
                     await self._ending.wait()
 
     def _restart(self, names: Sequence[str]) -> None:
-        """Restart a worker by shutting it down gracefully. The supervisor then starts a replacement."""
+        """Shut down the workers gracefully after a source file changes, so that the supervisor restarts them."""
         say(f"{', '.join(names)} changed: restarting")
         for worker in self._workers:
             worker.order(Order(drain_s=min(self._grace_s, RENEWAL_S)))
@@ -233,7 +233,7 @@ class Supervisor:
             if isinstance(status, WorkerStatus):
                 break
             if isinstance(status, PortRequest):
-                self._give_ports(worker, status)
+                self._assign_ports(worker, status)
             elif self._watch is not None:
                 self._watch.add(status.files)
         else:
@@ -252,7 +252,7 @@ class Supervisor:
                 self._all_serve.set()
         return True
 
-    def _give_ports(self, worker: WorkerProcess, request: PortRequest) -> None:
+    def _assign_ports(self, worker: WorkerProcess, request: PortRequest) -> None:
         """Reserve the ports that a worker asks to listen on. All workers share the ports from the first request."""
         if not self._options.listen:
             try:
@@ -314,17 +314,17 @@ class Supervisor:
 
     def _signalled(self, number: signal.Signals) -> None:
         now = asyncio.get_running_loop().time()
-        if self._asked_at is None:
-            self._asked_at = now
+        if self._requested_at is None:
+            self._requested_at = now
             if not self._ending.is_set():
                 self._ending.set()
                 notify(STOPPING)
                 draining = f"draining {self._counted()}, up to {self._grace_s:g} s"
                 say(f"{number.name}: {draining}; signal again to exit immediately")
                 self._leaving = asyncio.get_running_loop().create_task(self._leave())
-        elif asks_again(number, now - self._asked_at):
+        elif is_force_request(number, now - self._requested_at):
             say(f"{number.name} again: stopping {self._counted()} immediately")
-            self._asked_at = now
+            self._requested_at = now
             self._stopping.set()
             if self._code:
                 self._kill()
@@ -356,9 +356,9 @@ class Supervisor:
             worker.order(Order(drain_s=grace_s))
 
     def _check_exit(self, worker: WorkerProcess, code: int) -> None:
-        """Check whether a worker exited cleanly at shutdown.
+        """Report a failure if a worker exited abnormally during shutdown.
 
-        Being killed by the stop signal while starting is allowed.
+        Termination by SIGTERM is not a failure, because the worker may still have been starting.
         """
         if code not in (0, -signal.SIGTERM) and not self._code:
             say(f"{worker} {exit_reason(code)} while draining")

@@ -1,6 +1,6 @@
 """A worker process of `rpcfw run --workers N`, connected to its supervisor by a socket.
 
-The worker sends its endpoints, its readiness and its health. The supervisor sends reserved ports and shutdown orders.
+The worker sends its endpoints, its readiness and its health. The supervisor sends reserved ports and shutdown commands.
 If the socket closes, the supervisor has died and the worker shuts down gracefully. Only the supervisor starts this
 module, as ``python -m rpcfw._cli.serve.worker FD OPTIONS``.
 """
@@ -87,7 +87,7 @@ async def _report_changes(link: socket.socket, server: rpcfw.Server, hint: str) 
 
 
 def _follow_orders(link: socket.socket, reserved: Future[Sequence[str]], shutdown: Shutdown) -> None:
-    """Carry out the parent process's commands to listen, shut down or exit. Shut down gracefully if the parent dies."""
+    """Read and execute commands from the supervisor. Shut down gracefully if the supervisor exits."""
     # If the supervisor died before it had read everything, the link is reset instead of closed.
     with contextlib.suppress(OSError), link.makefile("rb") as lines:
         for line in lines:
@@ -95,13 +95,13 @@ def _follow_orders(link: socket.socket, reserved: Future[Sequence[str]], shutdow
             if order.code:
                 shutdown.end_soon(order.code)
             elif order.drain_s is not None:
-                shutdown.drain("told to stop", order.drain_s)
+                shutdown.drain("shutdown requested by the supervisor", order.drain_s)
             else:
                 reserved.set_result(order.listen)
-    if shutdown.is_asked:
+    if shutdown.is_requested:
         return
-    say(f"the supervisor is gone: worker {os.getpid()} is shutting down")
-    shutdown.drain("the supervisor is gone")
+    say(f"the supervisor has exited; worker {os.getpid()} is shutting down")
+    shutdown.drain("the supervisor has exited")
 
 
 if __name__ == "__main__":

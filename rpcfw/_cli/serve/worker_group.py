@@ -93,10 +93,10 @@ class WorkerGroup:
             logger.warning("timed out while deregistering the workers from a registry")
         for outcome in outcomes:
             if isinstance(outcome, Exception):
-                logger.warning("error before draining: %s", outcome)
+                logger.warning("failed to deregister the workers from a registry: %s", outcome)
 
     def _update_health(self) -> None:
         running = [status for number, status in self._statuses.items() if number not in self._hanging]
         for name in self.health.services():
-            well = any(name not in status.unhealthy for status in running)
-            self.health.set(name, Status.SERVING if well else Status.NOT_SERVING)
+            healthy = any(name not in status.unhealthy for status in running)
+            self.health.set(name, Status.SERVING if healthy else Status.NOT_SERVING)

@@ -64,7 +64,7 @@ class Order(_Message):
 
     Attributes:
         listen: Listen on these reserved endpoints.
-        drain_s: Drain within this many seconds.
+        drain_s: Shut down gracefully within this many seconds.
         code: Exit immediately with this code.
     """
 

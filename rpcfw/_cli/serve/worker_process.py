@@ -32,7 +32,7 @@ class WorkerProcess:
 
     @classmethod
     async def start(cls, number: int, options: RunOptions) -> WorkerProcess:
-        """Start a worker in a new interpreter. This temporarily blocks signals, so calls must not overlap."""
+        """Start a worker process. Do not call this method concurrently, because it temporarily blocks signals."""
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
         with theirs, blocked():
@@ -61,7 +61,8 @@ class WorkerProcess:
         return line
 
     def order(self, order: Order) -> None:
-        """Send a command to the worker process. A private socket is used because any program could send a signal."""
+        """Send a command to the worker process over its control socket."""
+        # Signals are not used for commands, because any other program could send one.
         with contextlib.suppress(OSError):  # the worker has ended
             self._link.send(order.to_line())
 
