@@ -143,10 +143,14 @@ async def test_what_does_not_fit_or_is_over_a_limit_is_refused() -> None:
     requests: list[tuple[str, Mapping[str, Any], str]] = [
         ("shop.Orders/got", {}, "UNIMPLEMENTED: there is no method 'shop.Orders/got' here"),
         ("shop.Orders/get", {"with": {"number": "7"}}, "INVALID_ARGUMENT: shop.Orders/get: number"),
-        ("shop.Orders/get", {"metadata": {"x": "y" * 100}}, "RESOURCE_EXHAUSTED: metadata of 105 bytes"),
+        ("shop.Orders/get", {"metadata": {"x": "y" * 100}}, "RESOURCE_EXHAUSTED: the metadata is 105 bytes"),
         ("shop.Orders/get", {"metadata": {"User": "ada"}}, "INVALID_ARGUMENT: metadata name 'User' must be"),
         ("shop.Orders/wait", {}, ""),
-        ("shop.Orders/get", {"with": {"number": 7}}, "RESOURCE_EXHAUSTED: 1 handlers are running"),
+        (
+            "shop.Orders/get",
+            {"with": {"number": 7}},
+            "RESOURCE_EXHAUSTED: the server has reached its limit of 1 concurrent calls",
+        ),
     ]
     async with server, Peer(protocol) as peer:
         for path, options, error in requests:

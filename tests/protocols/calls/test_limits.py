@@ -165,7 +165,7 @@ async def test_a_bomb_in_metadata_is_the_callers_error(opened: Opened) -> None:
         peer.write(peer.request("metadata", {}, metadata=metadata))
         error = await peer.refusal(peer.last_stream)
         assert error.code is Code.INVALID_ARGUMENT
-        assert "metadata cannot be read" in error.message
+        assert "failed to decode the metadata" in error.message
 
 
 async def test_a_bomb_among_items_is_refused(opened: Opened) -> None:
@@ -239,13 +239,13 @@ async def test_endless_metadata_is_refused_with_its_size(opened: Opened, memory:
     peer.write(peer.request("metadata", {}, metadata=big))
     error = await peer.refusal(1)
     assert error.code is Code.RESOURCE_EXHAUSTED
-    assert "metadata of 2" in error.message
+    assert "metadata is 2" in error.message
     assert "exceeds the limit of 16,384" in error.message
     # A length that the body does not hold, and one that says four gigabytes.
     peer.write(frame(REQUEST, END | 0x02, peer.method("metadata"), 9, 0, b"\xff\xff\xff\xff"))
-    assert "metadata of 4,294,967,295 bytes" in (await peer.refusal(9)).message
+    assert "metadata is 4,294,967,295 bytes" in (await peer.refusal(9)).message
     peer.write(frame(REQUEST, END | 0x02, peer.method("metadata"), 11, 0, b"\x10\0\0\0x"))
-    assert "metadata of 16 bytes does not fit" in (await peer.refusal(11)).message
+    assert "truncated metadata: expected 16 bytes" in (await peer.refusal(11)).message
     assert memory() < 5 * MB
 
 
@@ -286,7 +286,7 @@ async def test_large_requests_that_are_refused_give_their_memory_back(opened: Op
 
 async def test_a_large_item_without_memory_for_it_is_refused_by_name(opened: Opened) -> None:
     shop = await opened(max_memory_bytes=1 * MB)
-    with pytest.raises(RpcError, match=r"not enough memory.*of the 1,000,000 bytes") as caught:
+    with pytest.raises(RpcError, match=r"not enough memory.*of 1,000,000 bytes in use") as caught:
         await shop.bystander.upload(b"", _items(2 * MB))
     assert caught.value.code is Code.RESOURCE_EXHAUSTED
     assert await shop.bystander.upload(b"", _items(500_000, 500_000)) == MB
@@ -393,7 +393,7 @@ async def test_a_reset_handler_counts_until_it_has_ended(opened: Opened) -> None
     await shop.service.diary.until("mending", 5)
     assert shop.server.running == 6
     peer.write(peer.request("nothing", {}))
-    assert "6 handlers are running" in (await peer.refusal(6)).message
+    assert "limit of 6 concurrent calls" in (await peer.refusal(6)).message
     shop.service.mending.set()
     await shop.service.diary.until("mended", 5)
 
@@ -444,7 +444,7 @@ async def test_a_client_that_reads_no_replies_is_read_no_more(opened: Opened, me
 RULES = {
     "a second HELLO": (lambda peer: frame(HELLO, 0, 0, 0, MAGIC, b"\x80"), "a second HELLO"),
     "an unknown type": (lambda peer: frame(99, 0, 0, 1, 0), "unknown type"),
-    "a REPLY": (lambda peer: frame(REPLY, END, 0, 1, 0), "a client may not send"),
+    "a REPLY": (lambda peer: frame(REPLY, END, 0, 1, 0), "unexpected frame type received from the client"),
     "a stream in use": (
         lambda peer: frame(REQUEST, END, peer.method("one"), 5, 0, b"\x81\xa4step\xa4wait") * 2,
         "stream 5 is in use",

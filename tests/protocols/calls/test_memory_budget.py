@@ -218,7 +218,7 @@ async def test_a_message_for_which_the_system_has_no_memory_fails_its_call_alone
         await stub.size(bytes(8 * MB))
     assert (caught.value.code, caught.value.executed) == (Code.RESOURCE_EXHAUSTED, False)
     assert "rejected a call from" in caplog.text
-    with pytest.raises(RpcError, match="the client's system is out of memory") as caught:
+    with pytest.raises(RpcError, match="the client host is out of memory") as caught:
         await stub.give(8 * MB)
     assert caught.value.code is Code.RESOURCE_EXHAUSTED
     assert await stub.size(bytes(MB)) == MB
@@ -248,7 +248,9 @@ async def test_items_that_no_handler_takes_are_refused_beyond_the_budget(opened:
     given, errors = await outcomes(peer, range(1, 21))
     assert given == [ITEM_BYTES] * 4
     assert {error.code for error in errors} == {Code.RESOURCE_EXHAUSTED}
-    hold = r"not enough memory for a stream item \(800,024 of 1,000,000 bytes in use\); increase max_memory_bytes"
+    hold = (
+        "not enough memory for a stream item (800,024 of 1,000,000 bytes in use); increase max_memory_bytes"
+    )
     assert hold in errors[0].message
     assert await yard.is_free()
 

@@ -179,7 +179,7 @@ async def test_failures_say_how_a_call_ended() -> None:
     stub = here.connect(server, observers=[near]).stub(Orders)
     with pytest.raises(OutOfStock):
         await stub.buy("tea")
-    with pytest.raises(RpcError, match="does not fit"):
+    with pytest.raises(RpcError, match="does not match the declared type"):
         await stub.bad()
     with pytest.raises(RpcError, match="deadline"):
         await rpcfw.with_options(stub, timeout_s=0.01).wait()
@@ -214,7 +214,7 @@ async def test_what_is_refused_before_there_is_a_call_is_told(here: Place) -> No
     far.refused.clear()
     waiting = asyncio.create_task(client.stub(Orders).wait())
     await until(lambda: server.running)
-    with pytest.raises(RpcError, match="handlers are running"):
+    with pytest.raises(RpcError, match=r"the server has reached its limit of \d+ concurrent calls"):
         await connection.get(1)
     waiting.cancel()
     await until(lambda: not server.running)

@@ -153,7 +153,7 @@ async def test_a_greeting_that_cannot_be_read_is_told_why() -> None:
             "order_id: expected `int`",
         ),
         (request(999, 1), Code.UNIMPLEMENTED, "there is no method"),
-        (request(0, 1), Code.INVALID_ARGUMENT, "the metadata cannot be read"),
+        (request(0, 1), Code.INVALID_ARGUMENT, "failed to decode the metadata"),
         (
             request(0, 1, with_metadata(b"\x81\xa7:method\xa1x", b""), END | METADATA),
             Code.UNIMPLEMENTED,
@@ -167,7 +167,7 @@ async def test_a_greeting_that_cannot_be_read_is_told_why() -> None:
         (
             request(GET, 1, b"\x09\0\0\0", END | METADATA),
             Code.INVALID_ARGUMENT,
-            "metadata of 9 bytes does not fit",
+            "truncated metadata: expected 9 bytes",
         ),
         (
             request(GET, 1, with_metadata(bytes(20_000), ARGUMENTS), END | METADATA),
@@ -409,9 +409,9 @@ async def outcome(task: asyncio.Task[Any]) -> RpcError:
     ("body", "reason"),
     [
         (b"\x01", "the 4-byte length prefix is missing"),
-        (b"\xff\0\0\0", "metadata of 255 bytes does not fit"),
+        (b"\xff\0\0\0", "truncated metadata: expected 255 bytes"),
         (with_metadata(bytes(20_000), b""), "exceeds the limit of 16,384"),
-        (with_metadata(b"\x90", b"\x80"), "the metadata cannot be read"),
+        (with_metadata(b"\x90", b"\x80"), "failed to decode the metadata"),
     ],
 )
 async def test_metadata_of_a_reply_that_cannot_be_read_fails_that_call_alone(
