@@ -50,6 +50,7 @@ from rpcfw.registry import Registration, Registry, open_registry
 from rpcfw.transport import TlsConfig
 
 if TYPE_CHECKING:
+    from rpcfw import http as http
     from rpcfw import naming as naming
     from rpcfw.naming import lookup as lookup
 
@@ -127,10 +128,12 @@ _aliases.install()
 
 
 def __getattr__(name: str) -> Any:
-    """Import `naming` and the module paths of earlier releases on first use."""
-    if name in ("naming", "lookup"):
-        from importlib import import_module
+    """Import `http`, `naming` and the module paths of earlier releases on first use."""
+    from importlib import import_module
 
+    if name == "http":
+        return import_module(f"rpcfw.{name}")
+    if name in ("naming", "lookup"):
         naming = import_module("rpcfw.naming")
         return naming if name == "naming" else naming.lookup
     return _aliases.submodule_getter(__name__)(name)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import copyreg
 import dataclasses
 import enum
+import re
 from typing import Any, Protocol, dataclass_transform
 
 
@@ -167,6 +168,25 @@ class InterfaceError(TypeError):
     """
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class ErrorInfo:
+    """The identifiers of a declared error for callers that do not use rpcfw. See `ServiceError`."""
+
+    reason: str
+    code: Code = Code.UNKNOWN
+    http_status: int | None = None
+
+
+def error_info(error: type[BaseException]) -> ErrorInfo:
+    """Return the reason, code and HTTP status of an exception class that a method declares."""
+    info: ErrorInfo | None = getattr(error, "__rpcfw_error__", None)
+    return info or ErrorInfo(_default_reason(error))
+
+
+def _default_reason(error: type[BaseException]) -> str:
+    return re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", error.__name__).upper()
+
+
 @dataclass_transform(kw_only_default=False, field_specifiers=(dataclasses.field,))
 class ServiceError(CopiedError):
     """Base class for the errors that a service declares. The caller receives the same exception class and fields.
@@ -174,16 +194,42 @@ class ServiceError(CopiedError):
     Subclasses become dataclasses that compare by identity, like other exceptions. Declare them with
     ``@rpcfw.method(raises=[OutOfStock])``. The caller receives an undeclared error as `RpcError`.
 
+    Three class keywords describe the error to HTTP and gRPC callers. `code` is its `Code`, and defaults to UNKNOWN.
+    `reason` is a stable identifier, and defaults to the class name in upper case, such as ``OUT_OF_STOCK``.
+    `http_status` defaults to the status for the code, or to 400 if there is no code. Subclasses inherit `code` and
+    `http_status`.
+
     Example:
         ```python
-        class OutOfStock(rpcfw.ServiceError):
+        class OutOfStock(rpcfw.ServiceError, code=rpcfw.Code.FAILED_PRECONDITION, http_status=409):
             sku: str
             left: int = 0
         ```
     """
 
-    def __init_subclass__(cls, **kwargs: Any) -> None:
+    def __init_subclass__(
+        cls,
+        *,
+        code: Code | None = None,
+        reason: str | None = None,
+        http_status: int | None = None,
+        **kwargs: Any,
+    ) -> None:
         super().__init_subclass__(**kwargs)
+        if code is not None and not isinstance(code, Code):
+            raise InterfaceError(
+                f"{cls.__name__}: code must be an rpcfw.Code, got {code!r}; use http_status= for an HTTP status"
+            )
+        if reason is not None and not (isinstance(reason, str) and re.fullmatch(r"[A-Z][A-Z0-9_]*", reason)):
+            raise InterfaceError(
+                f"{cls.__name__}: reason must be a name such as 'OUT_OF_STOCK', got {reason!r}"
+            )
+        if http_status is not None and not (isinstance(http_status, int) and 400 <= http_status <= 599):
+            raise InterfaceError(f"{cls.__name__}: http_status must be from 400 to 599, got {http_status!r}")
+        base = error_info(cls)
+        status = http_status or (None if code else base.http_status)
+        info = ErrorInfo(reason or _default_reason(cls), code or base.code, status and int(status))
+        setattr(cls, "__rpcfw_error__", info)  # noqa: B010  # an annotation would declare a dataclass field
         dataclasses.dataclass(eq=False)(cls)
 
     def __str__(self) -> str:

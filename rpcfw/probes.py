@@ -11,15 +11,14 @@ import contextlib
 import dataclasses
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Protocol, Self
+from typing import Protocol, Self
+from urllib.parse import parse_qs
 
 from rpcfw._core.endpoint import Endpoint
-from rpcfw._protocols.http.page_server import PageServer
+from rpcfw._protocols.http.exchange import Exchange
+from rpcfw._protocols.http.page_server import Page, PageServer
 from rpcfw.health import Health, Status
 from rpcfw.limiter.lag import LagMeter
-
-if TYPE_CHECKING:
-    from aiohttp import web
 
 MAX_LAG_S = 1.0
 """The event loop lag above which the liveness probe fails. Probes usually time out after one second."""
@@ -145,7 +144,6 @@ class Probes(ServerChecks):
 
     Raises:
         ValueError: `listen` is not a host and port, or `max_lag_s` is not positive.
-        ImportError: aiohttp is not installed.
 
     Example:
         ```python
@@ -200,12 +198,11 @@ def probe_pages(
 ) -> PageServer:
     """Create the HTTP server that answers probe requests by calling the given check functions. For internal use."""
 
-    async def answer(request: web.BaseRequest) -> web.Response:
-        from aiohttp import web
-
+    async def answer(request: Exchange) -> Page:
         checks = await (ready if request.path == "/readyz" else alive)()
-        status, text = _response(request.path[1:], checks, verbose="verbose" in request.query)
-        return web.Response(status=status, text=text)
+        verbose = "verbose" in parse_qs(request.query, keep_blank_values=True)
+        status, text = _response(request.path[1:], checks, verbose=verbose)
+        return Page(text.encode(), status)
 
     return PageServer(listen, dict.fromkeys(("/livez", "/healthz", "/readyz"), answer), what="probes")
 

@@ -109,41 +109,41 @@ class MethodCodec:
 class ErrorCodec:
     """Encodes and decodes a declared error: the fields of a dataclass, or the `args` of any other exception."""
 
-    __slots__ = ("_names", "_plan", "error")
+    __slots__ = ("_names", "error", "plan")
 
     def __init__(self, error: type[Exception]) -> None:
         self.error = error
-        self._plan: Plan | None = None
+        self.plan: ArgumentsPlan | None = None
         self._names: tuple[str, ...] = ()
         if dataclasses.is_dataclass(error):
             hints = class_hints(error)
             fields = [field for field in dataclasses.fields(error) if field.init]
             self._names = tuple(field.name for field in fields)
-            self._plan = plan_of_arguments(
+            self.plan = plan_of_arguments(
                 error.__name__, [(f.name, hints[f.name], _default(f)) for f in fields], REQUIRED, reveal=False
             )
 
     def encode(self, error: Exception) -> bytes:
         """Encode an error. Raises MessageError if a field cannot be serialized."""
-        if self._plan is None:
+        if self.plan is None:
             return encode_value(
                 [arg if isinstance(arg, str | int | float | bool | None) else str(arg) for arg in error.args]
             )
         values = tuple(getattr(error, name) for name in self._names)
         try:
-            encoded = self._plan.encode(values)
+            encoded = self.plan.encode(values)
         except Exception as problem:
-            raise self._plan.encoding_error(problem, values) from problem
+            raise self.plan.encoding_error(problem, values) from problem
         return encoded if isinstance(encoded, bytes) else b"".join(encoded)
 
     def decode(self, data: bytes) -> Exception:
         """Decode an error. Raises MessageError if the fields do not match the class."""
         try:
-            if self._plan is None:
+            if self.plan is None:
                 return self.error(*msgspec.msgpack.decode(data, type=list[str | int | float | bool | None]))
-            return self.error(**dict(zip(self._names, self._plan.decode(data), strict=True)))
+            return self.error(**dict(zip(self._names, self.plan.decode(data), strict=True)))
         except Exception as problem:  # from the decoder, or from the error's own __init__ or __post_init__
-            explained = None if self._plan is None else self._plan.decoding_error(problem, data)
+            explained = None if self.plan is None else self.plan.decoding_error(problem, data)
             raise explained or MessageError(str(problem)) from problem
 
 

@@ -31,9 +31,9 @@ class Drain:
         dispatcher: runs the calls.
         connections: the client connections.
         datagrams: the datagram listeners.
-        protocols: the protocols served in addition to the native one.
 
     Attributes:
+        protocols: the protocols served in addition to the native one.
         before: hooks that run while the server still accepts calls, for example to deregister or transfer leadership.
         cut: set this event to stop waiting immediately.
     """
@@ -43,12 +43,11 @@ class Drain:
         dispatcher: Dispatcher,
         connections: ServerConnections,
         datagrams: Datagrams,
-        protocols: Sequence[ServerProtocol],
     ) -> None:
         self._dispatcher = dispatcher
         self._connections = connections
         self._datagrams = datagrams
-        self._protocols = protocols
+        self.protocols: Sequence[ServerProtocol] = ()
         self.before: list[Callable[[], Awaitable[None]]] = []
         self.cut = asyncio.Event()
 
@@ -103,8 +102,8 @@ class Drain:
             await self._dispatcher.idle()
 
     async def _end_protocols(self, how: Literal["drain", "close"]) -> None:
-        ending = [getattr(protocol, how)() for protocol in self._protocols]
+        ending = [getattr(protocol, how)() for protocol in self.protocols]
         outcomes = await asyncio.gather(*ending, return_exceptions=True)
-        for protocol, outcome in zip(self._protocols, outcomes, strict=True):
+        for protocol, outcome in zip(self.protocols, outcomes, strict=True):
             if isinstance(outcome, Exception):
                 logger.error("%r failed to %s", protocol, how, exc_info=outcome)

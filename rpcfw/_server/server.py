@@ -30,6 +30,7 @@ from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher import Dispatcher, ServerProtocol
 from rpcfw._protocols.dispatcher.gate import Gate
+from rpcfw._protocols.dispatcher.host import BuiltinProtocol, Host
 from rpcfw._protocols.native.busy_poller import BusyPoller
 from rpcfw._protocols.native.datagram import Datagrams, has_transport
 from rpcfw._protocols.native.resources import Resources
@@ -144,14 +145,30 @@ class Server:
         self._codes = methods.codes
         self._dispatcher.methods = methods.by_name
         self._dispatcher.gate = Gate(middleware)
-        self._connections = ServerConnections(
-            self.limits, self._resources, methods.table, self._dispatcher, self._report_load
+        self._host = Host(
+            self._dispatcher,
+            self.limits,
+            self.specs,
+            self.middleware,
+            self.health,
+            self._transports,
+            endpoints=lambda: self._connections.endpoints,
+            native_connections=lambda: len(self._connections),
+        )
+        self._connections: ServerConnections = ServerConnections(
+            self.limits,
+            self._resources,
+            methods.table,
+            self._dispatcher,
+            self._report_load,
+            self._host.connections,
         )
         self._observers: list[Observer] = []
         self._observe(observers)
         self._datagrams = Datagrams(self._dispatcher)
-        self.protocols = tuple(protocols)
-        self._drain = Drain(self._dispatcher, self._connections, self._datagrams, self.protocols)
+        self._drain = Drain(self._dispatcher, self._connections, self._datagrams)
+        self.protocols: tuple[ServerProtocol, ...] = ()
+        self._add_protocols(protocols)
         self._lag = LagMeter(_LAG_INTERVAL_S)
         self._is_started = False
         self._started_at = 0.0
@@ -181,9 +198,9 @@ class Server:
     @property
     def connections(self) -> int:
         """The number of open client connections."""
-        return len(self._connections)
+        return len(self._connections) + len(self._host.connections)
 
-    def reconfigure(
+    def reconfigure(  # independent options
         self,
         *,
         listen: Sequence[str | Endpoint] = (),
@@ -191,6 +208,7 @@ class Server:
         dev: bool = False,
         share_ports: bool = False,
         observers: Sequence[Observer] = (),
+        protocols: Sequence[ServerProtocol] = (),
     ) -> None:
         """Override settings before the server starts. Omitted settings keep their values.
 
@@ -202,18 +220,21 @@ class Server:
             dev: send tracebacks to callers.
             share_ports: allow other processes to listen on the same ports.
             observers: observers to add.
+            protocols: protocols to add.
 
         Raises:
             ValueError: the server is already listening, or has no transport for one of the endpoints.
         """
-        if (listen or share_ports) and self.endpoints:
+        if (listen or share_ports or protocols) and self.endpoints:
             raise ValueError(
                 f"cannot change the endpoints of {self!r} because it is already listening; "
                 "provide a server that has not been started"
             )
         if observers:
             self._observe(observers)
+        self._add_protocols(protocols)
         if share_ports:
+            self._host.shares_ports = True
             for scheme, transport in self._transports.items():
                 if isinstance(transport, TcpTransport | TlsTransport):
                     self._transports[scheme] = transport.sharing_ports()
@@ -223,6 +244,13 @@ class Server:
             self.grace_s = grace_s
         if dev:
             self._dispatcher.dev = True
+
+    def _add_protocols(self, protocols: Sequence[ServerProtocol]) -> None:
+        for protocol in protocols:
+            if isinstance(protocol, BuiltinProtocol):
+                protocol.attach(self._host)
+                self._host.protocols.append(protocol)
+        self.protocols = self._drain.protocols = (*self.protocols, *protocols)
 
     def _observe(self, observers: Sequence[Observer]) -> None:
         self._observers += attached(observers, self)
@@ -287,7 +315,8 @@ class Server:
         try:
             for endpoint in self._listen:
                 if endpoint.scheme in self._transports:
-                    await self._connections.listen(endpoint, self._transports[endpoint.scheme])
+                    accept = self._host.detect(endpoint, self._connections.accept)
+                    await self._connections.listen(endpoint, self._transports[endpoint.scheme], accept)
                 else:
                     await self._datagrams.listen(endpoint)
             for protocol in self.protocols:

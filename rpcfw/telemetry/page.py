@@ -7,17 +7,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import Self
+from urllib.parse import parse_qs
 
 from prometheus_client import REGISTRY, CollectorRegistry
 from prometheus_client.core import Metric
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
-from rpcfw._protocols.http.page_server import PageServer
-
-if TYPE_CHECKING:
-    from aiohttp import web
+from rpcfw._protocols.http.encodings import accepts_gzip, compress
+from rpcfw._protocols.http.exchange import Exchange
+from rpcfw._protocols.http.page_server import Page, PageServer
 
 SCRAPE_S = 15.0
 """Timeout in seconds for one request to the metrics endpoint. Prometheus's default scrape timeout is 10 seconds."""
@@ -38,7 +38,6 @@ class MetricsPage:
 
     Raises:
         ValueError: If `listen` is not a valid host and port.
-        ImportError: If aiohttp is not installed.
 
     Example:
         ```python
@@ -67,20 +66,19 @@ class MetricsPage:
     ) -> None:
         await self._pages.__aexit__(kind, error, trace)
 
-    async def _answer(self, request: web.BaseRequest) -> web.Response:
-        from aiohttp import web
-
+    async def _answer(self, request: Exchange) -> Page:
         registry = self._registry
         # Collect on the event loop for a consistent snapshot. Encoding is slower, so it runs in a thread.
         found = list(await registry() if callable(registry) else registry.collect())
-        wanted = frozenset(request.query.getall("name[]", ()))
+        wanted = frozenset(parse_qs(request.query).get("name[]", ()))
         if wanted:
             found = [chosen for metric in found if (chosen := _only(metric, wanted)) is not None]
-        encode, kind = choose_encoder(request.headers.get("Accept", ""))
+        encode, kind = choose_encoder(request.headers.get("accept", ""))
         text = await asyncio.to_thread(encode, _Found(found))
-        response = web.Response(body=text, headers={"Content-Type": kind})
-        response.enable_compression()
-        return response
+        if not accepts_gzip(request.headers.get("accept-encoding", "")):
+            return Page(text, headers=[("content-type", kind)])
+        body = await asyncio.to_thread(compress, text)
+        return Page(body, headers=[("content-type", kind), ("content-encoding", "gzip")])
 
 
 def _only(metric: Metric, names: frozenset[str]) -> Metric | None:

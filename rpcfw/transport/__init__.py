@@ -6,6 +6,7 @@ Transports only move bytes. Framing is the job of the protocol layer.
 from __future__ import annotations
 
 from rpcfw.transport.certificates import TLS_LABELS, TlsConfig, peer_subject
+from rpcfw.transport.certificates import peer_name as peer_name
 from rpcfw.transport.datagram import (
     MAX_DATAGRAM_BYTES,
     DatagramLink,

@@ -218,6 +218,14 @@ class FollowingContext(ssl.SSLContext):
         return context
 
 
+def peer_name(link: Link) -> str:
+    """Return the peer's address for logging. With TLS it includes the certificate subject."""
+    name = link.get_extra_info("peername")
+    address = f"{name[0]}:{name[1]}" if isinstance(name, tuple) else str(name or "a local peer")
+    subject = peer_subject(link)
+    return f"{address} ({subject})" if subject else address
+
+
 def peer_subject(link: Link) -> str:
     """Return the subject of the peer's verified certificate, such as ``CN=ada,O=shop``.
 

@@ -107,13 +107,15 @@ class _DeeperError(ValueError):
         self.errors = getattr(error.__cause__, "errors", None)
 
 
-def read_deeper(stand_in: type[Deeper], value: Any, hook: Hook) -> Any:
+def read_deeper(stand_in: type[Deeper], value: Any, hook: Hook, *, str_keys: bool = False) -> Any:
     """Validate deeply nested data against a recursive type alias, by expanding the alias further.
 
     Raises ValueError if the data is invalid.
     """
     try:
-        holder: Any = msgspec.convert((value,), _holder(stand_in.declared, hook), dec_hook=hook)
+        holder: Any = msgspec.convert(
+            (value,), _holder(stand_in.declared, hook), dec_hook=hook, str_keys=str_keys
+        )
     except msgspec.ValidationError as error:
         raise _DeeperError(error) from error
     return holder.value
@@ -127,7 +129,7 @@ def _holder(declared: Any, hook: Hook) -> type[msgspec.Struct]:
     return holder
 
 
-def decoder_of(declared: Any, hook: Hook) -> msgspec.msgpack.Decoder[Any]:
+def decoder_of(declared: Any, hook: Hook, decoder: Callable[..., Any] = msgspec.msgpack.Decoder) -> Any:
     """Create a msgspec decoder for a type that may contain aliases, including in the fields of classes."""
     # the Structs for the arguments of different methods often share the types of their fields
     parts = [field.type for field in fields_of(declared)] if sort_of(declared) == "struct" else [declared]
@@ -135,9 +137,9 @@ def decoder_of(declared: Any, hook: Hook) -> msgspec.msgpack.Decoder[Any]:
         with contextlib.suppress(
             TypeError, RecursionError
         ):  # the type contains an unsupported or recursive alias
-            return msgspec.msgpack.Decoder(declared, dec_hook=hook)
+            return decoder(declared, dec_hook=hook)
     with _without_aliases(declared):
-        return msgspec.msgpack.Decoder(expanded(declared), dec_hook=hook)
+        return decoder(expanded(declared), dec_hook=hook)
 
 
 _replacing = threading.Lock()

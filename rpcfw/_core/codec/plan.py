@@ -342,7 +342,8 @@ def _without_values_in_errors(declared: Any, decode: Callable[[Buffer], Any]) ->
 
 
 def _msgspec_decoder(declared: Any, hook: Hook) -> Callable[[Buffer], Any]:
-    return decoder_of(decodable(declared), hook).decode
+    decode: Callable[[Buffer], Any] = decoder_of(decodable(declared), hook).decode
+    return decode
 
 
 def _model_decoder(declared: Any) -> Callable[[Buffer], Any] | None:

@@ -20,7 +20,7 @@ from rpcfw._core.checks.arguments import check_instance, check_objects, shown
 from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.observers.observer import ObservedCall, Observer, RefusedRequest, Side
 from rpcfw._core.text.logs import get_logger
-from rpcfw.errors import Code, RpcError
+from rpcfw.errors import Code, RpcError, error_info
 
 logger = get_logger("rpcfw")
 
@@ -330,4 +330,4 @@ def code_of(error: BaseException) -> Code:
     """Return the status code for a call that ended with this exception."""
     if isinstance(error, RpcError):
         return error.code
-    return Code.CANCELLED if isinstance(error, asyncio.CancelledError) else Code.UNKNOWN
+    return Code.CANCELLED if isinstance(error, asyncio.CancelledError) else error_info(type(error)).code

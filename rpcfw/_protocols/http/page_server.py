@@ -1,32 +1,50 @@
 """`PageServer` serves a few small pages over HTTP, for probes and metrics.
 
-It uses aiohttp. Each connection is closed after one response, so that idle clients do not use up connections.
+Each connection is closed after one response, so that idle clients do not use up connections.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+import dataclasses
+from collections.abc import Awaitable, Callable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import NamedTuple, Self
 from urllib.parse import urlsplit
 
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.text.logs import get_logger
+from rpcfw._protocols.dispatcher.connection_set import ConnectionSet
+from rpcfw._protocols.http.connection import Http1Connection, HttpSettings
+from rpcfw._protocols.http.exchange import Exchange, Headers
 from rpcfw.transport import Listener, TcpTransport
 
-if TYPE_CHECKING:
-    from aiohttp import web
+logger = get_logger("rpcfw")
 
 MAX_CONNECTIONS = 64
-"""The maximum number of connections; further ones are closed at once."""
+"""The maximum number of connections. Further ones receive a 503 response."""
 CONNECTION_S = 5.0
-"""The maximum lifetime of a connection, whether or not the client is active."""
-_SWEEP_S = 1.0
-_MAX_LINE_BYTES = 2048
-_MAX_HEADERS = 64
-_ENDING_S = 1.0
-_HEADERS = {"Cache-Control": "no-cache, no-store", "X-Content-Type-Options": "nosniff"}
+"""The default timeout for receiving a request, and for producing its response."""
+_MAX_HEADER_BYTES = 16 * 1024
+_CLOSE_TIMEOUT_S = 1.0
+
+
+class Page(NamedTuple):
+    """The body, status and headers of an HTTP response."""
+
+    body: bytes
+    status: int = 200
+    headers: Headers = (("content-type", "text/plain; charset=utf-8"),)
+
+
+@dataclasses.dataclass(frozen=True)
+class _Limits:
+    handshake_timeout_s: float
+    stall_s: float
+    max_connections: int = MAX_CONNECTIONS
+    idle_s: float | None = None
+    max_age_s: float | None = None
 
 
 class PageServer:
@@ -36,128 +54,90 @@ class PageServer:
         listen: the host and port. Port 0 selects a free port.
         pages: the handler for each path.
         what: the name of the pages in error messages, such as "probes".
-        connection_s: the maximum lifetime of a connection, in seconds.
+        connection_s: the timeout for receiving a request, and for producing its response, in seconds.
 
     Raises:
         ValueError: `listen` is not a host and a port.
-        ImportError: aiohttp is not installed.
     """
 
     def __init__(
         self,
         listen: str,
-        pages: dict[str, Callable[[web.BaseRequest], Awaitable[web.Response]]],
+        pages: Mapping[str, Callable[[Exchange], Awaitable[Page]]],
         *,
         what: str,
         connection_s: float = CONNECTION_S,
     ) -> None:
-        _need_aiohttp(what)
-        self._listen = _parsed(listen)
+        self._listen = _parse_address(listen)
         self._pages = pages
         self._what = what
-        self._connection_s = connection_s
-        self._web: web.Server | None = None
-        self._sockets: Listener | None = None
-        self._since: dict[web.RequestHandler, float] = {}
-        self._sweeper: asyncio.TimerHandle | None = None
+        self._limits = _Limits(connection_s, connection_s)
+        self._connections = ConnectionSet()
+        self._listener: Listener | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
 
     @property
     def address(self) -> str:
         """The host and port, such as `127.0.0.1:8080`. Once the server is listening, the actual port is used."""
-        endpoint = self._listen if self._sockets is None else self._sockets.endpoint
+        endpoint = self._listen if self._listener is None else self._listener.endpoint
         return endpoint.address.removeprefix("tcp://")
 
     async def __aenter__(self) -> Self:
-        from aiohttp import web
-
-        self._web = web.Server(
-            self._answer,
-            access_log=None,
-            keepalive_timeout=self._connection_s,
-            lingering_time=0.0,
-            max_line_size=_MAX_LINE_BYTES,
-            max_field_size=_MAX_LINE_BYTES,
-            max_headers=_MAX_HEADERS,
+        self._connections = connections = ConnectionSet()
+        settings = HttpSettings(
+            self._handle,
+            connections,
+            self._limits,
+            _MAX_HEADER_BYTES,
+            lambda: MAX_CONNECTIONS - len(connections),
+            keep_alive=False,
         )
         try:
-            accept: Any = self._accept  # a loop accepts protocols of either kind
-            self._sockets = await TcpTransport().listen(self._listen, accept)
+            self._listener = await TcpTransport().listen(self._listen, lambda: Http1Connection(settings))
         except OSError as error:
             message = (error.strerror or str(error)).replace(" tcp://", " ", 1)
             raise OSError(error.errno, f"{self._what} {message}") from error
-        self._sweep()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        assert self._sockets is not None
-        assert self._web is not None
-        if self._sweeper is not None:
-            self._sweeper.cancel()
-        self._sockets.close()
-        try:
-            self._web.pre_shutdown()
-            await self._web.shutdown(_ENDING_S)
-            await self._sockets.wait_closed()
-        finally:
-            self._since.clear()
+        assert self._listener is not None
+        self._listener.close()
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=_CLOSE_TIMEOUT_S)
+        for task in self._tasks:
+            task.cancel()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_CLOSE_TIMEOUT_S):
+                await self._connections.close()
+        await self._listener.wait_closed()
 
-    def _accept(self) -> asyncio.Protocol:
-        assert self._web is not None
-        return self._web() if len(self._web.connections) < MAX_CONNECTIONS else _Rejected()
+    def _handle(self, exchange: Exchange) -> None:
+        task = asyncio.get_running_loop().create_task(self._respond(exchange))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
-    def _sweep(self) -> None:
-        loop = asyncio.get_running_loop()
-        self._close_expired(loop.time())
-        self._sweeper = loop.call_later(_SWEEP_S, self._sweep)
-
-    def _close_expired(self, now: float) -> None:
-        assert self._web is not None
-        self._since = {handler: self._since.get(handler, now) for handler in self._web.connections}
-        for handler, since in self._since.items():
-            if now - since >= self._connection_s:
-                handler.force_close()
-
-    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
-        from aiohttp import web
-
-        if request.path not in self._pages:
-            response = web.Response(
-                status=404,
-                text=f"page not found; available pages: {', '.join(self._pages)}\n",
-                headers=_HEADERS,
-            )
-        elif request.method not in ("GET", "HEAD"):
-            response = web.Response(
-                status=405,
-                text="only GET and HEAD are allowed\n",
-                headers={**_HEADERS, "Allow": "GET, HEAD"},
-            )
+    async def _respond(self, exchange: Exchange) -> None:
+        if exchange.path not in self._pages:
+            page = Page(f"page not found; available pages: {', '.join(self._pages)}\n".encode(), 404)
+        elif exchange.method not in ("GET", "HEAD"):
+            page = Page(b"only GET and HEAD are allowed\n", 405)
+            exchange.extra_headers = [("allow", "GET, HEAD")]
         else:
-            response = await self._pages[request.path](request)
-            response.headers.update(_HEADERS)
-        response.force_close()  # so that no idle client keeps a connection
-        return response
+            try:
+                async with asyncio.timeout(self._limits.stall_s):
+                    page = await self._pages[exchange.path](exchange)
+            except Exception:
+                logger.exception("failed to serve %s", exchange.path)
+                page = Page(b"internal server error\n", 500)
+        exchange.respond(page.status, [*page.headers, ("cache-control", "no-cache, no-store")], page.body)
 
 
-class _Rejected(asyncio.Protocol):
-    """An asyncio protocol that closes a new connection because the connection limit has been reached."""
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        transport.close()
-
-
-def _parsed(listen: str) -> Endpoint:
+def _parse_address(listen: str) -> Endpoint:
     with contextlib.suppress(ValueError):
-        parts = urlsplit(f"tcp://{listen}")
-        if parts.netloc == listen:
+        if urlsplit(f"tcp://{listen}").netloc == listen:
             return Endpoint.parse(f"tcp://{listen}")
-    raise ValueError(f"{listen!r} is not a host and a port: write 127.0.0.1:8080 or [::1]:8080")
-
-
-def _need_aiohttp(what: str) -> None:
-    try:
-        import aiohttp  # noqa: F401  # checked now, so that a missing library is an error at the start
-    except ImportError as error:
-        raise ImportError(f"{what} need aiohttp: pip install 'rpcfw[http]'", name="aiohttp") from error
+    raise ValueError(
+        f"{listen!r} is not a host and a port; use an address such as 127.0.0.1:8080 or [::1]:8080"
+    )

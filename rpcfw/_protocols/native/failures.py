@@ -14,7 +14,7 @@ from rpcfw._core.codec.containers import ContainersError, check_containers
 from rpcfw._core.method_codec import MethodCodec
 from rpcfw._protocols.dispatcher.outcomes import caller_error, unreadable_exception, unsendable
 from rpcfw._protocols.native.wire.frames import pack_error, unpack_error
-from rpcfw.errors import REDIRECT_TO, Code, Origin, Redirect, RpcError
+from rpcfw.errors import REDIRECT_TO, Code, Origin, Redirect, RpcError, error_info
 
 _DECLARED = "declared"
 _FIELDS = "fields"
@@ -34,7 +34,8 @@ def pack_caller_error(codec: MethodCodec, error: Exception) -> bytes:
         if isinstance(error, RpcError):
             return pack_error(error)
         fields = codec.errors[name].encode(error)
-        known = {"code": int(Code.UNKNOWN), "message": f"{name}: {error}", _DECLARED: name, _FIELDS: fields}
+        code = error_info(type(error)).code
+        known = {"code": int(code), "message": f"{name}: {error}", _DECLARED: name, _FIELDS: fields}
         return bytes(msgpack.packb(known))
     except MessageError as problem:
         return pack_error(unsendable(codec, error, problem))

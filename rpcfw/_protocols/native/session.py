@@ -22,9 +22,9 @@ from rpcfw._protocols.native.frame_writer import FrameWriter
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.wire.frames import GOAWAY, HEADER_BYTES, PING, PONG
 from rpcfw._protocols.native.wire.liveness import Liveness, PingGuard, Verdict
-from rpcfw._protocols.native.wire.reader import FrameReader
+from rpcfw._protocols.native.wire.reader import FrameReader, UnexpectedHttp
 from rpcfw.errors import Code, ProtocolError
-from rpcfw.transport import Link, broken, peer_subject
+from rpcfw.transport import Link, broken, peer_name
 
 logger = get_logger("rpcfw")
 
@@ -35,18 +35,15 @@ MAX_PING_S = 60.0
 _WRITE_HIGH_BYTES = 256 * 1024
 _LINGER_S = 5.0
 """How long a closed link may take to flush its buffered data."""
+_HTTP_DISABLED = (
+    b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n"
+    b"This is an rpcfw server, and HTTP is not enabled on this port. To enable it, start the server with\n"
+    b"`rpcfw run --http`, or pass protocols=[rpcfw.http.Http()] to rpcfw.serve().\n"
+)
 
 
 def _unknown(flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
     raise ProtocolError("received a frame of an unknown type")
-
-
-def _name_of(link: Link) -> str:
-    """Return the peer's address for logging. With TLS it includes the certificate subject."""
-    name = link.get_extra_info("peername")
-    address = f"{name[0]}:{name[1]}" if isinstance(name, tuple) else str(name or "a local peer")
-    subject = peer_subject(link)
-    return f"{address} ({subject})" if subject else address
 
 
 class Session(Receiver, asyncio.BufferedProtocol):
@@ -245,7 +242,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.link = transport  # type: ignore[assignment]  # every transport's link is a Link
         self.link.set_write_buffer_limits(high=_WRITE_HIGH_BYTES)
-        self.peer_name = _name_of(self.link)
+        self.peer_name = peer_name(self.link)
         self.peer_certificate = self.link.get_extra_info("peercert") or {}
         pacer = self._resources.pacer
         if self.link.get_extra_info("socket") is None:
@@ -271,6 +268,9 @@ class Session(Receiver, asyncio.BufferedProtocol):
         if reader.error is not None:
             problem = str(reader.error)  # a log record could keep the error, and so this session, alive
             logger.warning("connection with %s: %s", self.peer_name, problem)
+            if isinstance(reader.error, UnexpectedHttp) and not self.closed:
+                self.link.write(_HTTP_DISABLED)
+                self.close(problem)
             self.fail(Code.INVALID_ARGUMENT, problem)
         elif self.writer.congested and self._waits_for_reader:
             self._hold_reading()

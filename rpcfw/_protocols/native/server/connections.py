@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sized
 from typing import Any
 
 from rpcfw._core.endpoint import Endpoint
@@ -14,7 +14,7 @@ from rpcfw._protocols.native.server.connection import ServerConnection
 from rpcfw._protocols.native.server.exchange import MethodTable
 from rpcfw._protocols.native.server.limits import Limits
 from rpcfw.errors import Code
-from rpcfw.transport import Listener, Transport, descriptor_limit, is_among_last
+from rpcfw.transport import Listener, ReceiverFactory, Transport, descriptor_limit, is_among_last
 
 logger = get_logger("rpcfw")
 
@@ -34,6 +34,7 @@ class ServerConnections:
         table: the served methods.
         dispatcher: runs the calls.
         report_load: returns the server's load, which is sent in heartbeat responses.
+        others: the connections of other protocols, which count towards the connection limit.
 
     Attributes:
         leaving: the connections that were asked to close, with the time of the request.
@@ -46,12 +47,14 @@ class ServerConnections:
         table: MethodTable,
         dispatcher: Dispatcher,
         report_load: Callable[[], dict[str, Any]],
+        others: Sized,
     ) -> None:
         self._limits = limits
         self._resources = resources
         self.table = table
         self._dispatcher = dispatcher
         self._report_load = report_load
+        self._others = others
         self._listeners: list[Listener] = []
         self._open: dict[ServerConnection, float] = {}
         self.leaving: dict[ServerConnection, float] = {}
@@ -71,9 +74,9 @@ class ServerConnections:
         """The listening endpoints, with their actual ports."""
         return tuple(listener.endpoint for listener in self._listeners)
 
-    async def listen(self, endpoint: Endpoint, transport: Transport) -> None:
-        """Listen on an additional endpoint."""
-        self._listeners.append(await transport.listen(endpoint, self.accept))
+    async def listen(self, endpoint: Endpoint, transport: Transport, accept: ReceiverFactory) -> None:
+        """Listen on an additional endpoint. `accept` creates the asyncio protocol for each connection."""
+        self._listeners.append(await transport.listen(endpoint, accept))
 
     def hang_up(self) -> None:
         """Stop listening."""
@@ -136,7 +139,7 @@ class ServerConnections:
         self._emptied.clear()
         connection.session.keep_alive(limits.keepalive_s, limits.keepalive_timeout_s)
         sock = connection.session.link.get_extra_info("socket")
-        if len(self._open) > limits.max_connections:
+        if len(self._open) + len(self._others) > limits.max_connections:
             self._refuse(connection, f"has reached its limit of {limits.max_connections:,} connections")
         elif sock is not None and is_among_last(sock.fileno()):
             self._refuse(connection, f"is running out of file descriptors (limit: {descriptor_limit():,})")

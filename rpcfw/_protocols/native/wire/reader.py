@@ -7,6 +7,8 @@ messages, and `budget` tracks memory. Exact-size buffers avoid copies, which wou
 
 from __future__ import annotations
 
+import re
+
 from rpcfw._core.budget import LARGE_BYTES, Budget, EarlyMemory
 from rpcfw._core.speedups import Splitter
 from rpcfw._core.speedups.plain import Header, OnFrame, OnFrames
@@ -54,6 +56,11 @@ _TLS_RECORDS = (b"\x15\x03", b"\x16\x03")
 """The first bytes of a TLS alert and a TLS handshake."""
 _TYPE_PLACE = 4
 """The offset of the frame type in the header."""
+_HTTP_REQUEST = re.compile(rb"[A-Z]{3,7} [/*h]")
+
+
+class UnexpectedHttp(ProtocolError):
+    """Raised when a server receives an HTTP request instead of a handshake."""
 
 
 class FrameReader(Splitter):
@@ -95,6 +102,7 @@ class FrameReader(Splitter):
         self._large: LargeBody | None = None
         self._header: _Header = (0, 0, 0, 0, 0, 0)
         self._greeted = False
+        self._is_server = max_hello_bytes is not None
         self.max_frame_bytes = max_frame_bytes
         self.budget = budget
         self._early = EarlyMemory(budget)
@@ -216,6 +224,10 @@ class FrameReader(Splitter):
             )
         if len(data) < HEADER_BYTES:
             return
+        if self._is_server and _HTTP_REQUEST.match(data):
+            raise UnexpectedHttp(
+                "the peer does not speak rpcfw: it sent an HTTP request, but HTTP is not enabled here"
+            )
         length, kind, _, _, _, extra = HEADER.unpack_from(data)
         if kind != HELLO or extra != MAGIC:
             raise ProtocolError(f"the peer does not speak rpcfw: its first bytes are {data[:16]!r}")

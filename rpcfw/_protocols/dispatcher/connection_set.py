@@ -1,0 +1,109 @@
+"""Tracks the open HTTP and gRPC connections of a server, to enforce their timeouts and close them on shutdown."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import functools
+from typing import Protocol
+
+from rpcfw._core.runtime.notifier import Notifier
+
+_CHECK_INTERVAL_S = 0.25
+_BUSY_CHECK_INTERVAL_S = 1.0
+_FEW_CONNECTIONS = 256
+_BUFFER_BYTES = 64 * 1024
+
+
+class Connection(Protocol):
+    """The interface that `ConnectionSet` requires of a connection."""
+
+    def check_timeouts(self, now: float) -> None:
+        """Close the connection if one of its timeouts has expired. Called at least once a second."""
+
+    def shut_down(self) -> None:
+        """Close the connection as soon as its requests in progress have finished."""
+
+    def close(self) -> None:
+        """Send any buffered data and close the connection."""
+
+    def abort(self) -> None:
+        """Close the connection immediately."""
+
+
+class ConnectionSet:
+    """A set of open connections, with one timer that checks all of their timeouts.
+
+    Attributes:
+        draining: Whether a graceful shutdown has begun.
+    """
+
+    def __init__(self) -> None:
+        self._open: dict[Connection, None] = {}
+        self._changed = Notifier()
+        self._timer: asyncio.TimerHandle | None = None
+        self._closed = False
+        self.draining = False
+
+    def __len__(self) -> int:
+        return len(self._open)
+
+    @functools.cached_property
+    def buffer(self) -> memoryview:
+        """The read buffer that all connections share. A connection must copy the data before it returns."""
+        return memoryview(bytearray(_BUFFER_BYTES))
+
+    def add(self, connection: Connection) -> bool:
+        """Track a new connection. Return False if the server has stopped and the connection must be closed."""
+        if self._closed:
+            return False
+        self._open[connection] = None
+        if self._timer is None:
+            self._schedule()
+        if self.draining:
+            connection.shut_down()
+        return True
+
+    def discard(self, connection: Connection) -> None:
+        """Stop tracking a connection."""
+        self._open.pop(connection, None)
+        if not self._open:
+            self._changed.notify()
+
+    async def drain(self) -> None:
+        """Ask all connections to close after their current requests, and wait until they have closed."""
+        self.draining = True
+        for connection in list(self._open):
+            connection.shut_down()
+        await self._emptied()
+
+    async def close(self) -> None:
+        """Close all connections and wait until their data is sent. If this is cancelled, the data is discarded."""
+        self._closed = True
+        try:
+            for connection in list(self._open):
+                connection.close()
+            await self._emptied()
+        finally:
+            if self._timer is not None:
+                self._timer.cancel()
+            for connection in list(self._open):
+                connection.abort()
+
+    async def _emptied(self) -> None:
+        while self._open:
+            await self._changed.next_change()
+
+    def _schedule(self) -> None:
+        delay_s = _CHECK_INTERVAL_S if len(self._open) < _FEW_CONNECTIONS else _BUSY_CHECK_INTERVAL_S
+        self._timer = asyncio.get_running_loop().call_later(
+            delay_s, self._check, context=contextvars.Context()
+        )
+
+    def _check(self) -> None:
+        self._timer = None
+        if self._open:
+            self._schedule()
+        now = asyncio.get_running_loop().time()
+        for connection in list(self._open):
+            connection.check_timeouts(now)

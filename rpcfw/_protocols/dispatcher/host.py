@@ -1,0 +1,188 @@
+"""The server resources that the HTTP and gRPC protocols use, and protocol detection on a shared port."""
+
+from __future__ import annotations
+
+import abc
+import asyncio
+import dataclasses
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Protocol
+
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.interface import ServiceSpec
+from rpcfw._protocols.dispatcher.connection_set import ConnectionSet
+from rpcfw._protocols.dispatcher.dispatcher import Dispatcher
+from rpcfw.health import Health
+from rpcfw.transport import Transport, is_among_last
+
+_DETECTION_BYTES = 4
+"""The third and fourth bytes of a native handshake are zero, while those of an HTTP request are text."""
+OVERFLOW_CONNECTIONS = 64
+"""The number of connections above the limit that stay open long enough to receive an error response."""
+_SHUTDOWN_WAIT_S = 1.0
+
+
+class TimeLimits(Protocol):
+    """The fields of `rpcfw.Limits` that apply to HTTP connections."""
+
+    @property
+    def max_connections(self) -> int:
+        """The maximum number of open connections."""
+        ...
+
+    @property
+    def handshake_timeout_s(self) -> float:
+        """The time allowed for receiving the headers of a request."""
+        ...
+
+    @property
+    def stall_s(self) -> float:
+        """The time that a request or response body may make no progress."""
+        ...
+
+    @property
+    def idle_s(self) -> float | None:
+        """The time that a connection without requests stays open."""
+        ...
+
+    @property
+    def max_age_s(self) -> float | None:
+        """The age at which a connection is closed after its current request."""
+        ...
+
+
+class BuiltinProtocol(abc.ABC):
+    """The base class of protocols that can share the server's ports."""
+
+    @abc.abstractmethod
+    def attach(self, host: Host) -> None:
+        """Store the server's resources and validate its methods. Called when the server is created."""
+
+    @abc.abstractmethod
+    def accept(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol | None:
+        """Return an asyncio protocol for a connection that starts with `first`, or None if this protocol does not."""
+
+
+@dataclasses.dataclass(eq=False)
+class Host:
+    """The parts of a server that its HTTP and gRPC protocols use.
+
+    Attributes:
+        specs: The user's services.
+        transports: The transport for each URL scheme.
+        endpoints: Returns the endpoints that the server listens on.
+        native_connections: Returns the number of open connections of the native protocol.
+        shares_ports: Whether other worker processes listen on the same ports.
+        protocols: The built-in protocols that are enabled.
+        connections: The open connections that do not use the native protocol.
+    """
+
+    dispatcher: Dispatcher
+    limits: TimeLimits
+    specs: Sequence[ServiceSpec]
+    middleware: Sequence[Any]
+    health: Health
+    transports: Mapping[str, Transport]
+    endpoints: Callable[[], Sequence[Endpoint]]
+    native_connections: Callable[[], int]
+    shares_ports: bool = False
+    protocols: list[BuiltinProtocol] = dataclasses.field(default_factory=list)
+    connections: ConnectionSet = dataclasses.field(default_factory=ConnectionSet)
+
+    @property
+    def free_connections(self) -> int:
+        """The number of further connections that the server accepts. Negative if it is over its limit."""
+        return self.limits.max_connections - len(self.connections) - self.native_connections()
+
+    def detect(
+        self, endpoint: Endpoint, native: Callable[[], asyncio.BufferedProtocol]
+    ) -> Callable[[], asyncio.BufferedProtocol]:
+        """Return a protocol factory for a listener, which selects each connection's protocol by its first bytes."""
+
+        def select(first: bytes) -> asyncio.BufferedProtocol:
+            if first[2:4] != b"\0\0":
+                for protocol in self.protocols:
+                    if (selected := protocol.accept(first, endpoint)) is not None:
+                        return selected
+            return native()
+
+        return (lambda: ProtocolDetector(self, select)) if self.protocols else native
+
+
+class ProtocolDetector(asyncio.BufferedProtocol):
+    """Reads the first bytes of a connection, and then passes the connection to the protocol that `select` returns.
+
+    It forwards all later events, because a custom transport does not have to implement `set_protocol`.
+    """
+
+    def __init__(self, host: Host, select: Callable[[bytes], asyncio.BufferedProtocol]) -> None:
+        self._host = host
+        self._select = select
+        self._selected: asyncio.BufferedProtocol | None = None
+        self._first = b""
+        self._link: Any = None
+        self._expires_at = asyncio.get_running_loop().time() + host.limits.handshake_timeout_s
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._link = transport
+        sock = transport.get_extra_info("socket")
+        is_full = self._host.free_connections <= -OVERFLOW_CONNECTIONS
+        if (
+            not self._host.connections.add(self)
+            or is_full
+            or (sock is not None and is_among_last(sock.fileno()))
+        ):
+            self.close()
+
+    def get_buffer(self, sizehint: int) -> Any:
+        return (
+            self._host.connections.buffer if self._selected is None else self._selected.get_buffer(sizehint)
+        )
+
+    def buffer_updated(self, nbytes: int) -> None:
+        if self._selected is not None:
+            self._selected.buffer_updated(nbytes)
+            return
+        self._first += self._host.connections.buffer[:nbytes]
+        if len(self._first) < _DETECTION_BYTES or self._link.is_closing():
+            return
+        data, self._first = memoryview(self._first), b""
+        self._selected = selected = self._select(bytes(data[:_DETECTION_BYTES]))
+        if hasattr(self._link, "set_protocol"):
+            self._link.set_protocol(selected)
+        self._host.connections.discard(self)
+        selected.connection_made(self._link)
+        while data and not self._link.is_closing():
+            buffer = memoryview(selected.get_buffer(len(data)))
+            size = min(len(buffer), len(data))
+            buffer[:size], data = data[:size], data[size:]
+            buffer.release()
+            selected.buffer_updated(size)
+
+    def eof_received(self) -> bool | None:
+        return self._selected is not None and self._selected.eof_received()
+
+    def pause_writing(self) -> None:
+        if self._selected is not None:
+            self._selected.pause_writing()
+
+    def resume_writing(self) -> None:
+        if self._selected is not None:
+            self._selected.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._host.connections.discard(self)
+        if self._selected is not None:
+            self._selected.connection_lost(exc)
+
+    def check_timeouts(self, now: float) -> None:
+        if now >= self._expires_at:
+            self.close()
+
+    def shut_down(self) -> None:
+        self._expires_at = min(self._expires_at, asyncio.get_running_loop().time() + _SHUTDOWN_WAIT_S)
+
+    def close(self) -> None:
+        self._link.abort()
+
+    abort = close

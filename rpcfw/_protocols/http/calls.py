@@ -1,0 +1,297 @@
+"""`HttpCall` reads the body of a request, passes the call to the dispatcher, and writes the response."""
+
+# pyright: reportGeneralTypeIssues=false
+# Pyright puts the base's keyword-only fields before those of HttpCall, but msgspec puts them last.
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Mapping, Sequence
+from typing import Any, Final
+
+from rpcfw._core.metadata import Metadata
+from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext
+from rpcfw._protocols.dispatcher.result_error import no_stream_error
+from rpcfw._protocols.http.codec import OperationCodec
+from rpcfw._protocols.http.encodings import BINARY, EVENT_STREAM, GzipReader, accepts_gzip, compress
+from rpcfw._protocols.http.errors import HttpError, error_response
+from rpcfw._protocols.http.exchange import Exchange, Headers
+from rpcfw._protocols.http.headers import headers_of
+from rpcfw._protocols.http.operations import is_bytes
+from rpcfw._protocols.http.uploads import JsonLinesUpload, Upload
+from rpcfw.errors import Code, RpcError
+
+LARGE_BYTES: Final = 64 * 1024
+"""Bodies of at least this size count against the server's memory budget."""
+_MIN_GZIP_BYTES: Final = 1024
+_ITEMS_PER_TURN: Final = 64
+_KEEPALIVE_S: Final = 15.0
+"""The interval between comments in an event stream, which stop proxies from closing an idle stream."""
+_STREAM_HEADERS: Final = {"cache-control": "no-cache", "x-accel-buffering": "no"}
+"""These headers stop nginx and other proxies from buffering a stream."""
+
+
+class ExchangeContext(ServerContext, eq=False):
+    """The state of a call that arrived in an HTTP request.
+
+    Attributes:
+        metadata: The encoded metadata of the call.
+    """
+
+    exchange: Exchange
+    dispatcher: Dispatcher
+    metadata: bytes = b""
+
+    @property
+    def peer(self) -> str:
+        """The caller's address."""
+        return self.exchange.peer
+
+    @property
+    def certificate(self) -> Mapping[str, Any]:
+        """The caller's verified certificate, if there is one."""
+        return self.exchange.certificate
+
+    def reject(self, method: ServedMethod | str, error: RpcError) -> None:
+        """Reject the request before its handler starts. `method` is the requested path if there is no such method."""
+        self.exchange.listener, error.executed = None, False
+        self.finish()
+        self.dispatcher.explain(
+            self, method, self.metadata, error, lambda shown: self.fail(None, shown, refused=True)
+        )
+
+    def fail(self, method: ServedMethod | None, error: Exception, /, *, refused: bool) -> None:
+        """Send an error response."""
+        self.exchange.respond(*self._error_response(method, error, refused=refused))
+
+    def _error_response(
+        self, method: ServedMethod | None, error: Exception, *, refused: bool
+    ) -> tuple[int, Headers, bytes]:
+        if isinstance(error, RpcError):
+            error.executed = not refused
+        return error_response(error, None if method is None else method.codec, dev=self.dispatcher.dev)
+
+    async def until_sent(self) -> None:
+        """Wait until a large response has been sent. If the call is cancelled first, close the connection."""
+        try:
+            await self.exchange.drain()
+        except asyncio.CancelledError:
+            self.exchange.abort()
+            raise
+
+    def finish(self) -> None:
+        """Release the memory that the request body held, if the handler never started."""
+        if self.held:
+            self.dispatcher.budget.give(self.held)
+            self.held = 0
+
+
+class HttpCall(ExchangeContext, eq=False, kw_only=True):
+    """A call of an RPC method through an HTTP operation.
+
+    Attributes:
+        path_values: The values of the path parameters.
+        content_type: The media type and charset of the request body.
+        media_type: The media type of the response.
+        is_gzip: Whether the request body is compressed.
+    """
+
+    codec: OperationCodec
+    path_values: Sequence[str]
+    content_type: tuple[str, str]
+    media_type: str
+    timeout_s: float | None
+    is_gzip: bool
+    body: bytes | bytearray = b""
+    upload: Upload | None = None
+    reply_headers: dict[str, str] | None = None
+    keepalive: asyncio.Handle | None = None
+
+    def begin(self) -> None:
+        """Start receiving the request body. If the body is a client stream, also start the handler."""
+        exchange, stream = self.exchange, self.codec.method.spec.stream_parameter
+        exchange.listener = self
+        if stream is None:
+            exchange.resume_body()
+            return
+        exchange.is_upload = True
+        source = exchange, self, self.dispatcher, self.is_gzip
+        if is_bytes(stream.type):
+            self.upload = Upload(*source)
+        else:
+            self.upload = JsonLinesUpload(*source, codec=self.codec, charset=self.content_type[1])
+        self._dispatch()
+
+    # The request
+
+    def on_body(self, data: bytes) -> None:
+        """Buffer a part of the request body, or pass it to the client stream."""
+        if self.upload is not None:
+            self.upload.feed(data)
+            return
+        try:
+            self._append(data)
+        except RpcError as error:
+            self.reject(self.codec.method, error)
+
+    def on_body_end(self) -> None:
+        """Start the handler, or end the client stream."""
+        if self.upload is not None:
+            self.upload.feed_end()
+            return
+        if self.is_gzip and self.body:
+            packed, self.body, reader = bytes(self.body), b"", GzipReader()
+            try:
+                for piece in reader.feed(packed):
+                    self._append(piece)
+                reader.finish()
+            except RpcError as error:
+                self.reject(self.codec.method, error)
+                return
+        self.request_bytes = len(self.body)
+        self._dispatch()
+
+    def on_disconnect(self) -> None:
+        """Cancel the handler, unless the method is one-way."""
+        self.orphaned = True
+        if self.task is False:
+            self.finish()
+        elif not self.codec.method.spec.oneway:
+            self.dispatcher.cancel(self)
+
+    def _append(self, data: bytes) -> None:
+        size, limit = len(self.body) + len(data), self.dispatcher.settings.max_message_bytes
+        if size > limit:
+            raise body_too_large(limit)
+        if size >= LARGE_BYTES and size > self.held:
+            self.dispatcher.hold(self, size - self.held)
+        if not self.body:
+            self.body = data
+        elif isinstance(self.body, bytes):
+            self.body = bytearray(self.body) + data
+        else:
+            self.body += data
+
+    def _dispatch(self) -> None:
+        path = self.codec.method.path
+        self.dispatcher.dispatch(self, path, self._read, timeout_s=self.timeout_s, metadata=self.metadata)
+
+    def _read(self, method: ServedMethod) -> tuple[Any, ...]:
+        body, self.body = bytes(self.body), b""
+        arguments = self.codec.arguments(self.path_values, self.exchange.query, body, self.content_type)
+        return method.codec.with_stream(arguments, self.upload)
+
+    # The response
+
+    def set_reply_metadata(self, metadata: Metadata) -> None:
+        """Add response headers. Once a stream has started, they are sent as trailers."""
+        merged = {**(self.reply_headers or {}), **dict(headers_of(metadata))}
+        size, limit = sum(map(len, (*merged, *merged.values()))), self.dispatcher.settings.max_metadata_bytes
+        if size > limit:
+            raise RpcError(
+                Code.RESOURCE_EXHAUSTED, f"the reply metadata exceeds the limit of {limit:,} bytes"
+            )
+        self.reply_headers = merged
+
+    def reply(self, method: ServedMethod, result: Any, /) -> Awaitable[None] | None:
+        """Send the handler's result or stream."""
+        if method.spec.kind.streams_out:
+            return self._send_stream(method, result)
+        body = self.codec.encode(result, self.media_type)
+        self.sent(len(body))
+        if len(body) >= _MIN_GZIP_BYTES:
+            return self._send_large(body)
+        self._send(body, {"content-type": self.media_type, "vary": "Accept"})
+        return None
+
+    async def _send_large(self, body: bytes) -> None:
+        headers = {"content-type": self.media_type, "vary": "Accept, Accept-Encoding"}
+        if len(body) >= LARGE_BYTES:
+            ExchangeContext.finish(self)  # the handler has returned, so the request no longer counts
+            self.dispatcher.hold(self, len(body))
+        if accepts_gzip(self.exchange.headers.get("accept-encoding", "")):
+            body = compress(body) if len(body) < 4 * LARGE_BYTES else await asyncio.to_thread(compress, body)
+            headers["content-encoding"] = "gzip"
+        self._send(body, headers)
+
+    def _send(self, body: bytes, headers: dict[str, str]) -> None:
+        if self.reply_headers:
+            headers = {**headers, **self.reply_headers, "content-type": self.media_type}
+        self.exchange.respond(self.codec.operation.status, [*headers.items()], body)
+
+    async def _send_stream(self, method: ServedMethod, result: Any) -> None:
+        if not hasattr(result, "__aiter__"):
+            raise no_stream_error(method.codec, method.written, result)
+        exchange, is_events, count = self.exchange, self.media_type == EVENT_STREAM, 0
+        if is_events:  # EventSource reports the stream as open once it has the headers
+            self.keepalive = asyncio.get_running_loop().call_soon(self._keep_alive)
+        try:
+            async for item in result:
+                data = self._frame(item)
+                self._start_stream()
+                if exchange.method == "HEAD":
+                    break
+                exchange.write(data)
+                self.sent(len(data), 1)
+                await exchange.drain()
+                count += 1
+                if not count % _ITEMS_PER_TURN:
+                    await asyncio.sleep(0)
+        finally:
+            if (close := getattr(result, "aclose", None)) is not None:
+                await close()
+        self._start_stream()
+        self._end_stream(b"event: end\ndata: {}\n\n" if is_events else b"")
+
+    def _frame(self, item: Any) -> bytes:
+        if self.media_type != BINARY:
+            template = b"data: %b\n\n" if self.media_type == EVENT_STREAM else b'{"result":%b}\n'
+            return template % self.codec.encode(item)
+        if not isinstance(item, bytes | bytearray | memoryview):
+            self.codec.encode(item)  # raises an error that describes the item
+        return bytes(item)
+
+    def _start_stream(self) -> None:
+        if not self.exchange.started:
+            headers = {"content-type": self.media_type, **_STREAM_HEADERS, **(self.reply_headers or {})}
+            self.reply_headers = None
+            self.exchange.start(self.codec.operation.status, [*headers.items()])
+
+    def _end_stream(self, last: bytes) -> None:
+        self.exchange.write(last)
+        self.exchange.end([*(self.reply_headers or {}).items()])
+
+    def _keep_alive(self) -> None:
+        self._start_stream()
+        self.exchange.write(b":\n\n")
+        self.keepalive = asyncio.get_running_loop().call_later(_KEEPALIVE_S, self._keep_alive)
+
+    def fail(self, method: ServedMethod | None, error: Exception, /, *, refused: bool) -> None:
+        """Send an error response. If a stream has already started, send the error as its last record."""
+        status, headers, body = self._error_response(method, error, refused=refused)
+        if not self.exchange.started:
+            own = {
+                name: value for name, value in (self.reply_headers or {}).items() if name[:8] != "content-"
+            }
+            self.exchange.respond(status, [*{**dict(headers), **own}.items()], body)
+        elif self.media_type == BINARY:
+            self.exchange.abort()
+        else:
+            template = b"event: error\ndata: %b\n\n" if self.media_type == EVENT_STREAM else b'{"error":%b}\n'
+            self._end_stream(template % body)
+
+    def finish(self) -> None:
+        """Release the request body and stop the keepalive timer."""
+        ExchangeContext.finish(self)
+        self.body = b""
+        if self.keepalive is not None:
+            self.keepalive.cancel()
+        if self.upload is not None:
+            self.upload.discard()
+            self.upload = None
+            self.exchange.listener = None
+
+
+def body_too_large(limit: int) -> HttpError:
+    """Return the error for a request body that exceeds `max_message_bytes`."""
+    return HttpError(413, f"the request body exceeds the limit of {limit:,} bytes; send the data as a stream")

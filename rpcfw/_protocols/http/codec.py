@@ -1,0 +1,188 @@
+"""Decodes the arguments of an operation from the URL and the body, and encodes its results."""
+
+from __future__ import annotations
+
+import codecs
+import enum
+import math
+import re
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, Literal, get_args, get_origin
+from urllib.parse import parse_qsl
+
+import msgspec
+
+from rpcfw._core.codec import ArgumentsPlan, MessageError, plan_of, plan_of_arguments
+from rpcfw._core.codec.json_limits import check_json
+from rpcfw._core.codec.json_plan import encode_json, json_decoder, json_encoder
+from rpcfw._core.interface import REQUIRED, Parameter
+from rpcfw._protocols.dispatcher import ServedMethod
+from rpcfw._protocols.dispatcher.result_error import result_error
+from rpcfw._protocols.http.encodings import JSON, MSGPACK, Encoding, as_utf8, text_decoder
+from rpcfw._protocols.http.operations import Operation, form_of, item_type, members_of
+from rpcfw.errors import Code, RpcError
+
+_INTEGER: Final = re.compile(r"[+-]?[0-9]{1,30}")
+_NUMBER: Final = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?")
+_BOOLEANS: Final = {
+    **dict.fromkeys(("true", "1", "yes", "on"), True),
+    **dict.fromkeys(("false", "0", "no", "off"), False),
+}
+_FIELD: Final = re.compile(
+    r"(?:the value|(?P<path>[^\s:\[]+(?:\[[^\]]*\][^\s:\[]*)*)): (?:object missing required field `(?P<missing>.*)`)?"
+)
+
+
+class OperationCodec:
+    """Converts the requests of one operation to arguments, and its results to response bodies.
+
+    Raises:
+        TypeError: A parameter or the result cannot be represented in JSON.
+    """
+
+    def __init__(self, operation: Operation, method: ServedMethod, encodings: Mapping[str, Encoding]) -> None:
+        self.operation = operation
+        self.method = method
+        self._encodings = encodings
+        spec, in_url = method.spec, (*operation.in_path, *operation.in_query)
+        self._body_plan = _plan_of(operation.in_body)
+        self._decode_body = json_decoder(self._body_plan)
+        self._decode_url = json_decoder(_plan_of(in_url)) if in_url else None
+        self._from_text = {parameter.name: _text_reader(parameter) for parameter in in_url}
+        names = [parameter.name for parameter in (*operation.in_body, *in_url)]
+        self._order = [
+            names.index(parameter.name) for parameter in spec.parameters if not parameter.is_stream
+        ]
+        self._encode = json_encoder(spec.result, method.codec.items_out or method.codec.result)
+        stream = spec.stream_parameter
+        self.decode_item = None if stream is None else json_decoder(plan_of(stream.type, reveal=True))
+
+    def arguments(
+        self, path_values: Sequence[str], query: str, body: bytes, content_type: tuple[str, str]
+    ) -> tuple[Any, ...]:
+        """Return the arguments of a request, not including a client stream.
+
+        Raises:
+            RpcError: INVALID_ARGUMENT. The name of the invalid field is in ``details["field"]``.
+        """
+        try:
+            values = self._from_body(body, *content_type)
+            if self._decode_url is None:
+                return values
+            values += self._decode_url(self._url_as_json(path_values, query))
+        except MessageError as error:
+            raise self.invalid(error) from None
+        return tuple(values[index] for index in self._order)
+
+    def invalid(self, error: MessageError, where: str = "") -> RpcError:
+        """Return the error for invalid input, with the path of the invalid field in its details."""
+        found = _FIELD.match(error.summary)
+        field = ".".join(filter(None, found.groups())) if found else ""
+        message = f"{self.method.path}: {where}{str(error).removeprefix('the value: ')}"
+        return RpcError(Code.INVALID_ARGUMENT, message, {"field": field} if field else None)
+
+    def encode(self, value: Any, media_type: str = JSON) -> bytes:
+        """Encode a result or a stream item. Raises RpcError INTERNAL if it does not match its declared type."""
+        method = self.method
+        if media_type in MSGPACK:
+            packed = method.encoded(value)
+            return packed if isinstance(packed, bytes) else b"".join(packed)
+        try:
+            data = self._encode(value)
+        except Exception as error:
+            raise result_error(method.codec, method.written, error, value) from None
+        return data if media_type == JSON else self._encodings[media_type].encode(msgspec.json.decode(data))
+
+    def _from_body(self, body: bytes, media_type: str, charset: str) -> tuple[Any, ...]:
+        operation = self.operation
+        if body and media_type in MSGPACK:
+            if operation.is_whole_body:
+                body = b"\x81" + msgspec.msgpack.encode(operation.in_body[0].name) + body
+            try:
+                return tuple(self._body_plan.decode(body))
+            except Exception as error:
+                raise self._body_plan.decoding_error(error, body) from None
+        if body and media_type != JSON:
+            try:
+                body = encode_json(self._encodings[media_type].decode(body))
+            except Exception as error:
+                raise MessageError(f"the request body is not valid {media_type} ({error})") from None
+        elif charset or body[:1] != b"{":
+            body = as_utf8(body, text_decoder(body, charset)).removeprefix(codecs.BOM_UTF8).strip()
+        if body and operation.is_whole_body:
+            body = encode_json({operation.in_body[0].name: _checked_json(body, "the request body")})
+        elif operation.in_query and not operation.in_body and body not in (b"", b"{}"):
+            example = f"?{operation.in_query[0].name}=..."
+            raise MessageError(
+                f"this route has no request body; pass the arguments in the URL, as in {example}"
+            )
+        values: tuple[Any, ...] = self._decode_body(body or b"{}")
+        return values
+
+    def _url_as_json(self, path_values: Sequence[str], query: str) -> bytes:
+        texts: dict[str, list[str]] = {}
+        try:
+            for name, text in parse_qsl(query, keep_blank_values=True, errors="strict") if query else ():
+                texts.setdefault(name, []).append(text)
+        except ValueError:
+            raise MessageError("the query string is not valid percent-encoded UTF-8") from None
+        for parameter, text in zip(self.operation.in_path, path_values, strict=True):
+            texts[parameter.name] = [text]
+        return encode_json(
+            {name: read(texts[name]) for name, read in self._from_text.items() if name in texts}
+        )
+
+
+def _plan_of(parameters: Sequence[Parameter]) -> ArgumentsPlan:
+    return plan_of_arguments(
+        "arguments", [(each.name, each.type, each.default) for each in parameters], REQUIRED
+    )
+
+
+def _checked_json(data: bytes, name: str) -> msgspec.Raw:
+    """Check that data is exactly one JSON value, so that it is safe to embed in a larger document."""
+    check_json(data, has_models=False)
+    try:
+        return msgspec.json.decode(data, type=msgspec.Raw)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise MessageError(f"{name}: {error}") from None
+
+
+def _text_reader(parameter: Parameter) -> Callable[[list[str]], Any]:
+    """Return a function that converts the occurrences of a parameter in a URL to a JSON value."""
+    name, form = parameter.name, form_of(parameter.type)
+    convert = _converter(item_type(parameter.type) if form == "list" else parameter.type)
+    is_binary = members_of(parameter.type) == [bytes]
+
+    def read(texts: list[str]) -> Any:
+        if form == "list":
+            return list(map(convert, texts))
+        if len(texts) > 1:
+            raise MessageError(f"{name}: expected one value, got {len(texts)}")
+        return convert(texts[0]) if form == "value" or is_binary else _checked_json(texts[0].encode(), name)
+
+    return read
+
+
+def _converter(declared: Any) -> Callable[[str], Any]:
+    """Return a function that parses text as a number or boolean if the type calls for one, and keeps it otherwise."""
+    members = members_of(declared)
+    choices = [value for member in members for value in _choices(member)]
+    classes = {*members, *map(type, choices)}
+
+    def convert(text: str) -> Any:
+        if str in members or text in choices:
+            return text
+        if int in classes and _INTEGER.fullmatch(text):
+            return int(text)
+        if float in classes and _NUMBER.fullmatch(text):
+            return float(text) if math.isfinite(float(text)) else text
+        return _BOOLEANS.get(text.lower(), text) if bool in classes else text
+
+    return convert
+
+
+def _choices(declared: Any) -> Sequence[Any]:
+    if isinstance(declared, type) and issubclass(declared, enum.Enum):
+        return [member.value for member in declared]
+    return get_args(declared) if get_origin(declared) is Literal else ()

@@ -1,0 +1,450 @@
+"""The server side of an HTTP/1.1 connection.
+
+Requests are handled one at a time, in order. This module enforces the timeouts and the limit on pipelining, and
+`request_reader` enforces the size limits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import dataclasses
+import functools
+import http
+import math
+import socket
+import struct
+from collections import deque
+from collections.abc import Callable, Mapping
+from email.utils import formatdate
+from typing import Any, Final
+
+from rpcfw._core.runtime.clock import wall_clock
+from rpcfw._core.runtime.notifier import Notifier
+from rpcfw._core.text.logs import get_logger
+from rpcfw._protocols.dispatcher.connection_set import ConnectionSet
+from rpcfw._protocols.dispatcher.host import OVERFLOW_CONNECTIONS, TimeLimits
+from rpcfw._protocols.http.errors import HttpError, fail_request, send_error
+from rpcfw._protocols.http.exchange import Application, Exchange, Headers
+from rpcfw._protocols.http.request_reader import RequestHead, RequestReader
+from rpcfw.errors import Code, RpcError
+from rpcfw.transport import Link, peer_name, vectored_write
+
+logger = get_logger("rpcfw")
+
+MAX_PIPELINED: Final = 32
+MIN_BODY_RATE: Final = 1024
+"""Each this many bytes of a request body extend the time allowed for it by one second."""
+_READ_AHEAD_BYTES: Final = 64 * 1024
+_WRITE_HIGH_BYTES: Final = 256 * 1024
+_LAST_REQUEST_S: Final = 0.25
+"""During shutdown, how long an idle connection stays open, so that a request that is on its way is not lost."""
+_STATUS_LINES: Final = {
+    status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n" for status in http.HTTPStatus
+}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class HttpSettings:
+    """The settings that the connections of one listener share.
+
+    Attributes:
+        application: Handles the requests.
+        max_header_bytes: The maximum total size of the headers of a request.
+        free_connections: Returns the number of further connections that the server accepts.
+        is_loopback: Whether the listener is bound to a loopback address and does not use TLS.
+        keep_alive: Whether a connection can be used for more than one request.
+    """
+
+    application: Application
+    connections: ConnectionSet
+    limits: TimeLimits
+    max_header_bytes: int
+    free_connections: Callable[[], int]
+    is_loopback: bool = False
+    keep_alive: bool = True
+
+
+class Http1Exchange(Exchange):
+    """A request on an HTTP/1.1 connection, and its response.
+
+    Attributes:
+        early_body: The body data that arrived before it was this request's turn.
+        received: Whether the whole request has been received.
+        finished: Whether the response has ended or the client has disconnected.
+        paused: Whether the listener has stopped reading the body.
+        error: The error to send instead of passing the request to the application.
+    """
+
+    __slots__ = ("_connection", "early_body", "error", "expects_continue", "finished", "is_chunked", "is_streaming",
+                 "keep_alive", "paused", "received")  # fmt: skip
+
+    def __init__(
+        self, connection: Http1Connection, method: str, target: str, headers: dict[str, str]
+    ) -> None:
+        path, _, query = target.partition("?")
+        Exchange.__init__(self, method, path, query, headers)
+        self._connection = connection
+        self.early_body: list[bytes] = []
+        self.error: HttpError | None = None
+        self.keep_alive = self.is_chunked = True
+        self.received = self.finished = self.paused = self.is_streaming = self.expects_continue = False
+
+    @property
+    def peer(self) -> str:
+        return self._connection.peer
+
+    @property
+    def certificate(self) -> Mapping[str, Any]:
+        return self._connection.certificate
+
+    @property
+    def is_loopback(self) -> bool:
+        return self._connection.settings.is_loopback
+
+    def respond(self, status: int, headers: Headers, body: bytes) -> None:
+        if self.finished:
+            return
+        if not self.received:
+            length = self.headers.get("content-length")
+            if self.expects_continue or length is None or int(length) > _READ_AHEAD_BYTES:
+                self.keep_alive = (
+                    self.keep_alive and length is None and "transfer-encoding" not in self.headers
+                )
+        head = self._head(status, headers, "" if status == 204 else f"content-length: {len(body)}\r\n")
+        self._connection.write(head, b"" if self.method == "HEAD" or status == 204 else body)
+        self._connection.finish(self)
+
+    def start(self, status: int, headers: Headers) -> None:
+        if not self.finished:
+            self.resume_body()
+            self.is_streaming = True
+            self.keep_alive = self.keep_alive and self.is_chunked
+            framing = "transfer-encoding: chunked\r\n" if self.is_chunked else ""
+            self._connection.write(self._head(status, headers, framing))
+
+    def write(self, data: bytes) -> None:
+        if data and not self.finished and self.method != "HEAD":
+            self._connection.write(b"%x\r\n%b\r\n" % (len(data), data) if self.is_chunked else data)
+
+    def end(self, trailers: Headers = ()) -> None:
+        if not self.finished:
+            if self.is_chunked and self.method != "HEAD":
+                self._connection.write(f"0\r\n{_lines(trailers)}\r\n".encode())
+            self.keep_alive = self.keep_alive and self.received
+            self._connection.finish(self)
+
+    def abort(self) -> None:
+        if not self.finished:
+            self.keep_alive = False
+            if not self.is_chunked:  # closing the connection normally would mark the end of the body
+                self._connection.abort()
+            self._connection.finish(self)
+
+    async def drain(self) -> None:
+        await self._connection.drain()
+
+    def pause_body(self) -> None:
+        self.paused = True
+        self._connection.update_reading()
+
+    def resume_body(self) -> None:
+        if self.expects_continue and not self.finished:
+            self.expects_continue = False
+            self._connection.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+            self._connection.extend_body_timeout()
+        if self.paused:
+            self.paused = False
+            self._connection.extend_body_timeout()
+            self._connection.update_reading()
+
+    def _head(self, status: int, headers: Headers, framing: str) -> bytes:
+        self.started = True
+        if not self.keep_alive or self._connection.is_ending:
+            self.keep_alive = False
+            framing += "connection: close\r\n"
+        elif not self.is_chunked:
+            framing += "connection: keep-alive\r\n"
+        line = _STATUS_LINES.get(status) or f"HTTP/1.1 {status} \r\n"
+        extra = _lines(self.extra_headers) if self.extra_headers else ""
+        return f"{line}{_common_lines(int(wall_clock()))}{_lines(headers)}{extra}{framing}\r\n".encode()
+
+
+def _lines(headers: Headers) -> str:
+    return "".join([f"{name}: {value}\r\n" for name, value in headers])
+
+
+@functools.lru_cache(maxsize=1)
+def _common_lines(unix_time: int) -> str:
+    return f"date: {formatdate(unix_time, usegmt=True)}\r\nx-content-type-options: nosniff\r\n"
+
+
+class Http1Connection(asyncio.BufferedProtocol):
+    """The server side of an HTTP/1.1 connection.
+
+    Attributes:
+        is_ending: Whether the connection closes after the current response.
+    """
+
+    def __init__(self, settings: HttpSettings) -> None:
+        self.settings = settings
+        self.peer = ""
+        self.certificate: Mapping[str, Any] = {}
+        self.is_ending = not settings.keep_alive
+        self._loop = asyncio.get_running_loop()
+        self._context = contextvars.copy_context()
+        self._link: Link
+        self._reader: RequestReader[Http1Exchange] | None = RequestReader(self, settings.max_header_bytes)
+        self._queue: deque[Http1Exchange] = deque()
+        self._current: Http1Exchange | None = None
+        self._early_bytes = 0
+        self._opened_at = self._active_at = self._loop.time()
+        self._read_by = self._opened_at + settings.limits.handshake_timeout_s
+        self._close_by = math.inf
+        self._unsent = (0, 0.0)
+        self._writable = Notifier()
+        self._write_paused = self._read_paused = self._lost = False
+
+    # asyncio protocol methods
+
+    def connection_made(self, transport: Any) -> None:
+        self._link = transport
+        self.peer = peer_name(transport)
+        self.certificate = transport.get_extra_info("peercert") or {}
+        transport.set_write_buffer_limits(high=_WRITE_HIGH_BYTES)
+        if (
+            not self.settings.connections.add(self)
+            or self.settings.free_connections() < -OVERFLOW_CONNECTIONS
+        ):
+            self.abort()
+        elif self.settings.free_connections() < 0:
+            self._reject(HttpError(503, "the server has too many open connections; try again later"))
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self.settings.connections.buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        if self._reader is None:
+            return
+        try:
+            self._reader.feed(self.settings.connections.buffer[:nbytes].tobytes())
+        except HttpError as error:
+            self._reject(error)
+
+    def eof_received(self) -> bool:
+        return False
+
+    def pause_writing(self) -> None:
+        self._write_paused = True
+        self._unsent = (0, self._loop.time())
+
+    def resume_writing(self) -> None:
+        self._write_paused = False
+        self._writable.notify()
+        self._continue_soon()
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self._lost = True
+        self._reader = None
+        self._queue.clear()
+        self._writable.notify()
+        self.settings.connections.discard(self)
+        self._disconnect()
+
+    # Events from the request reader
+
+    def on_request_begin(self) -> None:
+        self._read_by = min(self._read_by, self._loop.time() + self.settings.limits.handshake_timeout_s)
+
+    def on_request(self, head: RequestHead) -> Http1Exchange:
+        exchange = Http1Exchange(self, head.method, head.target, head.headers)
+        exchange.keep_alive, exchange.is_chunked = head.keep_alive, head.is_http11
+        exchange.expects_continue = (
+            head.is_http11 and head.headers.get("expect", "").lower() == "100-continue"
+        )
+        if self._reader is None:
+            return exchange
+        if len(self._queue) >= MAX_PIPELINED:  # the client must send the unanswered requests again
+            self._queue[-1].keep_alive = False
+            self._reader, self._read_by = None, math.inf
+            return exchange
+        self.extend_body_timeout()
+        if self._current is None and not self._queue and not self._write_paused:
+            self._begin(exchange)
+        else:
+            self._queue.append(exchange)
+        return exchange
+
+    def on_body(self, exchange: Http1Exchange, data: bytes) -> None:
+        if exchange is not self._current:
+            if not exchange.finished and self._reader is not None:
+                exchange.early_body.append(data)
+                self._early_bytes += len(data)
+                self.update_reading()
+        elif exchange.listener is not None:
+            exchange.expects_continue = False
+            latest = self._loop.time() + self.settings.limits.stall_s
+            self._read_by = (
+                latest if exchange.is_upload else min(latest, self._read_by + len(data) / MIN_BODY_RATE)
+            )
+            exchange.listener.on_body(data)
+
+    def on_request_end(self, exchange: Http1Exchange) -> None:
+        exchange.received, exchange.expects_continue = True, False
+        self._read_by = math.inf
+        if exchange.listener is not None:
+            exchange.listener.on_body_end()
+
+    # Methods for exchanges
+
+    def write(self, data: bytes, body: bytes = b"") -> None:
+        if self._lost or self._link.is_closing():
+            return
+        if len(body) < _READ_AHEAD_BYTES:
+            self._link.write(data + body)
+        else:
+            vectored_write(self._link)([data, body])
+
+    async def drain(self) -> None:
+        while self._write_paused and not self._lost:
+            await self._writable.next_change()
+
+    def finish(self, exchange: Http1Exchange) -> None:
+        """Start the next request, or close the connection, after a response has ended."""
+        exchange.finished, exchange.listener, self._current = True, None, None
+        self._active_at = self._loop.time()
+        if not exchange.keep_alive:
+            self._close_after(exchange)
+        elif self._queue or self._read_paused:
+            self._continue_soon()
+
+    def extend_body_timeout(self) -> None:
+        if self._read_by != math.inf:
+            self._read_by = self._loop.time() + self.settings.limits.stall_s
+
+    def update_reading(self) -> None:
+        """Pause or resume reading, depending on how much unprocessed data the connection holds."""
+        pause = (self._current is not None and self._current.paused) or self._early_bytes > _READ_AHEAD_BYTES
+        if pause != self._read_paused and not self._lost and not self._link.is_closing():
+            self._read_paused = pause
+            # Later reads run in the context of `resume_reading`, which must not be that of a handler.
+            self._context.copy().run(self._link.pause_reading if pause else self._link.resume_reading)
+
+    # Methods for the connection set
+
+    def check_timeouts(self, now: float) -> None:
+        limits, current = self.settings.limits, self._current
+        if limits.max_age_s is not None and now - self._opened_at >= limits.max_age_s:
+            self.is_ending = True
+        if now >= self._close_by and not self._link.get_write_buffer_size():
+            self.close()
+        if unsent := self._link.get_write_buffer_size():
+            timeout_s = limits.idle_s if current is not None and current.is_streaming else limits.stall_s
+            if unsent != self._unsent[0]:
+                self._unsent = (unsent, now)
+            elif timeout_s is not None and now - self._unsent[1] >= timeout_s:
+                self.abort()
+            self._active_at = now
+            return
+        self._unsent = (0, now)
+        if self._reader is None:
+            return
+        if self._read_paused or self._queue or (current is not None and current.expects_continue):
+            self.extend_body_timeout()  # the client is waiting for the server
+        elif now >= self._read_by:
+            part = "headers" if self._reader.exchange is None else "body"
+            self._reject(HttpError(408, f"timed out while waiting for the request {part}"))
+        elif current is None and self._read_by == math.inf:
+            idle_s = _LAST_REQUEST_S if self.settings.connections.draining else limits.idle_s
+            if idle_s is not None and now - self._active_at >= idle_s:
+                self.close()
+                if self._link.get_extra_info("ssl_object") is not None:
+                    self._link.abort()  # an idle client does not answer the TLS shutdown
+
+    def shut_down(self) -> None:
+        self.is_ending = True
+
+    def close(self) -> None:
+        self._reader = None
+        if not self._lost and not self._link.is_closing():
+            self._link.close()
+
+    def abort(self) -> None:
+        self._reader = None
+        if not self._lost:
+            if (sock := self._link.get_extra_info("socket")) is not None:
+                with contextlib.suppress(OSError, AttributeError):  # send RST instead of FIN
+                    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            self._link.abort()
+
+    def _begin(self, exchange: Http1Exchange) -> None:
+        """Pass a request to the application, followed by the part of its body that has already arrived."""
+        self._current = exchange
+        try:
+            if exchange.error is not None:
+                send_error(exchange, exchange.error)
+            else:
+                self.settings.application(exchange)
+        except Exception:
+            logger.exception("failed to handle an HTTP request from %s", self.peer)
+            exchange.keep_alive = False
+            send_error(exchange, RpcError(Code.INTERNAL, "internal server error"))
+
+    def _continue_soon(self) -> None:
+        self._loop.call_soon(self._continue, context=self._context)
+
+    def _continue(self) -> None:
+        """Start the next pipelined request, unless the client has stopped reading the responses."""
+        if self._current is None and self._queue and not self._write_paused:
+            exchange = self._queue.popleft()
+            body, exchange.early_body = b"".join(exchange.early_body), []
+            self._early_bytes -= len(body)
+            self._begin(exchange)
+            if body and exchange.listener is not None:
+                exchange.listener.on_body(body)
+            if exchange.received and exchange.listener is not None:
+                exchange.listener.on_body_end()
+        self.update_reading()
+
+    def _reject(self, error: HttpError) -> None:
+        """Stop reading after an invalid request. Earlier requests are answered first, and then the error is sent."""
+        reader, self._reader = self._reader, None
+        if reader is None:
+            return
+        exchange = reader.exchange or Http1Exchange(self, "GET", "/", {})
+        exchange.keep_alive, exchange.error = False, error
+        if exchange.finished:
+            self._close_after(exchange)
+        elif exchange is self._current:
+            fail_request(exchange, error)
+        else:
+            if exchange not in self._queue:
+                self._queue.append(exchange)
+            self._continue_soon()
+
+    def _close_after(self, exchange: Http1Exchange) -> None:
+        """Close the connection after its last response.
+
+        If the client is still sending, its data is discarded for a short time first. Closing a socket that has unread
+        data resets the connection, and the client might never see the response.
+        """
+        is_sending = not exchange.received or bool(self._queue) or self._reader is None
+        self._reader, self._early_bytes = None, 0
+        self._queue.clear()
+        if not is_sending or self._lost or self._link.is_closing():
+            self.close()
+            return
+        self._close_by = self._loop.time() + self.settings.limits.handshake_timeout_s
+        self.update_reading()
+        link: Any = self._link
+        if hasattr(link, "can_write_eof") and link.can_write_eof():
+            with contextlib.suppress(OSError):
+                link.write_eof()
+
+    def _disconnect(self) -> None:
+        exchange, self._current = self._current, None
+        if exchange is not None:
+            listener, exchange.listener, exchange.finished = exchange.listener, None, True
+            if listener is not None:
+                listener.on_disconnect()

@@ -1,0 +1,128 @@
+"""The mapping from error codes to HTTP statuses, and the JSON body of an error response."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+
+from rpcfw._core.codec import MessageError
+from rpcfw._core.codec.json_plan import encode_json
+from rpcfw._core.method_codec import MethodCodec
+from rpcfw._protocols.dispatcher.outcomes import unreadable_exception, unsendable
+from rpcfw._protocols.http.exchange import Exchange, Headers
+from rpcfw.errors import Code, RpcError, error_info
+
+STATUS_OF: Final[Mapping[Code, int]] = {
+    Code.CANCELLED: 499,
+    Code.UNKNOWN: 500,
+    Code.INVALID_ARGUMENT: 400,
+    Code.DEADLINE_EXCEEDED: 504,
+    Code.NOT_FOUND: 404,
+    Code.ALREADY_EXISTS: 409,
+    Code.PERMISSION_DENIED: 403,
+    Code.RESOURCE_EXHAUSTED: 429,
+    Code.FAILED_PRECONDITION: 400,
+    Code.ABORTED: 409,
+    Code.OUT_OF_RANGE: 400,
+    Code.UNIMPLEMENTED: 501,
+    Code.INTERNAL: 500,
+    Code.UNAVAILABLE: 503,
+    Code.DATA_LOSS: 500,
+    Code.UNAUTHENTICATED: 401,
+}
+"""The HTTP status for each error code, as specified for google.rpc.Code."""
+
+_CODE_OF: Final = {
+    403: Code.PERMISSION_DENIED,
+    404: Code.UNIMPLEMENTED,
+    405: Code.UNIMPLEMENTED,
+    408: Code.DEADLINE_EXCEEDED,
+    413: Code.RESOURCE_EXHAUSTED,
+    414: Code.RESOURCE_EXHAUSTED,
+    431: Code.RESOURCE_EXHAUSTED,
+    501: Code.UNIMPLEMENTED,
+    503: Code.UNAVAILABLE,
+}
+JSON_HEADERS: Final[Headers] = (("content-type", "application/json"),)
+
+
+class HttpError(RpcError):
+    """An error in an HTTP request that has a more specific status than its error code implies."""
+
+    def __init__(self, status: int, message: str, headers: Headers = ()) -> None:
+        super().__init__(_CODE_OF.get(status, Code.INVALID_ARGUMENT), message, executed=False)
+        self.status = status
+        self.headers = headers
+
+
+def status_of_declared(error: type[BaseException]) -> int:
+    """Return the HTTP status for a declared error. It is 400 unless the class sets a status or a code."""
+    info = error_info(error)
+    return info.http_status or (400 if info.code is Code.UNKNOWN else STATUS_OF[info.code])
+
+
+def error_response(
+    error: Exception, codec: MethodCodec | None = None, *, dev: bool = False
+) -> tuple[int, Headers, bytes]:
+    """Return the status, headers and JSON body for an `RpcError` or an error that the method of `codec` declares."""
+    if not isinstance(error, RpcError):
+        assert codec is not None
+        try:
+            return status_of_declared(type(error)), JSON_HEADERS, _declared_body(error, codec)
+        except MessageError as problem:
+            error = unsendable(codec, error, problem)
+        except Exception as problem:
+            error = unreadable_exception(codec, error, problem)
+    headers, message, details = [*JSON_HEADERS], error.message, error.details
+    if error.code is Code.UNKNOWN and not dev:  # the message names the exception's class
+        message, details = "internal server error", {}
+    elif dev and error.remote_traceback:
+        details = {**details, "traceback": error.remote_traceback}
+    if error.code is Code.UNAUTHENTICATED:
+        headers.append(("www-authenticate", "Bearer"))
+    if error.executed is False:
+        headers.append(("rpcfw-executed", "false"))
+    wait_s = details.get("retry_after_s")
+    if isinstance(wait_s, int | float) and 0 <= wait_s < math.inf:
+        headers.append(("retry-after", str(math.ceil(wait_s))))
+    try:
+        body = _body(error.code, error.code.name, message, details)
+    except Exception:
+        body = _body(error.code, error.code.name, f"{message} (the details cannot be serialized)", {})
+    if isinstance(error, HttpError):
+        return error.status, [*headers, *error.headers], body
+    return STATUS_OF[error.code], headers, body
+
+
+def send_error(exchange: Exchange, error: RpcError) -> None:
+    """Respond to a request with an error."""
+    exchange.respond(*error_response(error))
+
+
+def fail_request(exchange: Exchange, error: HttpError) -> None:
+    """Cancel the call of a request whose body cannot be read, and send an error unless the response has started."""
+    listener, exchange.listener = exchange.listener, None
+    if exchange.started:
+        exchange.abort()
+    else:
+        send_error(exchange, error)
+    if listener is not None:
+        listener.on_disconnect()
+
+
+def _declared_body(error: Exception, codec: MethodCodec) -> bytes:
+    declared, info = codec.errors[type(error).__name__], error_info(type(error))
+    packed = declared.encode(error)
+    if declared.plan is None:
+        fields: Any = {"args": msgspec.msgpack.decode(packed)}
+    else:
+        fields = declared.plan.decode_record(packed)
+    return _body(info.code, info.reason, str(error) or type(error).__name__, fields)
+
+
+def _body(code: Code, reason: str, message: str, details: Any) -> bytes:
+    text = str(message).encode(errors="backslashreplace").decode()
+    return encode_json({"code": code.name, "reason": reason, "message": text, "details": details})

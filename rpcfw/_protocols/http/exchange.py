@@ -1,0 +1,115 @@
+"""`Exchange`, one HTTP request and its response, independent of the HTTP version and the server."""
+
+from __future__ import annotations
+
+import abc
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Protocol
+
+Headers = Sequence[tuple[str, str]]
+"""Response headers. Names are lowercase, and values contain no control characters."""
+
+
+class RequestListener(Protocol):
+    """Receives the body of a request, and is notified if the client disconnects."""
+
+    def on_body(self, data: bytes) -> None:
+        """Handle the next part of the request body."""
+
+    def on_body_end(self) -> None:
+        """Handle the end of the request body."""
+
+    def on_disconnect(self) -> None:
+        """Stop processing the request, because no response can be sent."""
+
+
+class Exchange(abc.ABC):
+    """One HTTP request and its response.
+
+    After the client has disconnected or the response has ended, the methods that write do nothing.
+
+    Attributes:
+        method: The HTTP method, such as ``POST``.
+        path: The percent-encoded path, relative to `root_path`.
+        query: The percent-encoded query string.
+        headers: The request headers by lowercase name. Repeated headers are joined with commas.
+        listener: Set this to receive the request body. Otherwise the body is discarded.
+        extra_headers: Headers to add to any response, such as those for CORS.
+        started: Whether the response headers have been sent.
+        is_upload: Set this if the body is a stream, so that it does not have to arrive at a minimum rate.
+        root_path: The prefix under which the application is mounted.
+    """
+
+    __slots__ = ("extra_headers", "headers", "is_upload", "listener", "method", "path", "query", "started")
+
+    root_path = ""
+
+    def __init__(self, method: str, path: str, query: str, headers: dict[str, str]) -> None:
+        self.method = method
+        self.path = path
+        self.query = query
+        self.headers = headers
+        self.listener: RequestListener | None = None
+        self.extra_headers: Headers = ()
+        self.started = self.is_upload = False
+
+    @property
+    @abc.abstractmethod
+    def peer(self) -> str:
+        """The client's address."""
+
+    @property
+    def certificate(self) -> Mapping[str, Any]:
+        """The client's verified certificate, or an empty mapping."""
+        return {}
+
+    @property
+    def is_loopback(self) -> bool:
+        """Whether the request arrived on a listener that is bound to a loopback address and does not use TLS."""
+        return False
+
+    @abc.abstractmethod
+    def respond(self, status: int, headers: Headers, body: bytes) -> None:
+        """Send a complete response."""
+
+    @abc.abstractmethod
+    def start(self, status: int, headers: Headers) -> None:
+        """Send the headers of a response whose length is not known."""
+
+    @abc.abstractmethod
+    def write(self, data: bytes) -> None:
+        """Send a part of the response body."""
+
+    @abc.abstractmethod
+    def end(self, trailers: Headers = ()) -> None:
+        """End a response that was begun with `start`."""
+
+    @abc.abstractmethod
+    def abort(self) -> None:
+        """End the response in a way that tells the client that it is incomplete."""
+
+    @abc.abstractmethod
+    async def drain(self) -> None:
+        """Wait until the client has read enough of the response for more to be written."""
+
+    @abc.abstractmethod
+    def pause_body(self) -> None:
+        """Stop reading the request body."""
+
+    @abc.abstractmethod
+    def resume_body(self) -> None:
+        """Start or resume reading the request body. This answers ``Expect: 100-continue``."""
+
+
+Application = Callable[[Exchange], None]
+"""Handles a request. It is called once the request headers have been received."""
+
+
+def add_header(headers: dict[str, str], raw_name: bytes, raw_value: bytes) -> None:
+    """Decode a request header and add it to `headers`, joining it to any earlier header of the same name."""
+    name = raw_name.decode("latin-1").lower()
+    try:
+        value = raw_value.decode().rstrip(" \t")
+    except UnicodeDecodeError:
+        value = raw_value.decode("latin-1").rstrip(" \t")
+    headers[name] = f"{headers[name]}{';' if name == 'cookie' else ','} {value}" if name in headers else value

@@ -1,0 +1,162 @@
+"""The HTTP application that routes each request to an RPC method and selects its encodings."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+from urllib.parse import parse_qs
+
+from rpcfw._core.text.logs import get_logger
+from rpcfw._protocols.dispatcher.host import Host
+from rpcfw._protocols.http.calls import ExchangeContext, HttpCall, body_too_large
+from rpcfw._protocols.http.codec import OperationCodec
+from rpcfw._protocols.http.docs import Docs
+from rpcfw._protocols.http.encodings import (
+    BINARY,
+    EVENT_STREAM,
+    FORMS,
+    JSON,
+    MSGPACK,
+    NDJSON,
+    Encoding,
+    negotiate,
+    parse_content_type,
+)
+from rpcfw._protocols.http.errors import HttpError
+from rpcfw._protocols.http.exchange import Exchange
+from rpcfw._protocols.http.headers import TIMEOUT, metadata_of, timeout_of
+from rpcfw._protocols.http.operations import Operation, Router, is_bytes, operations_of
+from rpcfw.errors import Code, RpcError
+
+logger = get_logger("rpcfw")
+
+_STREAM_TYPES: Final = (*NDJSON, EVENT_STREAM)
+
+
+class Gateway:
+    """An HTTP application that serves the methods of a server.
+
+    Args:
+        host: The server.
+        encodings: The encodings to support in addition to JSON and msgpack.
+        docs: Serves the OpenAPI document and its viewer, or None to disable them.
+
+    Raises:
+        InterfaceError: A REST route is invalid, or two methods have the same route.
+    """
+
+    def __init__(self, host: Host, encodings: Sequence[Encoding], docs: Docs | None) -> None:
+        self._dispatcher = host.dispatcher
+        self._docs = docs
+        by_type = {encoding.media_type.lower(): encoding for encoding in encodings}
+        self._media_types = (JSON, *MSGPACK, *by_type)
+        self._codecs: dict[Operation, OperationCodec | str] = {}
+        for method in host.dispatcher.methods.values():
+            for operation in operations_of(method.spec):
+                try:
+                    self._codecs[operation] = OperationCodec(operation, method, by_type)
+                except TypeError as error:
+                    self._codecs[operation] = f"{method.path} is not available over HTTP: {error}"
+                    logger.warning("%s", self._codecs[operation])
+        self._router = Router(self._codecs)
+
+    def __call__(self, exchange: Exchange) -> None:
+        """Start the call for a request, or reject the request."""
+        operation, metadata = None, b""
+        try:
+            if "access_token=" in exchange.query:
+                _use_query_token(exchange)
+            metadata = metadata_of(exchange.headers, self._dispatcher.settings.max_metadata_bytes)
+            operation, values = self._router.find(exchange.method, exchange.path)
+            if operation is not None:
+                call = self._call(exchange, operation, values, metadata)
+            elif self._docs is not None and self._docs.serve(exchange, metadata):
+                return
+            else:
+                others = self._router.at(exchange.path)
+                operation = others[0] if others else None
+                raise _no_route(exchange, others)
+        except RpcError as error:
+            method = (
+                exchange.path[:200] if operation is None else self._dispatcher.methods[operation.method.path]
+            )
+            ExchangeContext(exchange, self._dispatcher, metadata).reject(method, error)
+        else:
+            call.begin()
+
+    def _call(
+        self, exchange: Exchange, operation: Operation, values: Sequence[str], metadata: bytes
+    ) -> HttpCall:
+        """Check the headers of a request and return its call. Raises RpcError."""
+        codec, headers, spec = self._codecs[operation], exchange.headers, operation.method
+        if isinstance(codec, str):
+            raise RpcError(Code.UNIMPLEMENTED, codec)
+        content_type = parse_content_type(headers.get("content-type", ""))
+        self._check_body(exchange, operation, content_type[0])
+        coding = headers.get("content-encoding", "identity").lower()
+        if coding not in ("identity", "gzip", "x-gzip"):
+            raise HttpError(
+                415, f"unsupported Content-Encoding {coding!r:.40}; use gzip", [("accept-encoding", "gzip")]
+            )
+        return HttpCall(
+            exchange,
+            self._dispatcher,
+            metadata,
+            codec=codec,
+            path_values=values,
+            content_type=content_type if content_type[0] else (JSON, ""),
+            media_type=self._response_type(headers.get("accept", ""), operation, content_type[0]),
+            timeout_s=timeout_of(headers[TIMEOUT]) if TIMEOUT in headers else spec.timeout_s,
+            is_gzip=coding != "identity",
+        )
+
+    def _check_body(self, exchange: Exchange, operation: Operation, media_type: str) -> None:
+        """Raise HttpError if the request body has an unsupported media type or is too large."""
+        length, stream = int(exchange.headers.get("content-length", 0)), operation.method.stream_parameter
+        if stream is None:
+            supported: Sequence[str] = self._media_types
+            if length > (limit := self._dispatcher.settings.max_message_bytes):
+                raise body_too_large(limit)
+        elif is_bytes(stream.type):
+            supported = (BINARY,) if media_type in FORMS else (media_type,)
+        else:
+            supported = (*NDJSON, JSON)
+        if media_type not in supported and (length or "transfer-encoding" in exchange.headers):
+            problem = (
+                f"unsupported Content-Type {media_type!r:.100}"
+                if media_type
+                else "missing Content-Type header"
+            )
+            raise HttpError(415, f"{problem}; send the header 'Content-Type: {supported[0]}'")
+
+    def _response_type(self, accept: str, operation: Operation, request_type: str) -> str:
+        """Return the media type of the response. Raises HttpError if the client accepts none of the options."""
+        spec, offers = operation.method, self._media_types
+        if spec.kind.streams_out:
+            if is_bytes(spec.result):  # the method can set any content type
+                return negotiate(accept, (BINARY, *_STREAM_TYPES)) or BINARY
+            offers = _STREAM_TYPES
+        elif request_type != JSON and request_type in offers:
+            offers = (request_type, *offers)
+        chosen = negotiate(accept, offers)
+        if chosen is None:
+            raise HttpError(406, f"cannot respond with {accept!r:.100}; available types: {', '.join(offers)}")
+        return chosen
+
+
+def _no_route(exchange: Exchange, others: Sequence[Operation]) -> HttpError:
+    """Return a 405 error if `others` has operations for other verbs at the requested path, or else a 404 error."""
+    if not others:
+        return HttpError(404, f"no route for {exchange.path!r:.200}; call a method with POST /Service/method")
+    verbs = {operation.verb for operation in others}
+    allowed = ", ".join(sorted(verbs | {"HEAD"} if "GET" in verbs else verbs))
+    return HttpError(
+        405, f"{exchange.method} is not allowed for this path; use {allowed}", [("allow", allowed)]
+    )
+
+
+def _use_query_token(exchange: Exchange) -> None:
+    """Accept a bearer token in the URL of an event stream, because EventSource cannot send headers (RFC 6750)."""
+    tokens = parse_qs(exchange.query).get("access_token")
+    if tokens and exchange.method == "GET" and exchange.headers.get("accept", "").lower() == EVENT_STREAM:
+        exchange.headers.setdefault("authorization", f"Bearer {tokens[0]}")

@@ -1,0 +1,97 @@
+"""Converts request headers to call metadata, and reply metadata to response headers."""
+
+from __future__ import annotations
+
+import base64
+import re
+import string
+from collections.abc import Iterator, Mapping
+from typing import Final
+from urllib.parse import quote
+
+import msgspec
+
+from rpcfw._core.call import MAX_TIMEOUT_S
+from rpcfw._core.idempotency_keys import KEY
+from rpcfw._core.metadata import Metadata
+from rpcfw._protocols.http.errors import HttpError
+from rpcfw.errors import Code, RpcError
+from rpcfw.limiter.priority import PRIORITY
+
+TIMEOUT: Final = "rpcfw-timeout"
+RESERVED_METADATA: Final = {"idempotency-key": KEY, "rpcfw-priority": PRIORITY}
+"""The headers that stand for reserved metadata keys, which are not valid header names."""
+
+_FRAMING: Final = frozenset(
+    [
+        "connection",
+        "content-encoding",
+        "content-length",
+        "expect",
+        "keep-alive",
+        "proxy-connection",
+        "te",
+        "trailer",
+        "transfer-encoding",
+        "upgrade",
+    ]
+)
+_NOT_METADATA: Final = _FRAMING | {"accept-encoding", "content-type", "grpc-timeout", TIMEOUT}
+_NAME: Final = re.compile(r"[0-9a-z!#$%&'*+.^_`|~-]+")
+_PRINTABLE: Final = string.punctuation + " "
+_pack = msgspec.msgpack.Encoder().encode
+
+
+def metadata_of(headers: Mapping[str, str], max_bytes: int) -> bytes:
+    """Return the encoded call metadata for request headers. Raises HttpError if they are invalid or too large."""
+    metadata: dict[str, str | bytes] = {}
+    for name, value in headers.items():
+        if name not in _NOT_METADATA:
+            metadata[RESERVED_METADATA.get(name, name)] = (
+                decode_binary(name, value) if name[-4:] == "-bin" else value
+            )
+    packed = _pack(metadata) if metadata else b""
+    if len(packed) > max_bytes:
+        raise HttpError(431, f"the request headers exceed the limit of {max_bytes:,} bytes")
+    return packed
+
+
+def decode_binary(name: str, value: str) -> bytes:
+    """Decode the base64 value of a header whose name ends in ``-bin``. The padding is optional."""
+    try:
+        return base64.b64decode(value.rstrip("=") + "=" * (-len(value.rstrip("=")) % 4), validate=True)
+    except ValueError:
+        raise HttpError(400, f"the header {name!r} must be base64, because its name ends in -bin") from None
+
+
+def timeout_of(header: str) -> float:
+    """Return the seconds in an Rpcfw-Timeout header. Raises HttpError if the value is invalid."""
+    try:
+        if 0 < (seconds := float(header)) <= MAX_TIMEOUT_S:
+            return seconds
+    except ValueError:
+        pass
+    raise HttpError(
+        400, f"Rpcfw-Timeout must be a number of seconds from 0 to {MAX_TIMEOUT_S:.0f}, got {header!r:.40}"
+    )
+
+
+def headers_of(metadata: Metadata) -> Iterator[tuple[str, str]]:
+    """Yield the response headers for reply metadata.
+
+    Bytes are sent as base64, with ``-bin`` appended to the name. Characters other than printable ASCII are
+    percent-encoded, so a value can never start a new header line.
+
+    Raises:
+        RpcError: INTERNAL if a key cannot be used as a header name.
+    """
+    for name, value in metadata.items():
+        if not _NAME.fullmatch(name) or name in _FRAMING:
+            raise RpcError(
+                Code.INTERNAL, f"the reply metadata key {name!r} is not allowed as an HTTP header name"
+            )
+        if isinstance(value, bytes) or name.endswith("-bin"):
+            data = value if isinstance(value, bytes) else value.encode()
+            yield f"{name.removesuffix('-bin')}-bin", base64.b64encode(data).decode()
+        else:
+            yield name, quote(value, _PRINTABLE, errors="replace").strip()

@@ -1,0 +1,118 @@
+"""The base class of protocols that are served over HTTP, on the server's ports or on a port of their own."""
+
+from __future__ import annotations
+
+import abc
+import asyncio
+import contextlib
+import ipaddress
+from collections.abc import Sequence
+
+from rpcfw._core.endpoint import Endpoint, plain_url
+from rpcfw._protocols.dispatcher import Dispatcher
+from rpcfw._protocols.dispatcher.host import BuiltinProtocol, Host
+from rpcfw._protocols.http.connection import Http1Connection, HttpSettings
+from rpcfw._protocols.http.exchange import Exchange
+from rpcfw.transport import Listener
+
+_SCHEMES = {"http": "tcp", "https": "tls"}
+
+
+class HttpProtocol(BuiltinProtocol):
+    """A server protocol whose requests arrive over HTTP.
+
+    Attributes:
+        listen: The protocol's own endpoint, or None if it shares the server's ports.
+    """
+
+    def __init__(self, listen: str | Endpoint | None) -> None:
+        self.listen = None if listen is None else _parse_address(listen)
+        self._host: Host
+        self._listener: Listener | None = None
+        self._settings: dict[Endpoint, HttpSettings] = {}
+
+    @property
+    def endpoints(self) -> Sequence[str]:
+        """The base URLs, such as ``http://127.0.0.1:7000``. Available once the server has started."""
+        if self.listen is not None:
+            endpoints: Sequence[Endpoint] = [] if self._listener is None else [self._listener.endpoint]
+        else:
+            endpoints = self._host.endpoints() if hasattr(self, "_host") else []
+        return [_url_of(endpoint) for endpoint in endpoints if endpoint.scheme != "udp"]
+
+    def attach(self, host: Host) -> None:
+        """Store the resources of the server that uses this protocol."""
+        self._host, self._listener, self._settings = host, None, {}
+
+    @abc.abstractmethod
+    def handle(self, exchange: Exchange) -> None:
+        """Handle an HTTP request."""
+
+    def http1(self, endpoint: Endpoint) -> asyncio.BufferedProtocol:
+        """Return the asyncio protocol for a new HTTP/1.1 connection to an endpoint."""
+        return Http1Connection(self.settings(endpoint))
+
+    def settings(self, endpoint: Endpoint) -> HttpSettings:
+        """Return the settings for connections to an endpoint."""
+        if endpoint not in self._settings:
+            host = self._host
+            self._settings[endpoint] = HttpSettings(
+                self.handle,
+                host.connections,
+                host.limits,
+                host.dispatcher.settings.max_metadata_bytes,
+                lambda: host.free_connections,
+                is_loopback=endpoint.scheme == "tcp" and _is_loopback(endpoint.host),
+            )
+        return self._settings[endpoint]
+
+    async def start(self, dispatcher: Dispatcher, /) -> None:
+        """Listen on the protocol's own endpoint, if it has one."""
+        if (endpoint := self.listen) is not None:
+            if endpoint.scheme not in self._host.transports:
+                raise ValueError(
+                    f"cannot serve HTTP at {endpoint.address}; use a tcp://, tls:// or unix:// address"
+                )
+            if self._host.shares_ports and not endpoint.port:
+                raise ValueError(f"several workers cannot share {endpoint.address}; use a fixed TCP port")
+            transport = self._host.transports[endpoint.scheme]
+            self._listener = await transport.listen(endpoint, lambda: self.accept_own(endpoint))
+
+    def accept_own(self, endpoint: Endpoint) -> asyncio.BufferedProtocol:
+        """Return the asyncio protocol for a new connection to the protocol's own endpoint."""
+        return self.http1(endpoint)
+
+    async def drain(self) -> None:
+        """Stop listening, and close each connection after its current request."""
+        if self._listener is not None:
+            self._listener.close()
+        await self._host.connections.drain()
+
+    async def close(self) -> None:
+        """Close the listener and all connections."""
+        if self._listener is not None:
+            self._listener.close()
+        await self._host.connections.close()
+        if self._listener is not None:
+            await self._listener.wait_closed()
+
+
+def _parse_address(listen: str | Endpoint) -> Endpoint:
+    """Parse ``host:port``, an ``http://`` or ``https://`` URL, or an endpoint URL."""
+    if isinstance(listen, int):
+        raise TypeError(f'listen must be a host and a port; use listen="127.0.0.1:{listen}"')
+    if isinstance(listen, str):
+        scheme, _, rest = plain_url(listen).rpartition("://")
+        listen = f"{_SCHEMES.get(scheme, scheme or 'tcp')}://{rest}"
+    return Endpoint.parse(listen)
+
+
+def _url_of(endpoint: Endpoint) -> str:
+    scheme, _, rest = endpoint.address.partition("://")
+    return f"{next((url for url, own in _SCHEMES.items() if own == scheme), scheme)}://{rest}"
+
+
+def _is_loopback(host: str) -> bool:
+    with contextlib.suppress(ValueError):
+        return ipaddress.ip_address(host).is_loopback
+    return host == "localhost"

@@ -1,0 +1,194 @@
+"""Maps methods to HTTP operations: a verb, a path, and the part of the request that holds each parameter.
+
+The router and the OpenAPI document are both built from these operations.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import re
+from collections.abc import Iterable, Iterator
+from typing import Any, Literal, get_args, get_origin
+from urllib.parse import unquote
+
+from rpcfw._core.codec.structure import LISTS, bare, is_union, sort_of
+from rpcfw._core.hints import MAPS
+from rpcfw._core.interface import MethodSpec, Parameter
+from rpcfw._protocols.http.errors import HttpError
+from rpcfw._protocols.http.markers import PARAMETER, Route
+from rpcfw.errors import InterfaceError
+
+Form = Literal["value", "list", "json"]
+"""How a parameter appears in a URL: as one value, as a repeated query parameter, or as JSON text."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, eq=False)
+class Operation:
+    """One way to call a method over HTTP.
+
+    Attributes:
+        path: The path template.
+        status: The status of a successful response.
+        in_path: The parameters in the path.
+        in_query: The parameters in the query string.
+        in_body: The parameters in the body, not including a client stream.
+        is_whole_body: Whether the body is the value of the only parameter in `in_body`, instead of an object.
+        is_rest: Whether a decorator such as `get` declared this operation.
+    """
+
+    method: MethodSpec
+    verb: str
+    path: str
+    status: int = 200
+    in_path: tuple[Parameter, ...] = ()
+    in_query: tuple[Parameter, ...] = ()
+    in_body: tuple[Parameter, ...] = ()
+    is_whole_body: bool = False
+    is_rest: bool = False
+
+
+def operations_of(method: MethodSpec) -> Iterator[Operation]:
+    """Yield the REST operations of a method, and then ``POST /Service/method``. Raises InterfaceError if invalid."""
+    for marker in method.markers:
+        if isinstance(marker, Route):
+            yield _rest_operation(method, marker)
+    given = tuple(parameter for parameter in method.parameters if not parameter.is_stream)
+    in_query, in_body = (given, ()) if method.kind.streams_in else ((), given)
+    yield Operation(method, "POST", f"/{method.path}", in_query=in_query, in_body=in_body)
+
+
+def _rest_operation(method: MethodSpec, route: Route) -> Operation:
+    def invalid(problem: str) -> InterfaceError:
+        return InterfaceError(f"{method.path}: invalid route {route!r}: {problem}")
+
+    rest = {parameter.name: parameter for parameter in method.parameters if not parameter.is_stream}
+    available, in_path = ", ".join(rest) or "none", []
+    for name, _ in PARAMETER.findall(route.path):
+        if name not in rest:
+            raise invalid(f"{{{name}}} is not a parameter, or appears twice; the parameters are: {available}")
+        if form_of(rest[name].type) != "value":
+            raise invalid(f"{name!r} must be a single value such as str or int to be used in the path")
+        in_path.append(rest.pop(name))
+    if route.status in (204, 205) and (method.kind.streams_out or bare(method.result) is not type(None)):
+        raise invalid(f"a response with status {route.status} has no body, so the method must return None")
+    names: list[str] = []
+    if (stream := method.stream_parameter) is not None:
+        if route.body not in (None, stream.name):
+            raise invalid(
+                f"the request body is needed for the stream {stream.name!r}; use post() without body="
+            )
+    elif route.body is None:
+        names = [name for name, parameter in rest.items() if form_of(parameter.type) != "value"]
+    elif route.body in ("", "*", *rest):
+        names = [name for name in rest if route.body in ("*", name)]
+    else:
+        raise invalid(
+            f"body={route.body!r} must be '*' or a parameter that is not in the path: {', '.join(rest)}"
+        )
+    in_body = tuple(rest.pop(name) for name in names)
+    is_whole = len(in_body) == 1 and route.body != "*"
+    parts = tuple(in_path), tuple(rest.values()), in_body
+    return Operation(method, route.verb, route.path, route.status, *parts, is_whole, is_rest=True)
+
+
+def members_of(declared: Any) -> list[Any]:
+    """Return the members of a union other than None, or a list with the type itself if it is not a union."""
+    declared = bare(declared)
+    if is_union(declared):
+        return [part for member in get_args(declared) for part in members_of(member)]
+    return [] if declared is type(None) else [declared]
+
+
+def form_of(declared: Any) -> Form:
+    """Return how a value of a type is written in a URL."""
+    members = members_of(declared)
+    if all(map(_is_single, members)):
+        return "value"
+    item = item_type(declared)
+    return "list" if item is not None and all(map(_is_single, members_of(item))) else "json"
+
+
+def item_type(declared: Any) -> Any:
+    """Return the item type of a list, set or variable-length tuple, or None for any other type."""
+    members = members_of(declared)
+    origin, arguments = (get_origin(members[0]), get_args(members[0])) if len(members) == 1 else (None, ())
+    return arguments[0] if arguments and (origin in LISTS or arguments[-1] is Ellipsis) else None
+
+
+def is_bytes(declared: Any) -> bool:
+    """Return whether a type is binary data."""
+    return bare(declared) in (bytes, bytearray, memoryview)
+
+
+def _is_single(declared: Any) -> bool:
+    target = get_origin(declared) or declared
+    if isinstance(target, type) and issubclass(target, enum.Enum):
+        return True
+    return not (sort_of(target) or target in (Any, object, tuple, *LISTS, *MAPS) or is_bytes(target))
+
+
+class Router:
+    """Finds the operation for a request. A literal path segment takes precedence over a parameter.
+
+    Raises:
+        InterfaceError: Two operations have the same verb and path.
+    """
+
+    def __init__(self, operations: Iterable[Operation]) -> None:
+        self._literal: dict[str, dict[str, Operation]] = {}
+        templates: dict[str, dict[str, Operation]] = {}
+        for operation in operations:
+            shape = PARAMETER.sub(lambda found: "{*}" if found[2] else "{}", operation.path)
+            by_verb = (templates if "{" in shape else self._literal).setdefault(shape, {})
+            other = by_verb.setdefault(operation.verb, operation)
+            if other.method is not operation.method:
+                raise InterfaceError(
+                    f"{other.method.path} and {operation.method.path} both have the route "
+                    f"{operation.verb} {operation.path}; change one of them"
+                )
+        self._templates = [
+            (_pattern(shape), templates[shape]) for shape in sorted(templates, key=_precedence)
+        ]
+
+    def find(self, verb: str, path: str) -> tuple[Operation | None, tuple[str, ...]]:
+        """Return the operation for a request and the values of its path parameters, or None if there is none.
+
+        Raises:
+            HttpError: The path is not valid UTF-8.
+        """
+        verb = "GET" if verb == "HEAD" else verb
+        if path in self._literal and verb in self._literal[path]:
+            return self._literal[path][verb], ()
+        for by_verb, values in self._matches(path):
+            if verb in by_verb:
+                return by_verb[verb], values
+        return None, ()
+
+    def at(self, path: str) -> list[Operation]:
+        """Return the operations for all verbs at a path."""
+        return [operation for by_verb, _ in self._matches(path) for operation in by_verb.values()]
+
+    def _matches(self, path: str) -> Iterator[tuple[dict[str, Operation], tuple[str, ...]]]:
+        if "%" in path:  # decode everything except the characters that would change how the path is split
+            try:
+                segments = [unquote(segment, errors="strict") for segment in path.split("/")]
+            except UnicodeDecodeError:
+                raise HttpError(400, "the path is not valid percent-encoded UTF-8") from None
+            path = "/".join(segment.replace("%", "%25").replace("/", "%2F") for segment in segments)
+        if path in self._literal:
+            yield self._literal[path], ()
+        for pattern, by_verb in self._templates:
+            if found := pattern.fullmatch(path):
+                yield by_verb, tuple(map(unquote, found.groups()))
+
+
+def _pattern(shape: str) -> re.Pattern[str]:
+    escaped = re.escape(shape)
+    return re.compile(escaped.replace(r"\{\}", "([^/]+)").replace(r"\{\*\}", "(.+)"), re.DOTALL)
+
+
+def _precedence(shape: str) -> list[tuple[bool, bool, int]]:
+    """Return a sort key that puts more specific path templates first."""
+    segments = [("{*}" in segment, "{" in segment, -len(segment)) for segment in shape.split("/")]
+    return [*segments, (True, True, 1)]

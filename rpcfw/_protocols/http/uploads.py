@@ -1,0 +1,170 @@
+"""Reads a request body as a client stream of byte chunks or of newline-delimited JSON items."""
+
+from __future__ import annotations
+
+import asyncio
+import codecs
+from collections import deque
+from collections.abc import Iterator
+from typing import Any, Final, Self
+
+from rpcfw._core.codec import MessageError
+from rpcfw._core.runtime.notifier import Notifier
+from rpcfw._protocols.dispatcher import Dispatcher, ServerContext
+from rpcfw._protocols.http.codec import OperationCodec
+from rpcfw._protocols.http.encodings import GzipReader, as_utf8, text_decoder
+from rpcfw._protocols.http.exchange import Exchange
+from rpcfw.errors import Code, RpcError
+
+_ITEMS_PER_TURN: Final = 64
+"""The handler yields to the event loop after this many items, even if more are available."""
+_UNCOUNTED_BYTES: Final = 64 * 1024
+
+
+class Upload:
+    """An async iterator over the chunks of a request body. Cancelling a wait for the next item loses no data.
+
+    Args:
+        exchange: The request. Reading pauses while more than the flow control window is buffered.
+        context: The call, for its observers.
+        is_gzip: Whether to decompress the body.
+    """
+
+    def __init__(
+        self, exchange: Exchange, context: ServerContext, dispatcher: Dispatcher, is_gzip: bool
+    ) -> None:
+        self._exchange = exchange
+        self._context = context
+        self._dispatcher = dispatcher
+        self._gzip = GzipReader() if is_gzip else None
+        self._chunks: deque[bytes] = deque()
+        self._buffered = self._count = 0
+        self._items: Iterator[Any] = iter(())
+        self._changed = Notifier()
+        self._is_received = self._is_done = False
+        self._error: RpcError | None = None
+
+    def feed(self, data: bytes) -> None:
+        """Buffer a part of the request body."""
+        if not self._is_done:
+            self._chunks.append(data)
+            self._buffered += len(data)
+            if self._buffered >= self._dispatcher.settings.window_bytes:
+                self._exchange.pause_body()
+            self._changed.notify()
+
+    def feed_end(self) -> None:
+        """Mark the end of the request body."""
+        self._is_received = True
+        self._changed.notify()
+
+    def discard(self) -> None:
+        """Release the buffered data because the call has ended. A task that is still reading receives CANCELLED."""
+        if not self._is_done:
+            self._error = RpcError(Code.CANCELLED, "the call ended before the request body was read")
+        self._is_done, self._items = True, iter(())
+        self._chunks.clear()
+        self._changed.notify()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Any:
+        self._count += 1
+        if not self._count % _ITEMS_PER_TURN:
+            await asyncio.sleep(0)
+        while True:
+            try:
+                for item in self._items:
+                    return item
+            except RpcError as error:
+                self.discard()
+                self._error = error
+            if self._error is not None:
+                raise self._error
+            if self._is_done:
+                raise StopAsyncIteration
+            if self._chunks:
+                self._items = self._read(b"".join(self._chunks))
+                self._chunks.clear()
+                self._buffered = 0
+            elif self._is_received:
+                self._is_done, self._items = True, self._read_last()
+            else:
+                self._exchange.resume_body()
+                await self._changed.next_change()
+
+    async def aclose(self) -> None:
+        """Stop reading, and discard the rest of the request body."""
+        self._is_done = True
+        self.discard()
+        self._exchange.resume_body()
+
+    def _read(self, data: bytes) -> Iterator[Any]:
+        for piece in (data,) if self._gzip is None else self._gzip.feed(data):
+            yield from self._split(piece, final=False)
+
+    def _read_last(self) -> Iterator[Any]:
+        if self._gzip is not None:
+            self._gzip.finish()
+        yield from self._split(b"", final=True)
+
+    def _split(self, data: bytes, *, final: bool) -> Iterator[Any]:
+        if data:
+            self._record(len(data))
+            yield data
+
+    def _record(self, size: int) -> None:
+        if self._context.observation is not None:
+            self._context.observation.items(1, size, is_sent=False)
+
+
+class JsonLinesUpload(Upload):
+    """An async iterator over the JSON values in a request body, one per line. Blank lines are skipped."""
+
+    def __init__(self, *arguments: Any, codec: OperationCodec, charset: str) -> None:
+        super().__init__(*arguments)
+        self._codec = codec
+        self._charset = charset
+        self._first: bytes | None = b""
+        self._decoder: codecs.IncrementalDecoder | None = None
+        self._line = bytearray()
+        self._number = 0
+
+    def _split(self, data: bytes, *, final: bool) -> Iterator[Any]:
+        if self._first is not None:  # wait for enough bytes to recognize a byte-order mark
+            data = self._first = self._first + data
+            if len(data) < len(codecs.BOM_UTF8) and not final and b"\n" not in data:
+                return
+            self._first, self._decoder = None, text_decoder(data, self._charset)
+            data = data.removeprefix(codecs.BOM_UTF8)
+        *lines, rest = (as_utf8(data, self._decoder, final=final) + b"\n" * final).split(b"\n")
+        for line in lines:
+            if self._line:
+                self._extend(line)
+                line, self._line = bytes(self._line), bytearray()
+            self._number += 1
+            self._check_size(len(line))
+            if line and not line.isspace():
+                yield self._decode(line)
+        self._extend(rest)
+
+    def _extend(self, data: bytes) -> None:
+        self._line += data
+        self._check_size(len(self._line))
+        if len(self._line) > max(self._context.held, _UNCOUNTED_BYTES):
+            self._dispatcher.hold(self._context, len(self._line) - self._context.held)
+
+    def _check_size(self, size: int) -> None:
+        if size > (limit := self._dispatcher.settings.max_message_bytes):
+            raise RpcError(
+                Code.RESOURCE_EXHAUSTED, f"a line of the request exceeds the limit of {limit:,} bytes"
+            )
+
+    def _decode(self, line: bytes) -> Any:
+        assert self._codec.decode_item is not None
+        self._record(len(line))
+        try:
+            return self._codec.decode_item(line)
+        except MessageError as error:
+            raise self._codec.invalid(error, f"line {self._number}: ") from None

@@ -1,0 +1,112 @@
+"""An ASGI application that runs a server inside uvicorn, Starlette or FastAPI."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import copy
+import traceback
+from collections.abc import AsyncIterator
+from typing import Any
+
+from rpcfw._protocols.http.asgi import AsgiExchange, Message, Receive, Send
+from rpcfw._protocols.http.protocol import Http
+from rpcfw._server.server import Server, serve
+
+
+class AsgiApp:
+    """An ASGI application that serves RPC methods over HTTP. Create one with `asgi`."""
+
+    def __init__(self, implementations: tuple[Any, ...], http: Http, options: dict[str, Any]) -> None:
+        self._implementations, self._http, self._options = implementations, http, options
+        self._has_lifespan = self._create()[0].has_lifespan  # this also validates the arguments
+        self._running: dict[asyncio.AbstractEventLoop, asyncio.Future[tuple[Server, Http]]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    @contextlib.asynccontextmanager
+    async def lifespan(self, app: Any = None) -> AsyncIterator[None]:
+        """Start the services, and shut them down gracefully on exit. Pass this as ``FastAPI(lifespan=...)``."""
+        loop = asyncio.get_running_loop()
+        server, http = self._create()
+        started = self._running.setdefault(loop, loop.create_future())
+        try:
+            async with server:
+                started.set_result((server, http))
+                yield
+        except Exception as error:
+            if not started.done():
+                started.set_exception(error)
+                started.exception()  # the error propagates from here even if no request is waiting
+            raise
+        finally:
+            del self._running[loop]
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        """Handle an ASGI connection."""
+        if scope["type"] == "lifespan":
+            await self._follow_lifespan(receive, send)
+        elif scope["type"] == "http":
+            server, http = await self._started()
+            await AsgiExchange(scope).run(http.handle, receive, send, server.limits)
+        else:
+            await send({"type": "websocket.close"})
+
+    def _create(self) -> tuple[Server, Http]:
+        http = copy.copy(self._http)
+        options = {"listen": [], **self._options, "protocols": [http, *self._options.get("protocols", ())]}
+        return serve(*self._implementations, **options), http
+
+    async def _started(self) -> tuple[Server, Http]:
+        """Return the running server. A mounted application receives no lifespan events, so start it if necessary."""
+        loop = asyncio.get_running_loop()
+        if loop not in self._running:
+            if self._has_lifespan:
+                raise RuntimeError(
+                    "the services have a lifespan that was not started; pass it to the parent application, "
+                    "as in FastAPI(lifespan=rpc_app.lifespan)"
+                )
+            self._running[loop] = loop.create_future()
+            task = loop.create_task(self._run_until_cancelled(), context=contextvars.Context())
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        started = self._running[loop]
+        return started.result() if started.done() else await asyncio.shield(started)
+
+    async def _run_until_cancelled(self) -> None:
+        async with self.lifespan():
+            await asyncio.Event().wait()
+
+    async def _follow_lifespan(self, receive: Receive, send: Send) -> None:
+        await receive()
+        phase = "startup"
+        try:
+            async with self.lifespan():
+                await send({"type": "lifespan.startup.complete"})
+                await receive()
+                phase = "shutdown"
+        except Exception:
+            await send({"type": f"lifespan.{phase}.failed", "message": traceback.format_exc()})
+            raise
+        await send({"type": "lifespan.shutdown.complete"})
+
+
+def asgi(*implementations: Any, http: Http | None = None, **options: Any) -> AsgiApp:
+    """Create an ASGI application that serves the given implementations over HTTP.
+
+    Args:
+        implementations: Instances of `@rpcfw.service` classes or of generated skeletons.
+        http: The HTTP settings, such as ``Http(cors_origins=[...])``.
+        options: Arguments for `rpcfw.serve`, such as `middleware`, `limits` and `lifespan`. Pass `listen` to also serve
+            the native protocol.
+
+    Raises:
+        InterfaceError: An implementation or one of its routes is invalid.
+
+    Example:
+        ```python
+        app = FastAPI()
+        app.mount("/rpc", rpcfw.http.asgi(Greeter()))
+        ```
+    """
+    return AsgiApp(implementations, http or Http(), options)

@@ -1,0 +1,27 @@
+"""Serve your services as JSON over HTTP, with REST routes, OpenAPI and ASGI.
+
+Example:
+    ```python
+    server = rpcfw.serve(Greeter(), protocols=[rpcfw.http.Http()])
+    ```
+"""
+
+from rpcfw._protocols.http.encodings import Encoding
+from rpcfw._protocols.http.errors import STATUS_OF
+from rpcfw._protocols.http.markers import Route, delete, get, patch, post, put
+from rpcfw._protocols.http.protocol import Http
+from rpcfw._server.asgi_app import AsgiApp, asgi
+
+__all__ = [
+    "STATUS_OF",
+    "AsgiApp",
+    "Encoding",
+    "Http",
+    "Route",
+    "asgi",
+    "delete",
+    "get",
+    "patch",
+    "post",
+    "put",
+]
