@@ -19,7 +19,10 @@ _HTTP = b"GET / HTTP/1.0\r\n\r\n"  # no Host header, which Redis treats as an at
 _POSTGRES = b"\x00\x00\x00\x08\x04\xd2\x16\x2f"
 """The PostgreSQL SSLRequest message, to which a PostgreSQL server replies with ``S`` or ``N``."""
 _RPCFW = b"does not speak rpcfw"
-"""The text that identifies an rpcfw server in its response to an HTTP request."""
+"""The text that identifies an rpcfw server in its response to `_INVALID_HANDSHAKE`."""
+_RPCFW_HTTP = re.compile(rb"rpcfw|--http|POST /Service/method|--allowed-host")
+"""Matches the response of an rpcfw server to `_HTTP`, whether or not HTTP is enabled."""
+_INVALID_HANDSHAKE = bytes(32)
 _TLS_ALERT = b"\x15\x03"
 _BEGINNINGS = (
     (b"SSH-", "SSH"),
@@ -60,8 +63,9 @@ async def detect_protocol(endpoint: Endpoint) -> str:
     if endpoint.scheme not in ("tcp", "tls", "unix"):
         return ""
     probes = [
-        asyncio.ensure_future(_probe(endpoint, request, tls=tls))
-        for request, tls in ((_HTTP, False), (_HTTP, True), (_POSTGRES, False))
+        asyncio.ensure_future(_probe_http(endpoint, tls=False)),
+        asyncio.ensure_future(_probe_http(endpoint, tls=True)),
+        asyncio.ensure_future(_probe(endpoint, _POSTGRES)),
     ]
     try:
         plain_reply = await probes[0]
@@ -109,6 +113,16 @@ def _protocol(reply: bytes) -> str:
         return "MySQL's protocol"
     known = next((name for begin, name in _BEGINNINGS if reply.startswith(begin)), "")
     return known or f"an unknown protocol (response starts with {reply[:16]!r})"
+
+
+async def _probe_http(endpoint: Endpoint, *, tls: bool) -> bytes | None:
+    """Return the reply to an HTTP request, or the reply of the native protocol if the port serves that too."""
+    reply = await _probe(endpoint, _HTTP, tls=tls)
+    if reply and reply.startswith(b"HTTP/") and _RPCFW_HTTP.search(reply):
+        native = await _probe(endpoint, _INVALID_HANDSHAKE, tls=tls)
+        if not (native or b"").startswith(b"HTTP/"):
+            return native or _RPCFW
+    return reply
 
 
 async def _probe(endpoint: Endpoint, request: bytes, *, tls: bool = False) -> bytes | None:

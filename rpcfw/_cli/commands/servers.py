@@ -30,6 +30,25 @@ def run(  # noqa: PLR0913  # one parameter per option
             help=f"Where to listen; may be repeated. Default: the server's own setting, or {DEFAULT_ENDPOINT}",
         ),
     ] = None,
+    http: Annotated[
+        bool, typer.Option("--http", help="Also serve JSON over HTTP on the same port, with /docs.")
+    ] = False,
+    http_listen: Annotated[
+        str | None,
+        typer.Option(metavar="ADDRESS", help="Serve HTTP on a separate address, such as 127.0.0.1:8080."),
+    ] = None,
+    cors_origin: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="ORIGIN", help="Allow browser calls from this origin; may be repeated. Implies --http."
+        ),
+    ] = None,
+    allowed_host: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME", help="Accept this name in the Host header; may be repeated. Implies --http."
+        ),
+    ] = None,
     workers: Annotated[
         int, typer.Option("--workers", "-w", min=1, metavar="N", help="Number of worker processes.")
     ] = 1,
@@ -127,12 +146,14 @@ def run(  # noqa: PLR0913  # one parameter per option
     Examples:
       rpcfw run app.py
       rpcfw run app.py --reload --dev
+      rpcfw run app.py --http --cors-origin http://localhost:5173
       rpcfw run app.py --register zeroconf:// --label zone=a --probes 127.0.0.1:8080
       rpcfw run shop.server:create --listen tcp://0.0.0.0:7000 --workers 4
       rpcfw run app.py --listen unix:///run/shop.sock --listen tcp://127.0.0.1:0
       rpcfw run app.py --listen 'tls://0.0.0.0:7443?cert=my.pem&key=my.key'
     """
     with reporting(debug=debug):
+        from rpcfw._cli.serve.protocols import ProtocolOptions
         from rpcfw._cli.serve.registrations import RegistrationOptions, labels_of
         from rpcfw._cli.serve.run import RunOptions
         from rpcfw._cli.serve.run import run as run_here
@@ -140,8 +161,19 @@ def run(  # noqa: PLR0913  # one parameter per option
         registration = RegistrationOptions(
             register or (), advertise or (), weight, labels_of(label or ()), probes
         )
+        protocols = ProtocolOptions(http, http_listen, cors_origin or (), allowed_host or ())
         chosen = RunOptions(
-            target, listen or [], grace, dev, uvloop, debug, registration, metrics, reload, worker_timeout
+            target,
+            listen or [],
+            grace,
+            dev,
+            uvloop,
+            debug,
+            registration,
+            metrics,
+            reload,
+            worker_timeout,
+            protocols,
         )
         if reload and workers > 1:
             raise CommandError("--reload cannot be combined with --workers", Exit.USAGE)

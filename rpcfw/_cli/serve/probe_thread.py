@@ -25,7 +25,7 @@ class ProbeThread:
         listen: The host and port.
 
     Raises:
-        CommandError: If the address cannot be used or aiohttp is not installed.
+        CommandError: If the address cannot be used.
     """
 
     def __init__(self, listen: str) -> None:

@@ -153,8 +153,6 @@ def probe_errors(listen: str) -> Iterator[None]:
         yield
     except ValueError as error:
         raise CommandError(f"--probes {error}", Exit.USAGE) from error
-    except ImportError as error:
-        raise CommandError(str(error)) from error
     except OSError as error:
         raise CommandError(f"--probes {listen}: {error.strerror or error}") from error
 

@@ -24,6 +24,7 @@ from rpcfw._cli.output import CommandError, Exit, put, say
 from rpcfw._cli.serve.app_loader import Opened, load_to_serve, origin_of
 from rpcfw._cli.serve.log import start_logging
 from rpcfw._cli.serve.metrics import observe, page, serve_metrics_to_supervisor
+from rpcfw._cli.serve.protocols import ProtocolOptions
 from rpcfw._cli.serve.registrations import RegistrationOptions, Registrations
 from rpcfw._cli.serve.server_hint import hint_of
 from rpcfw._cli.serve.shutdown import Shutdown
@@ -55,6 +56,7 @@ class RunOptions:
         metrics: The host and port for Prometheus, or empty to disable metrics. In a worker, its socket path.
         reload: Restart when a source file changes.
         worker_timeout_s: Replace a worker whose event loop is blocked for this long. None disables the timeout.
+        protocols: The additional protocols to serve.
     """
 
     target: str
@@ -67,6 +69,7 @@ class RunOptions:
     metrics: str = ""
     reload: bool = False
     worker_timeout_s: float | None = None
+    protocols: ProtocolOptions = dataclasses.field(default_factory=ProtocolOptions)
 
 
 OnServing = Callable[[rpcfw.Server, str], None]
@@ -219,6 +222,7 @@ async def _server(
         if options.metrics:
             observe(served)
         served.reconfigure(listen=options.listen, grace_s=options.grace_s, dev=options.dev)
+        options.protocols.apply(served, options.target)
         if claim is not None:
             served.reconfigure(listen=await claim(served.listen), share_ports=True)
     except ValueError as error:

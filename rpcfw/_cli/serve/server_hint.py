@@ -16,22 +16,29 @@ from rpcfw.transport.x509 import is_own_root
 
 LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}
 """Maps each wildcard address, such as ``0.0.0.0``, to the corresponding loopback address."""
+_TOKEN_OPTION = " --token-file FILE"
 
 
 def hint_of(server: Server) -> str:
     """Return an example command for calling a running server, or an empty string if it has no services.
 
     If the server has custom middleware that might require authentication, a second line explains how to pass
-    credentials.
+    credentials. If the server serves HTTP, further lines show how to use it.
     """
     if not server.specs:
         return ""
     sample = sample_call(service_schema(server.specs[0]), _address(server.endpoint))
-    return (
-        sample
-        + tls_options([str(endpoint) for endpoint in server.listen])
-        + _login_options(server.middleware)
-    )
+    tls, login = tls_options([str(endpoint) for endpoint in server.listen]), _login_options(server.middleware)
+    lines = [sample + tls + login]
+    if server.protocols:
+        from rpcfw._cli.serve.http_hint import http_hint
+        from rpcfw.http import Http
+
+        for http in server.protocols:
+            if isinstance(http, Http) and http.endpoints:
+                options = tls if http.listen is None else tls_options([str(http.listen)])
+                lines += http_hint(http, server.specs[0], options, uses_tokens=login == _TOKEN_OPTION)
+    return "\n".join(lines)
 
 
 def tls_options(listen: Sequence[str]) -> str:
@@ -57,7 +64,7 @@ def _login_options(middleware: Iterable[Any]) -> str:
     logins = [wrap for wrap in middleware if isinstance(wrap, Login)]
     known_by = [authenticate for login in logins for authenticate in login.authenticators]
     if any(not isinstance(one, ClientCertificates) for one in known_by):
-        return " --token-file FILE"
+        return _TOKEN_OPTION
     if logins or all((getattr(wrap, "__module__", None) or "").startswith("rpcfw.") for wrap in middleware):
         return ""
     return "\nif the middleware requires authentication, add --token-file FILE or -m KEY=VALUE"

@@ -60,12 +60,20 @@ def run_workers(options: RunOptions, count: int) -> None:
         registration = options.registration or RegistrationOptions()
         if registration.register:
             start_logging()  # logs problems with the registries
-        supervisor = Supervisor(dataclasses.replace(options, registration=None), count, registration, held)
+        protocols = options.protocols.with_reserved_ports(lambda endpoint: _reserved(endpoint, count, held))
+        options = dataclasses.replace(options, registration=None, protocols=protocols)
+        supervisor = Supervisor(options, count, registration, held)
         if options.listen:
             supervisor.reserve(options.listen)
         code = asyncio.run(supervisor.run(signals))
     if code:
         raise SystemExit(code)
+
+
+def _reserved(endpoint: Endpoint, count: int, held: contextlib.ExitStack) -> str:
+    """Reserve an endpoint for `count` workers, and return its URL with the actual port."""
+    # A single worker can use any kind of endpoint. Ports are still reserved, to keep them across restarts.
+    return str(endpoint if count == 1 and endpoint.scheme in _UNSHARED else reserve(endpoint, held))
 
 
 class Supervisor:
@@ -111,15 +119,7 @@ class Supervisor:
             OSError: If a port is already in use.
         """
         endpoints = without_overlap([Endpoint.parse(url) for url in listen])
-        reserved = [
-            # A single worker can use any kind of endpoint. Ports are still reserved, to keep them across restarts.
-            str(
-                endpoint
-                if self._count == 1 and endpoint.scheme in _UNSHARED
-                else reserve(endpoint, self._held)
-            )
-            for endpoint in endpoints
-        ]
+        reserved = [_reserved(endpoint, self._count, self._held) for endpoint in endpoints]
         self._registrations.check(reserved)
         self._group.listen_at(reserved)
         self._options = dataclasses.replace(self._options, listen=reserved)

@@ -19,6 +19,7 @@ from concurrent.futures import Future
 
 import rpcfw
 from rpcfw._cli.output import reporting, say
+from rpcfw._cli.serve.protocols import ProtocolOptions
 from rpcfw._cli.serve.run import RunOptions, ignore, serve
 from rpcfw._cli.serve.shutdown import Shutdown
 from rpcfw._cli.serve.source_watch import own_files
@@ -29,7 +30,8 @@ from rpcfw.transport.forks import close_on_fork
 
 def main(descriptor: str, options_json: str) -> None:
     """Run the worker's server until the supervisor requests a shutdown or exits."""
-    options = RunOptions(**json.loads(options_json))
+    fields = json.loads(options_json)
+    options = RunOptions(protocols=ProtocolOptions(**fields.pop("protocols")), **fields)
     link = socket.socket(fileno=int(descriptor))
     link.set_inheritable(False)
     close_on_fork(link)

@@ -1,0 +1,71 @@
+"""Builds the lines about HTTP that `rpcfw run` prints at startup: the URL, a curl command and the documentation."""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import shlex
+from collections.abc import Sequence
+from typing import Any
+from urllib.parse import urlencode
+
+from rpcfw._cli.samples import _Sampler, simplest_method
+from rpcfw._core.interface import CallKind, Schema, ServiceSpec, service_schema
+from rpcfw.http import Http
+
+
+def http_hint(http: Http, spec: ServiceSpec, tls_options: str, *, uses_tokens: bool) -> list[str]:
+    """Return the lines to print for a running server.
+
+    Args:
+        http: The server's HTTP protocol.
+        spec: The service to call in the example.
+        tls_options: The TLS options of `rpcfw call` for the HTTP address.
+        uses_tokens: Whether callers authenticate with a bearer token.
+    """
+    url = http.endpoints[0].replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:")
+    curl = "curl" + (tls_options.replace(" --ca ", " --cacert ") if url.startswith("https:") else "")
+    is_unix = url.startswith("unix:")
+    if is_unix:
+        curl, url = f"{curl} --unix-socket {shlex.quote(url.removeprefix('unix://'))}", "http://localhost"
+    request = _request(service_schema(spec), url, uses_tokens=uses_tokens)
+    lines = [f"HTTP: {', '.join(http.endpoints)}", f"with curl: {curl} {request}"]
+    if http._has_docs and not is_unix:
+        note = "" if importlib.util.find_spec("swagger_ui") else " (requires rpcfw[http])"
+        lines.append(f"API docs: {url}/docs{note}")
+    return lines
+
+
+def _request(schema: Schema, url: str, *, uses_tokens: bool) -> str:
+    """Return curl's arguments for calling the simplest method of a service, preferring public methods."""
+    public = {name: one for name, one in schema["methods"].items() if _is_public(one.get("markers", ()))}
+    method = simplest_method({**schema, "methods": public or schema["methods"]})
+    values = {
+        parameter["name"]: _JsonSampler(schema["definitions"]).of(parameter["type"])
+        for parameter in method["parameters"]
+        if parameter["required"] and not parameter.get("stream")
+    }
+    url = f"{url}/{schema['service']}/{method['name']}"
+    if CallKind(method["kind"]).streams_in:
+        query = urlencode({name: one if isinstance(one, str) else _json(one) for name, one in values.items()})
+        arguments = ["-X", "POST", f"{url}?{query}" if query else url]
+    else:
+        arguments = ["-d", _json(values), "-H", "Content-Type: application/json", url]
+    token = '-H "Authorization: Bearer $TOKEN" ' if uses_tokens and not public else ""
+    return token + shlex.join(arguments)
+
+
+def _is_public(markers: Sequence[Schema]) -> bool:
+    return any(marker["name"] == "access" and marker["values"].get("is_public") for marker in markers)
+
+
+def _json(value: Any) -> str:
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+
+
+class _JsonSampler(_Sampler):
+    """Generates example values for HTTP, where a duration is written in ISO 8601 format."""
+
+    def of(self, schema: Schema, depth: int = 0) -> Any:
+        """Return an example value for a type."""
+        return "PT1S" if schema["kind"] == "timedelta" else super().of(schema, depth)
