@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import builtins
 import socket
 from collections.abc import AsyncIterator
-from typing import Any
 
-import aiohttp
+import httpx
 import pytest
 
 import rpcfw
-from rpcfw._protocols.http.page_server import CONNECTION_S, MAX_CONNECTIONS, _Rejected
+from rpcfw._protocols.http.page_server import MAX_CONNECTIONS, PageServer
 from rpcfw._server.registration import register
 from rpcfw.health import Status
 from rpcfw.probes import Probes
 from rpcfw.registry import MemoryRegistry, MemoryStore
-from tests.protocols.calls.place import QUIET, Place, until
+from tests.protocols.calls.place import QUIET, Place
 
 ANYWHERE = "127.0.0.1:0"
 
@@ -35,9 +33,10 @@ async def place() -> AsyncIterator[Place]:
     await place.close()
 
 
-async def ask(probes: Probes, path: str, method: str = "GET") -> tuple[int, str]:
-    async with aiohttp.request(method, f"http://{probes.address}{path}") as response:
-        return response.status, await response.text()
+async def ask(probes: Probes, path: str, method: str = "GET", **headers: str) -> tuple[int, str]:
+    async with httpx.AsyncClient(transport=httpx.AsyncHTTPTransport(verify=False)) as client:
+        response = await client.request(method, f"http://{probes.address}{path}", headers=headers)
+    return response.status_code, response.text
 
 
 @pytest.mark.both_loops
@@ -143,11 +142,8 @@ async def test_what_else_is_asked_is_refused_in_words(place: Place) -> None:
 async def test_a_request_that_is_too_large_is_refused(place: Place) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
-        assert (await ask(probes, f"/livez?{'x' * 4000}"))[0] == 400
-        async with aiohttp.request(
-            "GET", f"http://{probes.address}/livez", headers={"Large": "x" * 4000}
-        ) as response:
-            assert response.status == 400
+        assert (await ask(probes, f"/livez?{'x' * 9000}"))[0] == 414
+        assert (await ask(probes, "/livez", large="x" * 20_000))[0] == 431
 
 
 @pytest.mark.both_loops
@@ -158,58 +154,44 @@ async def test_each_connection_answers_once_and_is_closed(place: Place) -> None:
         writer.write(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n" * 2)
         said = await reader.read()
         assert said.count(b"HTTP/1.1 200 OK") == 1
-        assert b"Connection: close" in said
+        assert b"connection: close" in said.lower()
         writer.close()
         await writer.wait_closed()
 
 
-async def test_connections_over_the_limit_are_hung_up_on_and_others_are_still_answered(place: Place) -> None:
+async def test_connections_over_the_limit_are_rejected_until_one_closes(place: Place) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         silent = [await connected(probes) for _ in range(MAX_CONNECTIONS)]
-        assert probes._pages._web is not None
-        web = probes._pages._web
-        await until(lambda: len(web.connections) == MAX_CONNECTIONS)
-        assert isinstance(probes._pages._accept(), _Rejected)
-        reader, one_too_many = await connected(probes)
-        assert await reader.read() == b""
-        one_too_many.close()
-        silent.pop()[1].close()
-        await until(lambda: len(web.connections) < MAX_CONNECTIONS)
-        assert (await ask(probes, "/livez"))[0] == 200
-        for _, writer in silent:
+        try:
+            assert (await ask(probes, "/livez"))[0] == 503
+            silent.pop()[1].close()
+            async with asyncio.timeout(30):
+                while (answer := await ask(probes, "/livez"))[0] == 503:
+                    pass
+            assert answer == (200, "ok\n")
+        finally:
+            for _, writer in silent:
+                writer.close()
+
+
+@pytest.mark.slow
+async def test_a_silent_connection_is_closed_after_the_timeout() -> None:
+    async with PageServer(ANYWHERE, {}, what="probes", connection_s=0.01) as pages:
+        reader, writer = await connected(pages)
+        try:
+            assert (await asyncio.wait_for(reader.read(), 30)).startswith(b"HTTP/1.1 408 ")
+        finally:
             writer.close()
 
 
-async def test_a_connection_that_says_nothing_is_hung_up_on_after_a_while(place: Place) -> None:
-    server = await place.serve(Orders())
-    async with Probes(server, ANYWHERE) as probes:
-        reader, writer = await connected(probes)
-        assert probes._pages._web is not None
-        web, now = probes._pages._web, asyncio.get_running_loop().time()
-        await until(lambda: web.connections)
-        probes._pages._close_expired(now)
-        probes._pages._close_expired(now + CONNECTION_S - 0.01)
-        assert len(web.connections) == 1
-        (handler,) = web.connections
-        probes._pages._close_expired(now + CONNECTION_S)
-        assert handler.transport is None
-        assert await reader.read() == b""
-        writer.close()
-        await until(lambda: not web.connections)
-        probes._pages._close_expired(now + CONNECTION_S)
-        assert not probes._pages._since
-
-
 @pytest.mark.both_loops
-async def test_the_end_does_not_wait_for_a_connection_that_says_nothing(place: Place) -> None:
+async def test_shutdown_closes_silent_connections(place: Place) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         reader, writer = await connected(probes)
-        assert probes._pages._web is not None
-        web = probes._pages._web
-        await until(lambda: web.connections)
-    assert await reader.read() == b""
+        assert (await ask(probes, "/livez"))[0] == 200  # the earlier connection has been accepted too
+    assert await reader.read() == b""  # a timeout would have sent a 408 response
     writer.close()
 
 
@@ -226,7 +208,9 @@ async def test_a_taken_port_is_reported_with_the_fix(place: Place) -> None:
 )
 async def test_what_is_no_host_and_port_is_refused(place: Place, listen: str) -> None:
     server = await place.serve(Orders())
-    with pytest.raises(ValueError, match=r"is not a host and a port: write 127\.0\.0\.1:8080"):
+    with pytest.raises(
+        ValueError, match=r"is not a host and a port; use an address such as 127\.0\.0\.1:8080"
+    ):
         Probes(server, listen)
 
 
@@ -236,22 +220,6 @@ async def test_a_limit_of_no_lag_at_all_is_refused(place: Place) -> None:
         Probes(server, ANYWHERE, max_lag_s=0)
 
 
-async def test_without_aiohttp_the_error_says_what_to_install(
-    place: Place, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    server = await place.serve(Orders())
-    real = builtins.__import__
-
-    def without(name: str, *arguments: Any, **named: Any) -> Any:
-        if name == "aiohttp":
-            raise ImportError(name)
-        return real(name, *arguments, **named)
-
-    monkeypatch.setattr(builtins, "__import__", without)
-    with pytest.raises(ImportError, match=r"pip install 'rpcfw\[http\]'"):
-        Probes(server, ANYWHERE)
-
-
-async def connected(probes: Probes) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+async def connected(probes: Probes | PageServer) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     host, port = probes.address.split(":")
     return await asyncio.open_connection(host, int(port))
