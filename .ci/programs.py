@@ -1,6 +1,7 @@
 """Check for the programs that integration tests or benchmarks start: ``programs.py tests|benchmark``.
 
-As root on Debian, the script installs the missing programs. Otherwise it names them and fails.
+As root on Debian, the script installs the missing system programs. Otherwise it names them and fails. Packages from npm
+and conda-forge do not need root. They are installed in `TOOLS`, where tests/tools.py finds them.
 """
 
 from __future__ import annotations
@@ -13,11 +14,14 @@ from pathlib import Path
 
 PACKAGES = {
     "tests": {
+        "chromium": "chromium",
         "curl": "curl",
         "dnsmasq": "dnsmasq-base",
         "etcd": "etcd-server",
         "mariadbd": "mariadb-server-core mariadb-client-core",
+        "nginx": "nginx",
         "node": "nodejs",
+        "npm": "npm",
         "postgres": "postgresql",
         "prometheus": "prometheus",
         "redis-server": "redis-server",
@@ -26,6 +30,11 @@ PACKAGES = {
     "benchmark": {"gcc": "gcc libc6-dev", "nats-server": "nats-server"},
 }
 """The Debian packages that provide each program."""
+NPM_PACKAGES = ["openapi-fetch@0.17.0", "openapi-typescript@7.13.0", "typescript@5.9.3"]
+"""The npm packages that the tests use, as ``name@version``."""
+CONDA_PACKAGES: list[str] = []
+"""The programs from conda-forge that the tests use, as ``name=version``."""
+TOOLS = Path(__file__).resolve().parents[1] / ".venv-tools"
 
 
 def apt_install(packages: list[str]) -> None:
@@ -54,6 +63,19 @@ def apt_install(packages: list[str]) -> None:
             policy.unlink()
 
 
+def install_tools(folder: Path, command: list[str], packages: list[str]) -> None:
+    """Install packages in a folder of their own, unless it already has exactly these packages."""
+    stamp, wanted = folder / ".installed", " ".join(packages)
+    if not packages or (stamp.exists() and stamp.read_text() == wanted):
+        return
+    if not shutil.which(command[0]):
+        sys.exit(f"Install {command[0]}, which is required to install {wanted}")
+    print(f"Installing {wanted} ...", flush=True)
+    shutil.rmtree(folder, ignore_errors=True)
+    subprocess.run([*command, "--prefix", folder, *packages], stdin=subprocess.DEVNULL, check=True)
+    stamp.write_text(wanted)
+
+
 def main(group: str) -> None:
     """Install the missing programs of a group."""
     folders = [os.environ["PATH"], "/usr/sbin", *map(str, Path("/usr/lib/postgresql").glob("*/bin"))]
@@ -61,6 +83,11 @@ def main(group: str) -> None:
     missing = [names for program, names in PACKAGES[group].items() if not shutil.which(program, path=path)]
     if missing:
         apt_install(" ".join(missing).split())
+    if group == "tests":
+        npm = "npm install --save-exact --ignore-scripts --no-audit --no-fund --loglevel error"
+        install_tools(TOOLS / "npm", npm.split(), NPM_PACKAGES)
+        conda = "micromamba create --yes --quiet --channel conda-forge"
+        install_tools(TOOLS / "conda", conda.split(), CONDA_PACKAGES)
 
 
 if __name__ == "__main__":

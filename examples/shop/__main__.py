@@ -33,6 +33,10 @@ async def show(folder: Path, console: Console, *, stay: bool) -> bool:
         if stay:
             console.print(f"\nThe shop is running at {shop.url}/docs  (press Ctrl-C to stop)")
             console.print("Log in as", " or ".join(f"{name} / {word}" for name, word in PASSWORDS.items()))
+            console.print("To call the services directly, use the token from /login:")
+            for name, url in shop.apis.items():
+                console.print(f"  {name}: {url}/docs")
+            console.print(f"  curl '{shop.apis['catalog']}/products?text=teapot&limit=2'", soft_wrap=True)
             console.print("Metrics:", *shop.metrics)
             console.print(f"List the services: rpcfw services --registry {shop.registry}")
             await told_to_stop()

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import asyncio
+from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
 import rpcfw
@@ -10,6 +11,8 @@ from examples.shop.contract import Catalog, Product, UnknownProduct
 from examples.shop.database import opened
 from examples.shop.deployment import ServiceSettings, serve
 from examples.shop.products import products
+
+POLL_S = 0.2
 
 
 class CatalogService(Catalog):
@@ -53,6 +56,27 @@ class CatalogService(Catalog):
             for row in rows:
                 return Product(*row)
         raise UnknownProduct(sku)
+
+    async def watch_price(self, sku: str, limit: int = 100) -> AsyncIterator[int]:
+        sent_cents = None
+        for _ in range(limit):
+            # Poll the database, because another worker may change the price.
+            while (price_cents := (await self.product(sku)).price_cents) == sent_cents:  # noqa: ASYNC110
+                await asyncio.sleep(POLL_S)
+            yield price_cents
+            sent_cents = price_cents
+
+    async def upload(self, products: AsyncIterator[Product]) -> int:
+        count = 0
+        async for product in products:
+            await asyncio.to_thread(self._store, product)
+            count += 1
+        return count
+
+    def _store(self, product: Product) -> None:
+        with opened(self._path) as database:
+            row = [product.sku, product.name, product.price_cents]
+            database.execute("INSERT OR REPLACE INTO products VALUES (?, ?, ?)", row)
 
 
 def create() -> rpcfw.Server:

@@ -1,17 +1,20 @@
 """The interfaces and messages of the shop's services.
 
 Prices are in cents. Out-of-range values are rejected before a method runs. All methods are idempotent, so clients retry
-automatically if a reply is lost.
+automatically if a reply is lost. The catalog and the cart also have REST routes. Only the cart calls the payment
+service.
 """
 
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import AsyncIterator
 from typing import Annotated, Protocol
 
 from pydantic import Field
 
 import rpcfw
+from rpcfw import Code, http
 from rpcfw.auth import public, requires
 
 Cents = Annotated[int, Field(ge=0, le=10**12)]
@@ -54,23 +57,23 @@ class Receipt:
     total_cents: Cents
 
 
-class UnknownProduct(rpcfw.ServiceError):
+class UnknownProduct(rpcfw.ServiceError, code=Code.NOT_FOUND):
     """There is no such product."""
 
     sku: str
 
 
-class NothingToOrder(rpcfw.ServiceError):
+class NothingToOrder(rpcfw.ServiceError, code=Code.FAILED_PRECONDITION, http_status=409):
     """The cart is empty and there is no unpaid order."""
 
 
-class UnknownOrder(rpcfw.ServiceError):
+class UnknownOrder(rpcfw.ServiceError, code=Code.NOT_FOUND):
     """The customer has placed no such order."""
 
     order_id: str
 
 
-class CardDeclined(rpcfw.ServiceError):
+class CardDeclined(rpcfw.ServiceError, code=Code.FAILED_PRECONDITION, http_status=402):
     """The bank declined the card."""
 
     reason: str
@@ -80,22 +83,39 @@ class CardDeclined(rpcfw.ServiceError):
 class Catalog(Protocol):
     """The product catalog."""
 
+    @http.get("/products")
     @public
     @rpcfw.idempotent
     async def search(self, text: ShortText, limit: Limit = 20) -> list[Product]:
         """Return the products whose names contain every word of `text`, cheapest first."""
         ...
 
+    @http.get("/products/{sku}")
     @public
     @rpcfw.method(idempotent=True, raises=[UnknownProduct])
     async def product(self, sku: str) -> Product:
         """Return the product with the given SKU."""
         ...
 
+    @http.put("/products/{sku}/price", body="*")
     @requires("staff")
     @rpcfw.method(idempotent=True, raises=[UnknownProduct])
     async def set_price(self, sku: str, price_cents: Cents) -> Product:
         """Change the price of a product."""
+        ...
+
+    @http.get("/products/{sku}/prices")
+    @requires("customer")
+    @rpcfw.method(idempotent=True, raises=[UnknownProduct])
+    def watch_price(self, sku: str, limit: Limit = 100) -> AsyncIterator[Cents]:
+        """Stream the current price of a product, and then each new price, up to `limit` prices in total."""
+        ...
+
+    @http.put("/products")
+    @requires("staff")
+    @rpcfw.idempotent
+    async def upload(self, products: AsyncIterator[Product]) -> int:
+        """Add or replace products, and return their number. Each is available as soon as it is received."""
         ...
 
 
@@ -104,21 +124,25 @@ class Catalog(Protocol):
 class Cart(Protocol):
     """The authenticated customer's cart and orders."""
 
+    @http.get("/cart")
     @rpcfw.idempotent
     async def contents(self) -> list[Line]:
         """Return the contents of the cart."""
         ...
 
+    @http.put("/cart/{sku}", body="*")
     @rpcfw.method(idempotent=True, raises=[UnknownProduct])
     async def put(self, sku: str, quantity: Quantity = 1) -> list[Line]:
         """Set the quantity of a product and return the updated cart. A quantity of 0 removes the product."""
         ...
 
+    @http.post("/orders", status=201)
     @rpcfw.method(idempotent=True, raises=[NothingToOrder])
     async def place_order(self) -> Order:
         """Create an order from the cart and empty the cart. If it is already empty, return the last unpaid order."""
         ...
 
+    @http.post("/orders/{order_id}/payment", body="*")
     @rpcfw.method(idempotent=True, raises=[UnknownOrder, CardDeclined])
     async def pay(self, order_id: str, card: ShortText) -> Receipt:
         """Pay for an order. Repeated calls charge the customer only once."""

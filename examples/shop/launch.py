@@ -14,6 +14,7 @@ from examples.shop.programs import Program, running
 from examples.shop.tokens import make_keys
 
 SERVICES = ("catalog", "payment", "cart")
+HTTP_SERVICES = ("catalog", "cart")
 WORKERS = 2
 PASSWORDS = {"ada": "countess", "grace": "admiral"}
 """Ada is a customer and Grace is a staff member."""
@@ -25,6 +26,7 @@ class RunningShop:
 
     Attributes:
         url: URL of the web application.
+        apis: the base URL of each service that serves HTTP.
         registry: URL of the service registry.
         metrics: URLs of the services' metrics endpoints.
         folder: the directory that contains the databases and logs.
@@ -32,6 +34,7 @@ class RunningShop:
     """
 
     url: str
+    apis: Mapping[str, str]
     registry: str
     metrics: Sequence[str]
     folder: Path
@@ -39,8 +42,11 @@ class RunningShop:
 
 
 @contextlib.asynccontextmanager
-async def launched(folder: Path) -> AsyncIterator[RunningShop]:
-    """Start the shop with its data in `folder`, and stop it when the block exits."""
+async def launched(folder: Path, cors_origins: Sequence[str] = ()) -> AsyncIterator[RunningShop]:
+    """Start the shop with its data in `folder`, and stop it when the block exits.
+
+    Pages from `cors_origins` may call the services from a browser.
+    """
     make_keys(folder)
     accounts = Accounts(folder / "accounts.db")
     accounts.add("ada", PASSWORDS["ada"], ["customer"])
@@ -57,15 +63,17 @@ async def launched(folder: Path) -> AsyncIterator[RunningShop]:
         options = (
             f"--workers {WORKERS} --listen tcp://127.0.0.1:0 --metrics 127.0.0.1:0 --register {registry}"
         )
-        services = {
-            name: await start(name, "rpcfw", f"run examples.shop.{name}:create {options}")
-            for name in SERVICES
-        }
+        http = " --http" + "".join(f" --cors-origin {origin}" for origin in cors_origins)
+        services = {}
+        for name in SERVICES:
+            arguments = f"run examples.shop.{name}:create {options}{http if name in HTTP_SERVICES else ''}"
+            services[name] = await start(name, "rpcfw", arguments)
         website = await start("website", "uvicorn", "--factory examples.shop.website:create --port 0")
 
         metrics = []
         for service in services.values():
             await service.printed("registered at")
             metrics += await service.printed(r"metrics: (\S+)")
+        apis = {name: (await services[name].printed(r"HTTP: (\S+)"))[0] for name in HTTP_SERVICES}
         (url,) = await website.printed(r"running on (\S+)")
-        yield RunningShop(url, registry, metrics, folder, services)
+        yield RunningShop(url, apis, registry, metrics, folder, services)

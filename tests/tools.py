@@ -1,0 +1,17 @@
+"""Finds the programs and npm packages that `make servers` installs."""
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+TOOLS = Path(__file__).parents[1] / ".venv-tools"
+NODE_MODULES = TOOLS / "npm/node_modules"
+
+
+def program(name):
+    """Return the path of a program, or fail the test if it is not installed."""
+    folders = [NODE_MODULES / ".bin", TOOLS / "conda/bin", os.environ["PATH"], "/usr/sbin"]
+    found = shutil.which(name, path=os.pathsep.join(map(str, folders)))
+    return found or pytest.fail(f"{name} is not installed; run `make servers`")
