@@ -19,7 +19,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo: env-base ## search servers are balanced, stopped, restarted and killed while every call succeeds
+demo: env-http ## search servers are stopped, restarted and killed while every call succeeds (ARGS=--stay then serves HTTP)
 	@$(BIN)/python -m examples.search.demo $(ARGS)
 shop: env-shop ## a shop with three services and a web application (ARGS=--stay keeps it running)
 	@$(BIN)/python -m examples.shop $(ARGS)
@@ -38,7 +38,7 @@ test-all-pythons: ## the fast tests on each version in PYTHONS
 	@$(PYTHON) .ci/pythons.py $(PYTHONS) -- $(PARALLEL) $(ARGS)
 pythons: ## show the interpreters that test-all-pythons uses
 	@$(PYTHON) .ci/pythons.py $(PYTHONS)
-servers: ## check for the programs that test-integration needs; as root on Debian, install them
+servers: ## install the programs that test-integration needs (Debian packages only as root)
 	@$(PYTHON) .ci/programs.py tests
 
 check: check-style check-format check-mypy check-pyright check-layers check-generated ## style, types, layers and generated code

@@ -1,9 +1,10 @@
 """Run four search servers behind a registry and disrupt them without losing a call.
 
-    python -m examples.search.demo [--registry URL] [--seconds 4] [--callers 8] [--files N]
+    python -m examples.search.demo [--registry URL] [--seconds 4] [--callers 8] [--files N] [--stay]
 
 This module connects the other parts: `discovery` selects the registry, `cluster` runs the processes, `traffic` sends
-the calls, `course` runs the scenario, `screen` draws the live table and `report` prints the results.
+the calls, `course` runs the scenario, `screen` draws the live table, `report` prints the results
+and `demo_http` calls the service with curl.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from examples.search import report
 from examples.search.cluster import SearchProcess, SharedOptions, running, start_all
 from examples.search.contract import Search
 from examples.search.course import Course, DemoContext, PartFailed, SwitchableBalancer
+from examples.search.demo_http import show_http
 from examples.search.discovery import OWN, FoundRegistry, meeting_place
 from examples.search.fleet import Fleet
 from examples.search.progress import bars
@@ -59,16 +61,18 @@ class DemoOptions:
         seconds: how long to run each balancer.
         callers: number of concurrent callers.
         max_files: maximum number of files to index, or None to index all of them.
+        stay: whether to keep an HTTP server running at the end.
     """
 
     registry: str | None
     seconds: float
     callers: int
     max_files: int | None
+    stay: bool = False
 
 
-async def demonstrate(options: DemoOptions, console: Console) -> FoundRegistry | None:
-    """Run the demo and print its results. Return the registry that was used, or None if a call failed."""
+async def demonstrate(options: DemoOptions, console: Console) -> bool:
+    """Run the demo and print its results. Return True if no call failed."""
     with tempfile.TemporaryDirectory(prefix="rpcfw-demo-") as folder:
         async with meeting_place(options.registry) as found:
             report.print_part(console, "[1/4]", f"Service registry: {found.url}")
@@ -77,7 +81,10 @@ async def demonstrate(options: DemoOptions, console: Console) -> FoundRegistry |
             async with running(WEIGHTS, setting) as servers:
                 await start(servers, console)
                 smooth = await ask(options, found.url, servers, console)
-    return found if smooth else None
+        if smooth:
+            report.print_commands(console, commands_to_try(registry_to_try(found)))
+            await show_http(setting.index_file, console, rpcfw_command(), stay=options.stay)
+    return smooth
 
 
 async def start(servers: list[SearchProcess], console: Console) -> None:
@@ -196,7 +203,7 @@ def registry_to_try(found: FoundRegistry) -> str:
     return "zeroconf://" if found.url.startswith("zeroconf://127.0.0.1?") else found.url
 
 
-async def main_task(options: DemoOptions, console: Console) -> FoundRegistry | None:
+async def main_task(options: DemoOptions, console: Console) -> bool:
     """Run the demo. SIGTERM and SIGHUP stop it and its servers in the same way as Ctrl-C."""
     this = asyncio.current_task()
     assert this is not None
@@ -234,16 +241,14 @@ def main() -> int:
     parser.add_argument(
         "--files", type=int, metavar="N", help="index only the first N files, for a faster start"
     )
+    parser.add_argument("--stay", action="store_true", help="keep an HTTP server running at the end")
     given = parser.parse_args()
     if min(given.seconds, given.callers, given.files or 1) <= 0:
         parser.error("--seconds, --callers and --files must be greater than 0")
     console, code = Console(highlight=False), 0
-    options = DemoOptions(given.registry, given.seconds, given.callers, given.files)
+    options = DemoOptions(given.registry, given.seconds, given.callers, given.files, given.stay)
     try:
-        found = asyncio.run(main_task(options, console))
-        if found is not None:
-            report.print_commands(console, commands_to_try(registry_to_try(found)))
-        code = 0 if found is not None else 1
+        code = 0 if asyncio.run(main_task(options, console)) else 1
     except* KeyboardInterrupt:
         code = 128 + signal.SIGINT
     except* asyncio.CancelledError:
