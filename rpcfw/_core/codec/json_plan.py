@@ -6,6 +6,7 @@ Pydantic models read and write their own JSON, so aliases and computed fields be
 from __future__ import annotations
 
 import contextlib
+import decimal
 import functools
 import math
 from collections.abc import Callable
@@ -16,6 +17,7 @@ import msgspec
 from rpcfw._core.codec.containers import holds_models
 from rpcfw._core.codec.expansion import Deeper, decoder_of, read_deeper
 from rpcfw._core.codec.foreign import adapter_of, holds_encoded, holds_secrets, nested_types
+from rpcfw._core.codec.json_defaults import default_setter
 from rpcfw._core.codec.json_limits import check_json
 from rpcfw._core.codec.models import pack_foreign
 from rpcfw._core.codec.plan import ArgumentsPlan, Plan
@@ -85,6 +87,8 @@ def json_decoder(plan: Plan) -> Callable[[bytes], Any]:
         try:
             value = parse(data) if rules is None else rules(parse(data))
         except Exception as error:
+            if "got `float`" in str(error) and (rewritten := _with_integers(data)):
+                return decode(rewritten)
             raise explain(error, data) from None
         if is_arguments:
             value = msgspec.structs.astuple(value)
@@ -111,6 +115,7 @@ def json_encoder(declared: Any, plan: Plan) -> Callable[[Any], bytes]:
     if holds_encoded(declared):
         write = functools.partial(adapter_of(declared).dump_json, by_alias=True)
     has_floats = any(bare(part) in (float, Any, object) for part in nested_types(declared))
+    set_defaults = default_setter(declared)
 
     def encode(value: Any) -> bytes:
         if not passes(value):  # convert it to the declared classes, as a native client would
@@ -120,12 +125,35 @@ def json_encoder(declared: Any, plan: Plan) -> Callable[[Any], bytes]:
                 value = plan.decode_small(packed)
             except Exception as error:
                 raise plan.decoding_error(error, packed) from None
+        if set_defaults is not None:
+            set_defaults(value)
         data = write(value)
         if has_floats and b"null" in data:  # msgspec writes NaN and infinity as null
             _check_finite(value)
         return data
 
     return encode
+
+
+def _with_integers(data: bytes) -> bytes | None:
+    """Rewrite numbers such as ``1.0`` as ``1``, because JSON Schema counts them as integers.
+
+    Return None if the document has no such number, or is too large or invalid.
+    """
+    changed: list[str] = []
+
+    def rewrite(text: str) -> Any:
+        number = decimal.Decimal(text)
+        if number.adjusted() > len(_LONG_NUMBER) or number != number.to_integral_value():
+            return msgspec.Raw(text)
+        changed.append(text)
+        return int(number)
+
+    if len(data) <= _MAX_EXPLAINED_BYTES:
+        with contextlib.suppress(ValueError, ArithmeticError, msgspec.DecodeError):
+            rewritten = encode_json(msgspec.json.Decoder(float_hook=rewrite).decode(data))
+            return rewritten if changed else None
+    return None
 
 
 def _check_keys(declared: Any) -> None:
