@@ -9,6 +9,7 @@ Example:
 from rpcfw._protocols.http.encodings import Encoding
 from rpcfw._protocols.http.errors import STATUS_OF
 from rpcfw._protocols.http.markers import Route, delete, get, patch, post, put
+from rpcfw._protocols.http.openapi import openapi
 from rpcfw._protocols.http.protocol import Http
 from rpcfw._server.asgi_app import AsgiApp, asgi
 
@@ -21,6 +22,7 @@ __all__ = [
     "asgi",
     "delete",
     "get",
+    "openapi",
     "patch",
     "post",
     "put",

@@ -145,6 +145,10 @@ class Login:
                 )
         return principal
 
+    def is_public(self, method: MethodSpec) -> bool:
+        """Return whether a method can be called without authentication."""
+        return self._find_roles(method) is None
+
     def _find_roles(self, method: MethodSpec) -> _Roles | None:
         """Return the sets of roles that a method requires, or None if it is public. A caller needs one role per set."""
         rules = [marker for marker in method.markers if isinstance(marker, AccessRule)]

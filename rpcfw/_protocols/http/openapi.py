@@ -1,0 +1,219 @@
+"""Builds the OpenAPI 3.1 document of a set of services from their HTTP operations."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from collections.abc import Sequence
+from typing import Any, Final
+
+from rpcfw._core.codec import plan_of
+from rpcfw._core.codec.json_plan import json_decoder, json_encoder
+from rpcfw._core.hints import class_hints
+from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter, ServiceSpec, implemented_spec, specs_of
+from rpcfw._protocols.http.encodings import BINARY, EVENT_STREAM, JSON, NDJSON
+from rpcfw._protocols.http.errors import status_of_declared
+from rpcfw._protocols.http.json_schema import Json, Schemas, any_of, description_of, object_of, unique_name
+from rpcfw._protocols.http.markers import PARAMETER
+from rpcfw._protocols.http.operations import Operation, Router, form_of, is_bytes, members_of, operations_of
+from rpcfw.auth.certificates import ClientCertificates
+from rpcfw.auth.login import Login
+from rpcfw.auth.rules import AccessRule
+from rpcfw.errors import Code, RpcError, error_info
+
+_SCHEMES: Final = {"bearer": {"type": "http", "scheme": "bearer"}, "mutualTLS": {"type": "mutualTLS"}}
+_RAW: Final = {"schema": {"type": "string", "format": "binary"}}
+
+
+def openapi(*interfaces: Any, title: str | None = None, middleware: Sequence[Any] = ()) -> dict[str, Any]:
+    """Return the OpenAPI 3.1 document for some services, without starting a server.
+
+    Args:
+        *interfaces: Classes that are decorated with `rpcfw.service`, or instances of their implementations.
+        title: The title of the document. Defaults to the names of the services.
+        middleware: The server's middleware. Its `Login` determines the security schemes. Without one, the document
+            specifies bearer tokens if any method is marked with ``@public`` or ``@requires``.
+
+    Raises:
+        InterfaceError: An argument is not a service, or a route is invalid.
+
+    Example:
+        ```python
+        Path("openapi.json").write_text(json.dumps(rpcfw.http.openapi(Orders, title="Shop")))
+        ```
+    """
+    specs = {
+        spec.name: spec if isinstance(given, type) else implemented_spec(spec, given)
+        for given in interfaces
+        for spec in specs_of(given)
+    }
+    return document_of(list(specs.values()), title, middleware)
+
+
+def document_of(specs: Sequence[ServiceSpec], title: str | None, middleware: Sequence[Any]) -> Json:
+    """Return the OpenAPI document for the services of a server. Raises InterfaceError if a route is invalid."""
+    methods = [method for spec in specs for method in spec.methods.values()]
+    operations = [
+        operation for method in filter(_is_available, methods) for operation in operations_of(method)
+    ]
+    Router(operations)  # rejects conflicting routes
+    logins = [layer for layer in middleware if isinstance(layer, Login)]
+    schemes = {
+        "mutualTLS" if isinstance(authenticator, ClientCertificates) else "bearer"
+        for login in logins
+        for authenticator in login.authenticators
+    } or {"bearer" for method in methods if method.marker(AccessRule)}
+    schemas, paths, templates, taken = Schemas(), dict[str, Json](), dict[str, str](), set[str]()
+    for operation in operations:
+        method, verb = operation.method, operation.verb.lower()
+        # OpenAPI forbids paths that differ only in the names of their parameters.
+        path = templates.setdefault(
+            PARAMETER.sub("{}", operation.path), PARAMETER.sub(r"{\1}", operation.path)
+        )
+        if verb not in paths.setdefault(path, {}):
+            name = re.sub(r"\W", "_", method.path) + (f"_{verb}" if operation.is_rest else "")
+            described = {"operationId": unique_name(name, taken), **_operation(operation, path, schemas)}
+            paths[path][verb] = described | (
+                {"security": []} if schemes and _is_public(method, logins) else {}
+            )
+    paths, definitions = schemas.resolve(paths)
+    document: Json = {
+        "openapi": "3.1.0",
+        "info": {
+            "title": title or ", ".join(spec.name for spec in specs),
+            "version": ", ".join(dict.fromkeys(spec.version for spec in specs if spec.version)) or "0",
+        },
+        "tags": [{"name": spec.name} | ({"description": spec.doc} if spec.doc else {}) for spec in specs],
+        "paths": paths,
+        "components": {"schemas": definitions},
+    }
+    if schemes:
+        document["components"]["securitySchemes"] = {name: dict(_SCHEMES[name]) for name in sorted(schemes)}
+        document["security"] = [{name: []} for name in sorted(schemes)]
+    return document
+
+
+def _is_available(method: MethodSpec) -> bool:
+    """Return whether all types of a method can be represented in JSON, which the gateway requires."""
+    try:
+        for parameter in method.parameters:
+            json_decoder(plan_of(parameter.type, reveal=True))
+        json_encoder(method.result, plan_of(method.result))
+    except TypeError:
+        return False
+    return True
+
+
+def _is_public(method: MethodSpec, logins: Sequence[Login]) -> bool:
+    if logins:
+        return all(login.is_public(method) for login in logins)
+    return any(isinstance(marker, AccessRule) and marker.is_public for marker in method.markers)
+
+
+def _operation(operation: Operation, path: str, schemas: Schemas) -> Json:
+    method = operation.method
+    summary, _, description = method.doc.partition("\n\n")
+    in_path = zip(operation.in_path, PARAMETER.findall(path), strict=True)
+    parts = {
+        "tags": [method.service],
+        "summary": " ".join(summary.split()),
+        "description": description,
+        "parameters": [
+            *(_parameter(parameter, name, "path", schemas) for parameter, (name, _) in in_path),
+            *(_parameter(parameter, parameter.name, "query", schemas) for parameter in operation.in_query),
+        ],
+        "requestBody": _request_body(operation, schemas),
+        "responses": {str(operation.status): _result(operation, schemas), **_errors(method, schemas)},
+    }
+    return {key: value for key, value in parts.items() if value}
+
+
+def _parameter(parameter: Parameter, name: str, place: str, schemas: Schemas) -> Json:
+    described = {"name": name, "in": place, "required": place == "path" or parameter.default is REQUIRED}
+    schema = schemas.field(parameter.type, parameter.default, "validation")
+    if "description" in schema:
+        described["description"] = schema["description"]
+    if form_of(parameter.type) == "json" and members_of(parameter.type) != [bytes]:
+        return {**described, "content": {JSON: {"schema": schema}}}
+    schema = _without_null(schema)
+    if "items" in schema:  # a URL cannot express an empty list
+        schema["items"] = _without_null(schema["items"])
+        if described["required"]:
+            schema.setdefault("minItems", 1)
+    return {**described, "schema": schema}
+
+
+def _without_null(schema: Json) -> Json:
+    """Remove null from a union, because a URL can express None only by omitting the parameter."""
+    members = [member for member in schema.get("anyOf", ()) if member != {"type": "null"}]
+    rest = {key: value for key, value in schema.items() if key != "anyOf"}
+    return any_of(members) | rest if members else schema
+
+
+def _request_body(operation: Operation, schemas: Schemas) -> Json:
+    if (stream := operation.method.stream_parameter) is not None:
+        if is_bytes(stream.type):
+            return {"content": {BINARY: _RAW}}
+        content = {NDJSON[0]: {"schema": schemas.of(stream.type, "validation")}}
+        return {"description": "A stream with one item per line.", "content": content}
+    if not operation.in_body:
+        return {}
+    fields = {each.name: schemas.field(each.type, each.default, "validation") for each in operation.in_body}
+    required = [each.name for each in operation.in_body if each.default is REQUIRED]
+    schema = fields[operation.in_body[0].name] if operation.is_whole_body else object_of(fields, required)
+    return {"required": bool(required), "content": {JSON: {"schema": schema}}}
+
+
+def _result(operation: Operation, schemas: Schemas) -> Json:
+    method = operation.method
+    if operation.status in (204, 205):
+        return {"description": "The call succeeded."}
+    if method.kind.streams_out and is_bytes(method.result):
+        return {"description": "A stream of bytes.", "content": {BINARY: _RAW, "*/*": _RAW}}
+    result = schemas.of(method.result, "serialization")
+    if not method.kind.streams_out:
+        return {"description": "The result.", "content": {JSON: {"schema": result}}}
+    line = any_of([object_of({"result": result}), object_of({"error": _any_error(method.raises, schemas)})])
+    return {
+        "description": "A stream with one item per line or event. The last event is named end or error.",
+        "content": {NDJSON[0]: {"schema": line}, EVENT_STREAM: {}},
+    }
+
+
+def _errors(method: MethodSpec, schemas: Schemas) -> Json:
+    """Return the error responses of a method. An undeclared error can have the same status as a declared one."""
+    by_status: dict[str, list[type[Exception]]] = {"4XX": [], "5XX": []}
+    for error in method.raises:
+        by_status.setdefault(str(status_of_declared(error)), []).append(error)
+    return {
+        status: {
+            "description": ", ".join(error_info(error).reason for error in errors) or "The call failed.",
+            "content": {JSON: {"schema": _any_error(errors, schemas)}},
+        }
+        for status, errors in sorted(by_status.items())
+    }
+
+
+def _any_error(declared: Sequence[type[Exception]], schemas: Schemas) -> Json:
+    return any_of(_error(error, schemas) for error in (*declared, RpcError))
+
+
+def _error(error: type[Exception], schemas: Schemas) -> Json:
+    def build() -> Json:
+        info, text = error_info(error), {"type": "string"}
+        code: Json = {**text, "const": info.code.name}
+        reason: Json = {**text, "const": info.reason}
+        details, described = object_of({"args": {"type": "array", "items": {}}}), description_of(error)
+        if error is RpcError:
+            code = reason = {**text, "enum": [each.name for each in Code]}
+            details = {"type": "object", "additionalProperties": True}
+            described = {"description": "An error that the method does not declare."}
+        elif dataclasses.is_dataclass(error):
+            hints, names = (
+                class_hints(error),
+                [field.name for field in dataclasses.fields(error) if field.init],
+            )
+            details = object_of({name: schemas.of(hints[name], "serialization") for name in names})
+        return described | object_of({"code": code, "reason": reason, "message": text, "details": details})
+
+    return schemas.define(error, "serialization", build)

@@ -1,0 +1,41 @@
+"""Asks pydantic for the JSON Schema of its models and types. Importing this module imports pydantic."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pydantic import TypeAdapter
+from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode, JsonSchemaValue
+
+
+def pydantic_schema(declared: Any, mode: JsonSchemaMode, prefix: str) -> dict[str, Any]:
+    """Return the schema of a type. All models are in ``$defs``, and references to them start with `prefix`."""
+    schemas, definitions = TypeAdapter.json_schemas(
+        [(0, mode, TypeAdapter(declared))], ref_template=prefix + "{model}", schema_generator=_Generator
+    )
+    return {**schemas[0, mode], **definitions}
+
+
+class _Generator(GenerateJsonSchema):
+    """Adjusts pydantic's schemas to the values that a server accepts and sends."""
+
+    ignored_warning_kinds = {"skipped-choice", "non-serializable-default", "skipped-discriminator"}  # noqa: RUF012  # as in the base class
+
+    def field_is_required(self, field: Any, total: bool) -> bool:
+        if self.mode == "serialization" and field["type"] != "typed-dict-field":
+            return field.get("serialization_exclude_if") is None
+        return super().field_is_required(field, total)
+
+    def int_schema(self, schema: Any) -> JsonSchemaValue:
+        return {**super().int_schema(schema), "format": "int64"}
+
+    def set_schema(self, schema: Any) -> JsonSchemaValue:
+        described = super().set_schema(schema)
+        if self.mode == "validation":  # duplicates are accepted
+            del described["uniqueItems"]
+        return described
+
+    frozenset_schema = set_schema
+
+    def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> JsonSchemaValue:
+        return {}
