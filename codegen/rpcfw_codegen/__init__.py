@@ -5,7 +5,7 @@ It depends only on `rpcfw._core.interface` and `rpcfw.errors`, and does not need
 
 from rpcfw_codegen.errors import CodegenError
 from rpcfw_codegen.files import StaleFile, stale, write
-from rpcfw_codegen.generate import DEFAULT_WIDTH, GeneratedFile, generate
+from rpcfw_codegen.generate import DEFAULT_WIDTH, GeneratedFile, generate, generate_openapi
 from rpcfw_codegen.versions import CompatibilityReport, Finding, check, schema_document, schemas_of
 
 Report = CompatibilityReport  # alias for backward compatibility
@@ -20,6 +20,7 @@ __all__ = [
     "StaleFile",
     "check",
     "generate",
+    "generate_openapi",
     "schema_document",
     "schemas_of",
     "stale",

@@ -50,7 +50,7 @@ class Constants:
         self._methods: dict[tuple[str, str], str] = {}
         self._defaults: dict[tuple[str, str], dict[int, str]] = {}
         for interface in interfaces:
-            name = self._claim(f"_{_constant_case(interface.name)}")
+            name = self._claim(f"_{constant_case(interface.name)}")
             self._services[interface.qualname] = name
             for method in interface.spec.methods.values():
                 key = (interface.qualname, method.attribute)
@@ -218,7 +218,7 @@ def _receiver(method: MethodSpec) -> str:
     return name
 
 
-def _constant_case(name: str) -> str:
+def constant_case(name: str) -> str:
     """Convert a class name to upper snake case, for example ``HTTPOrders`` to ``HTTP_ORDERS``."""
     name = name.strip("_")
     words = ""

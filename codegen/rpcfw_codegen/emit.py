@@ -16,28 +16,36 @@ from rpcfw_codegen.errors import CodegenError
 from rpcfw_codegen.import_paths import has_original_name
 from rpcfw_codegen.layout import INDENT, Bracket, Layout, subscript, text_width
 from rpcfw_codegen.names import Names, Place, export_order
+from rpcfw_codegen.predicates import Predicate, predicate_lines
 
 
-def module_text(interfaces: Sequence[Interface], command: str, place: Place, layout: Layout) -> str:
+def module_text(
+    interfaces: Sequence[Interface],
+    predicates: Sequence[Predicate],
+    command: str,
+    place: Place,
+    layout: Layout,
+) -> str:
     """Return the generated source code for the interfaces that one module declares."""
     home = interfaces[0].module
     check_class_names(interfaces)
     names = Names(place, lambda origin: has_original_name(home, origin))
     constants = _constants(interfaces)
-    _body(interfaces, names, constants, layout)
-    names.settle(_reserved(interfaces, constants))
-    body = _body(interfaces, names, _constants(interfaces), layout)
+    _body(interfaces, predicates, names, constants, layout)
+    in_predicates = {name for predicate in predicates for name in (predicate.name, "error")}
+    names.settle(_reserved(interfaces, constants) | in_predicates)
+    body = _body(interfaces, predicates, names, _constants(interfaces), layout)
     head = _heading(home, command)
     lines = [*head, "", "from __future__ import annotations", "", *names.imports(layout), "", *body]
     return "\n".join(lines) + "\n"
 
 
 def package_text(target: str, exports: dict[str, list[str]], command: str, layout: Layout) -> str:
-    """Generate the output package's ``__init__``, which re-exports every class.
+    """Generate the output package's ``__init__``, which re-exports every class and type guard.
 
     Args:
         target: The source module or package.
-        exports: The class names in each generated module.
+        exports: The names to export from each generated module.
         command: The command that regenerates the files.
         layout: The line length settings.
     """
@@ -65,10 +73,17 @@ def _heading(source: str, command: str) -> list[str]:
     return docstring(f"{title}\n\nMade by `{command}`.", 0)
 
 
-def _body(interfaces: Sequence[Interface], names: Names, constants: Constants, layout: Layout) -> list[str]:
+def _body(
+    interfaces: Sequence[Interface],
+    predicates: Sequence[Predicate],
+    names: Names,
+    constants: Constants,
+    layout: Layout,
+) -> list[str]:
     # Classes come first, because they determine which default values need a constant.
     classes = [text for i in interfaces for text in ServiceClasses(i, names, constants, layout).lines()]
-    return [*_specs(interfaces, names, constants, layout), *classes]
+    guards = [text for predicate in predicates for text in predicate_lines(predicate, names, layout)]
+    return [*_specs(interfaces, names, constants, layout), *classes, *guards]
 
 
 def _specs(

@@ -12,7 +12,9 @@ from typing import Literal
 from rpcfw_codegen.errors import CodegenError
 from rpcfw_codegen.generate import GeneratedFile
 
-_MARK = re.compile(r"^Made by `(rpcfw gen (\S+) -o [^`]+)`\.$", re.MULTILINE)
+_MARK = re.compile(
+    r'^(?:Made by `|  "x-generated-by": ")(rpcfw gen (\S+) -o [^`\n]+)(?:`\.|",)$', re.MULTILINE
+)
 _HEAD_CHARACTERS = 2_000
 
 
@@ -69,7 +71,7 @@ def stale(files: Sequence[GeneratedFile]) -> list[StaleFile]:
             found.append(
                 StaleFile(file.path, reason, _diff(file.path, present or "", file.text), file.command)
             )
-    for folder in {file.path.parent for file in files}:
+    for folder in {file.path.parent for file in files if file.path.suffix == ".py"}:
         for path in sorted(set(folder.glob("*.py")) - {file.path for file in files}):
             text = _read(path) or ""
             if _is_related(_target_in(text), _target_in(files[0].text)):

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
+import json
+from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from rpcfw_codegen.discover import (
     Interface,
@@ -19,6 +21,7 @@ from rpcfw_codegen.errors import CodegenError
 from rpcfw_codegen.import_stubs import stub_imports
 from rpcfw_codegen.layout import Layout
 from rpcfw_codegen.names import Place
+from rpcfw_codegen.predicates import predicates_of
 
 DEFAULT_WIDTH: Final = 110
 _PROJECT_MARKS = ("pyproject.toml", "setup.py", "setup.cfg", ".git")
@@ -66,23 +69,56 @@ def generate(
     place = Place(package, (project, project / "src") if project else (read.root,))
     layout = Layout(width)
     with importing_from(read.root), stub_imports(package):
-        found = {module.__name__: interfaces_of(module) for module in modules_of(read, leave_out=package)}
-        sources = {module: interfaces for module, interfaces in found.items() if interfaces}
-        if not sources:
-            raise CodegenError(
-                f"{read.module} declares no interface; decorate a class with @rpcfw.service, or specify a "
-                "different module"
-            )
-        stems = _stems(read.module, list(sources))
+        sources = _sources(read, package)
+        stems, predicates = _stems(read.module, list(sources)), predicates_of(sources)
         files = [
             GeneratedFile(
-                output / f"{stems[module]}.py", module_text(interfaces, command, place, layout), command
+                output / f"{stems[module]}.py",
+                module_text(interfaces, predicates[module], command, place, layout),
+                command,
             )
             for module, interfaces in sources.items()
         ]
     exports = _exports(read.module, {stems[module]: interfaces for module, interfaces in sources.items()})
+    # Several modules can have a type guard for the same error, and the package exports one of them.
+    for name, stem in {each.name: stems[module] for module in sources for each in predicates[module]}.items():
+        exports[stem].append(name)
     init = package_text(read.module, exports, command, layout)
     return [GeneratedFile(output / "__init__.py", init, command), *files]
+
+
+def generate_openapi(
+    target: str, output: Path, describe: Callable[..., dict[str, Any]]
+) -> list[GeneratedFile]:
+    """Generate ``openapi.json`` for all interfaces in a module or package. Pass the result to `write` to save it.
+
+    Args:
+        target: A module name or path, relative to the current directory.
+        output: The directory for the file.
+        describe: Takes the interface classes and returns their OpenAPI document.
+
+    Raises:
+        CodegenError: If the target cannot be imported.
+        InterfaceError: If an interface or a route is invalid.
+    """
+    directory = Path.cwd().resolve()
+    output, read = directory / output, source_module(target, directory)
+    command = f"{_command(read, output, _project_of(output) or read.root, DEFAULT_WIDTH)} --lang openapi"
+    with importing_from(read.root):
+        document = describe(*(each.spec.interface for found in _sources(read, "").values() for each in found))
+    text = json.dumps({"x-generated-by": command, **document}, indent=2, ensure_ascii=False)
+    return [GeneratedFile(output / "openapi.json", f"{text}\n", command)]
+
+
+def _sources(target: SourceModule, leave_out: str) -> dict[str, list[Interface]]:
+    """Return the interfaces of each module that has any. Raises CodegenError if there are none."""
+    found = {module.__name__: interfaces_of(module) for module in modules_of(target, leave_out)}
+    if not any(found.values()):
+        raise CodegenError(
+            f"{target.module} declares no interface; decorate a class with @rpcfw.service, or specify a "
+            "different module"
+        )
+    return {module: interfaces for module, interfaces in found.items() if interfaces}
 
 
 def _package_of(target: SourceModule, output: Path) -> str:

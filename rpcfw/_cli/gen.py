@@ -7,12 +7,20 @@ from pathlib import Path
 
 from rpcfw._cli.output import CommandError, Exit, put, put_text, say, to_json
 from rpcfw._core.interface.schema_file import document_of
-from rpcfw_codegen import check, generate, schemas_of, stale, write
+from rpcfw_codegen import GeneratedFile, check, generate, generate_openapi, schemas_of, stale, write
 
 
-def generate_files(target: str, output: Path, *, width: int, as_json: bool) -> None:
-    """Generate client stubs and server base classes, write them to disk, and print which files changed."""
-    files = generate(target, output, width=width)
+def files_of(target: str, output: Path, *, language: str, width: int) -> list[GeneratedFile]:
+    """Generate client stubs and server base classes, or the OpenAPI document, without writing them to disk."""
+    if language == "python":
+        return generate(target, output, width=width)
+    from rpcfw.http import openapi
+
+    return generate_openapi(target, output, openapi)
+
+
+def write_files(files: list[GeneratedFile], *, as_json: bool) -> None:
+    """Write generated files to disk, and print which files changed."""
     changed = write(files)
     if as_json:
         put(
@@ -25,13 +33,13 @@ def generate_files(target: str, output: Path, *, width: int, as_json: bool) -> N
         put(f"{_shown(files[0].path.parent)} is up to date")
 
 
-def check_files(target: str, output: Path, *, width: int, as_json: bool) -> None:
+def check_files(files: list[GeneratedFile], *, as_json: bool) -> None:
     """Check that the generated files are up to date. Exits with `Exit.DIFFERS` if any file is out of date."""
-    found = stale(generate(target, output, width=width))
+    found = stale(files)
     if as_json:
         put(to_json([{"path": str(file.path), "reason": file.reason, "diff": file.diff} for file in found]))
     elif not found:
-        put(f"{_shown(output)} is up to date")
+        put(f"{_shown(files[0].path.parent)} is up to date")
     else:
         for file in found:
             put(f"{_shown(file.path)}: {file.reason}", *file.diff.rstrip().splitlines())

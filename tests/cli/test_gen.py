@@ -71,3 +71,20 @@ def test_breaking_changes_exit_with_5_and_safe_ones_with_0(rpcfw: Rpcfw, folder:
     told = rpcfw("check", "released.json", "stock.py", "--json")
     assert told.code == 5
     assert json.loads(told.out)["breaking"] == 1
+
+
+def test_the_openapi_document_is_written_and_checked_next_to_the_stubs(rpcfw: Rpcfw, folder: Path) -> None:
+    rpcfw("gen", "stock.py", "-o", "stubs")
+    command, path = ("gen", "stock.py", "-o", "stubs", "--lang", "openapi"), folder / "stubs" / "openapi.json"
+    assert rpcfw(*command).out == "wrote stubs/openapi.json\n"
+    assert list(json.loads(path.read_text())["paths"]) == ["/shop.Stock/count"]
+    assert rpcfw(*command, "--check").out == "stubs is up to date\n"
+    path.write_text(path.read_text().replace("sku", "name"))
+    done = rpcfw(*command, "--check")
+    assert (done.code, done.err) == (5, "to fix it: rpcfw gen stock -o stubs --lang openapi\n")
+
+
+def test_an_openapi_document_from_another_source_is_not_overwritten(rpcfw: Rpcfw, folder: Path) -> None:
+    (folder / "openapi.json").write_text("{}")
+    assert "cannot overwrite" in rpcfw("gen", "stock.py", "-o", ".", "--lang", "openapi").err
+    assert (folder / "openapi.json").read_text() == "{}"

@@ -3,6 +3,6 @@
 Made by `rpcfw gen examples.search.contract -o examples/search/stubs`.
 """
 
-from .contract import SearchBlockingStub, SearchSkeleton, SearchStub
+from .contract import SearchBlockingStub, SearchSkeleton, SearchStub, is_bad_query
 
-__all__ = ["SearchBlockingStub", "SearchSkeleton", "SearchStub"]
+__all__ = ["SearchBlockingStub", "SearchSkeleton", "SearchStub", "is_bad_query"]

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Iterable, Iterator
+from typing import TypeGuard
 
 import rpcfw
 
-from ..contract import Count, Document, Hit, Refined, Refinement, Search, Status, Uploaded
+from ..contract import BadQuery, Count, Document, Hit, Refined, Refinement, Search, Status, Uploaded
 
 _SEARCH = rpcfw.spec_of(Search)
 _SEARCH_COUNT = _SEARCH.methods["count"]
@@ -117,3 +118,8 @@ class SearchSkeleton(rpcfw.Skeleton):
     @abstractmethod
     async def status(self) -> Status:
         """Return the server's identity and the size of its index."""
+
+
+def is_bad_query(error: object) -> TypeGuard[BadQuery]:
+    """Return whether an error is an instance of `BadQuery`."""
+    return isinstance(error, BadQuery)

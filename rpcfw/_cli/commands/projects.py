@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 
@@ -48,6 +48,9 @@ def gen(  # noqa: PLR0913  # one parameter per option
     schema: Annotated[
         bool, typer.Option("--schema", help="Print the schema for rpcfw check instead of generating code.")
     ] = False,
+    lang: Annotated[
+        Literal["python", "openapi"], typer.Option("--lang", help="Generate Python code, or openapi.json.")
+    ] = "python",
     width: WidthOption = 110,
     json: JsonOption = False,
     debug: DebugOption = False,
@@ -60,6 +63,7 @@ def gen(  # noqa: PLR0913  # one parameter per option
     Examples:
       rpcfw gen shop.contract -o shop/stubs
       rpcfw gen shop.contract -o shop/stubs --check
+      rpcfw gen shop.contract --lang openapi -o api
       rpcfw gen shop.contract --schema > released.json
     """
     with reporting(as_json=json, debug=debug):
@@ -68,8 +72,11 @@ def gen(  # noqa: PLR0913  # one parameter per option
         if schema:
             generator.print_schema(target)
         else:
-            act = generator.check_files if check else generator.generate_files
-            act(target, generator.output_folder(output), width=width, as_json=json)
+            act = generator.check_files if check else generator.write_files
+            act(
+                generator.files_of(target, generator.output_folder(output), language=lang, width=width),
+                as_json=json,
+            )
 
 
 def check(
