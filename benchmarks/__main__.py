@@ -16,7 +16,7 @@ import sys
 from pathlib import Path
 from typing import NoReturn
 
-from benchmarks import compare, machine, report
+from benchmarks import compare, cpu_time, machine, report
 from benchmarks.acceptance import criteria
 from benchmarks.catalog import Kind, chosen, entries
 from benchmarks.plan import QUICK_WARM_UP_S, stages
@@ -94,6 +94,14 @@ def _measure(arguments: argparse.Namespace) -> Results:
     return results
 
 
+def _compare_cpu_time(arguments: argparse.Namespace) -> bool:
+    """Print the table of `cpu_time`, unless the run is limited to a selection. Return False if a subject fails."""
+    if arguments.only or arguments.subjects:
+        return True
+    print()
+    return cpu_time.main(["--rounds", "1", "--seconds", "0.5"] if arguments.quick else []) != 2
+
+
 def _compare(old: Results, new: Results) -> int:
     found = compare.changes(old, new)
     print(f"\n{compare.table(found).text()}")
@@ -139,8 +147,12 @@ def main() -> int:
         save(results, arguments.json, {"acceptance": found})
         print(f"results: {arguments.json}")
     slower = _compare(old, results) if old is not None else 0
+    try:
+        is_measured = _compare_cpu_time(arguments)
+    except KeyboardInterrupt:
+        return 130
     failed = [failure for failure in results.failures if failure.kind is not Kind.PEER]
-    return 2 if failed else slower
+    return 2 if failed or not is_measured else slower
 
 
 if __name__ == "__main__":

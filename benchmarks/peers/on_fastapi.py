@@ -110,9 +110,13 @@ class FastApi(AsyncioPeer):
         "streams as lines of JSON in chunks of 16 KiB"
     )
 
+    def application(self) -> fastapi.FastAPI:
+        """Return the application to serve."""
+        return application()
+
     async def start(self) -> tuple[int, int]:
         config = uvicorn.Config(
-            application(),
+            self.application(),
             http="httptools",
             ws="none",
             lifespan="off",
