@@ -60,6 +60,7 @@ nav:
       - guide/errors.md
       - guide/middleware.md
       - guide/servers.md
+      - guide/http.md
       - guide/authentication.md
       - guide/tls.md
       - guide/testing.md

@@ -67,7 +67,9 @@ def shown(name: str, value: Any) -> str:
 def exported(package: Any) -> set[str]:
     """What a package exports, but for the older names of it."""
     return {*package.__all__} - {
-        row[0].strip("`") for row in table("docs/reference/deprecated-names.md", "older name")
+        row[0].strip("`")
+        for row in table("docs/reference/deprecated-names.md", "older name")
+        if row[1].strip("`") in package.__all__
     }
 
 
