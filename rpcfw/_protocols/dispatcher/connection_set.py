@@ -12,6 +12,7 @@ from rpcfw._core.runtime.notifier import Notifier
 _CHECK_INTERVAL_S = 0.25
 _BUSY_CHECK_INTERVAL_S = 1.0
 _FEW_CONNECTIONS = 256
+_BLOCKED_S = 1.0
 _BUFFER_BYTES = 64 * 1024
 
 
@@ -42,7 +43,7 @@ class ConnectionSet:
         self._open: dict[Connection, None] = {}
         self._changed = Notifier()
         self._timer: asyncio.TimerHandle | None = None
-        self._closed = False
+        self._closed = self._skipped = False
         self.draining = False
 
     def __len__(self) -> int:
@@ -96,14 +97,19 @@ class ConnectionSet:
 
     def _schedule(self) -> None:
         delay_s = _CHECK_INTERVAL_S if len(self._open) < _FEW_CONNECTIONS else _BUSY_CHECK_INTERVAL_S
-        self._timer = asyncio.get_running_loop().call_later(
-            delay_s, self._check, context=contextvars.Context()
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(
+            delay_s, self._check, loop.time() + delay_s, context=contextvars.Context()
         )
 
-    def _check(self) -> None:
+    def _check(self, due: float) -> None:
         self._timer = None
         if self._open:
             self._schedule()
         now = asyncio.get_running_loop().time()
+        # After the event loop was blocked, first read the data that has arrived in the meantime.
+        self._skipped = now - due > _BLOCKED_S and not self._skipped
+        if self._skipped:
+            return
         for connection in list(self._open):
             connection.check_timeouts(now)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import abc
 import asyncio
+import contextlib
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
@@ -148,9 +149,11 @@ class ProtocolDetector(asyncio.BufferedProtocol):
             return
         data, self._first = memoryview(self._first), b""
         self._selected = selected = self._select(bytes(data[:_DETECTION_BYTES]))
-        if hasattr(self._link, "set_protocol"):
+        with contextlib.suppress(AttributeError, NotImplementedError):
             self._link.set_protocol(selected)
         self._host.connections.discard(self)
+        if hasattr(selected, "set_handshake_deadline"):  # the time for detection counts against its timeout
+            selected.set_handshake_deadline(self._expires_at)
         selected.connection_made(self._link)
         while data and not self._link.is_closing():
             buffer = memoryview(selected.get_buffer(len(data)))

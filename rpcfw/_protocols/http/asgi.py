@@ -10,6 +10,7 @@ from urllib.parse import quote
 
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._protocols.dispatcher.host import TimeLimits
+from rpcfw._protocols.http.connection import MIN_BODY_RATE
 from rpcfw._protocols.http.errors import HttpError, fail_request
 from rpcfw._protocols.http.exchange import Application, Exchange, Headers, add_header
 
@@ -34,8 +35,14 @@ class AsgiExchange(Exchange):
         self.root_path = scope.get("root_path", "").rstrip("/")
         raw_path = scope.get("raw_path")
         path = raw_path.partition(b"?")[0].decode(errors="replace") if raw_path else quote(scope["path"])
-        if self.root_path and f"{scope['path']}/".startswith(f"{self.root_path}/"):
-            path = "/" + "/".join(path.split("/")[self.root_path.count("/") + 1 :])
+        # With FastAPI(root_path=...), the path contains the mount point but not the proxy's prefix.
+        for prefix in (
+            self.root_path,
+            self.root_path.removeprefix(scope.get("app_root_path", "").rstrip("/")),
+        ):
+            if prefix and f"{scope['path']}/".startswith(f"{prefix}/"):
+                path = "/" + "/".join(path.split("/")[prefix.count("/") + 1 :])
+                break
         super().__init__(
             scope["method"], path, scope.get("query_string", b"").decode(errors="replace"), headers
         )
@@ -66,19 +73,26 @@ class AsgiExchange(Exchange):
         if self._failure is not None:
             raise self._failure
 
-    async def _read(self, receive: Receive, timeout_s: float | None) -> None:
+    async def _read(self, receive: Receive, stall_s: float) -> None:
+        loop = asyncio.get_running_loop()
+        read_by: float | None = loop.time() + stall_s
         try:
             while not self._finished:
-                while self._paused:
+                while self._paused and read_by is not None:
                     await self._changed.next_change()
-                async with asyncio.timeout(timeout_s):
+                    read_by = loop.time() + stall_s
+                async with asyncio.timeout_at(read_by):
                     message = await receive()
                 if message["type"] != "http.request":
                     break
-                if message.get("body") and self.listener is not None:
-                    self.listener.on_body(message["body"])
-                if not message.get("more_body") and timeout_s is not None:
-                    timeout_s = None  # the next message is the disconnect
+                if read_by is None:
+                    continue
+                body, latest = message.get("body", b""), loop.time() + stall_s
+                read_by = latest if self.is_upload else min(latest, read_by + len(body) / MIN_BODY_RATE)
+                if body and self.listener is not None:
+                    self.listener.on_body(body)
+                if not message.get("more_body"):
+                    read_by = None  # the next message is the disconnect
                     if self.listener is not None:
                         self.listener.on_body_end()
         except TimeoutError:

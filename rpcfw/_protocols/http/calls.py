@@ -217,7 +217,8 @@ class HttpCall(ExchangeContext, eq=False, kw_only=True):
     def _send(self, body: bytes, headers: dict[str, str]) -> None:
         if self.reply_headers:
             headers = {**headers, **self.reply_headers, "content-type": self.media_type}
-        self.exchange.respond(self.codec.operation.status, [*headers.items()], body)
+        status = self.codec.operation.status
+        self.exchange.respond(status, [*headers.items()], b"" if status == 205 else body)
 
     async def _send_stream(self, method: ServedMethod, result: Any) -> None:
         if not hasattr(result, "__aiter__"):
@@ -226,7 +227,13 @@ class HttpCall(ExchangeContext, eq=False, kw_only=True):
         if is_events:  # EventSource reports the stream as open once it has the headers
             self.keepalive = asyncio.get_running_loop().call_soon(self._keep_alive)
         try:
+            if is_events and exchange.method == "HEAD":  # the first event may never come
+                self._start_stream()
+                exchange.end()
+                return
             async for item in result:
+                if self.cancelled:  # the handler has suppressed its cancellation
+                    raise asyncio.CancelledError
                 data = self._frame(item)
                 self._start_stream()
                 if exchange.method == "HEAD":
@@ -283,6 +290,10 @@ class HttpCall(ExchangeContext, eq=False, kw_only=True):
     def finish(self) -> None:
         """Release the request body and stop the keepalive timer."""
         ExchangeContext.finish(self)
+        if self.cancelled and self.exchange.listener is self:  # the task was cancelled before it started
+            code = Code.UNAVAILABLE if self.dispatcher.stopped else Code.DEADLINE_EXCEEDED
+            message = f"{self.codec.method.path}: the call was cancelled before its handler started"
+            self.fail(self.codec.method, RpcError(code, message), refused=True)
         self.body = b""
         if self.keepalive is not None:
             self.keepalive.cancel()

@@ -29,7 +29,7 @@ from rpcfw._protocols.http.errors import HttpError, fail_request, send_error
 from rpcfw._protocols.http.exchange import Application, Exchange, Headers
 from rpcfw._protocols.http.request_reader import RequestHead, RequestReader
 from rpcfw.errors import Code, RpcError
-from rpcfw.transport import Link, peer_name, vectored_write
+from rpcfw.transport import Link, is_among_last, peer_name, vectored_write
 
 logger = get_logger("rpcfw")
 
@@ -40,6 +40,7 @@ _READ_AHEAD_BYTES: Final = 64 * 1024
 _WRITE_HIGH_BYTES: Final = 256 * 1024
 _LAST_REQUEST_S: Final = 0.25
 """During shutdown, how long an idle connection stays open, so that a request that is on its way is not lost."""
+_TIMEOUT_LINGER_S: Final = 1.0
 _STATUS_LINES: Final = {
     status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n" for status in http.HTTPStatus
 }
@@ -74,11 +75,12 @@ class Http1Exchange(Exchange):
         received: Whether the whole request has been received.
         finished: Whether the response has ended or the client has disconnected.
         paused: Whether the listener has stopped reading the body.
+        number: The position of this request on its connection.
         error: The error to send instead of passing the request to the application.
     """
 
     __slots__ = ("_connection", "early_body", "error", "expects_continue", "finished", "is_chunked", "is_streaming",
-                 "keep_alive", "paused", "received")  # fmt: skip
+                 "keep_alive", "number", "paused", "received")  # fmt: skip
 
     def __init__(
         self, connection: Http1Connection, method: str, target: str, headers: dict[str, str]
@@ -88,6 +90,7 @@ class Http1Exchange(Exchange):
         self._connection = connection
         self.early_body: list[bytes] = []
         self.error: HttpError | None = None
+        self.number = 0
         self.keep_alive = self.is_chunked = True
         self.received = self.finished = self.paused = self.is_streaming = self.expects_continue = False
 
@@ -141,9 +144,11 @@ class Http1Exchange(Exchange):
             if not self.is_chunked:  # closing the connection normally would mark the end of the body
                 self._connection.abort()
             self._connection.finish(self)
+        elif self._connection.is_blocked_by(self):
+            self._connection.abort()
 
     async def drain(self) -> None:
-        await self._connection.drain()
+        await self._connection.drain(self)
 
     def pause_body(self) -> None:
         self.paused = True
@@ -168,7 +173,8 @@ class Http1Exchange(Exchange):
             framing += "connection: keep-alive\r\n"
         line = _STATUS_LINES.get(status) or f"HTTP/1.1 {status} \r\n"
         extra = _lines(self.extra_headers) if self.extra_headers else ""
-        return f"{line}{_common_lines(int(wall_clock()))}{_lines(headers)}{extra}{framing}\r\n".encode()
+        common = _common_lines(None if self._connection.is_simulated else int(wall_clock()))
+        return f"{line}{common}{_lines(headers)}{extra}{framing}\r\n".encode()
 
 
 def _lines(headers: Headers) -> str:
@@ -176,8 +182,9 @@ def _lines(headers: Headers) -> str:
 
 
 @functools.lru_cache(maxsize=1)
-def _common_lines(unix_time: int) -> str:
-    return f"date: {formatdate(unix_time, usegmt=True)}\r\nx-content-type-options: nosniff\r\n"
+def _common_lines(unix_time: int | None) -> str:
+    date = "" if unix_time is None else f"date: {formatdate(unix_time, usegmt=True)}\r\n"
+    return f"{date}x-content-type-options: nosniff\r\n"
 
 
 class Http1Connection(asyncio.BufferedProtocol):
@@ -185,6 +192,7 @@ class Http1Connection(asyncio.BufferedProtocol):
 
     Attributes:
         is_ending: Whether the connection closes after the current response.
+        is_simulated: Whether the loop is simulated. Responses then have no Date header, so that runs repeat exactly.
     """
 
     def __init__(self, settings: HttpSettings) -> None:
@@ -193,15 +201,16 @@ class Http1Connection(asyncio.BufferedProtocol):
         self.certificate: Mapping[str, Any] = {}
         self.is_ending = not settings.keep_alive
         self._loop = asyncio.get_running_loop()
+        self.is_simulated = hasattr(self._loop, "start_task")
         self._context = contextvars.copy_context()
         self._link: Link
         self._reader: RequestReader[Http1Exchange] | None = RequestReader(self, settings.max_header_bytes)
         self._queue: deque[Http1Exchange] = deque()
         self._current: Http1Exchange | None = None
-        self._early_bytes = 0
+        self._early_bytes = self._begun = 0
         self._opened_at = self._active_at = self._loop.time()
-        self._read_by = self._opened_at + settings.limits.handshake_timeout_s
-        self._close_by = math.inf
+        self._read_by = self._close_by = math.inf
+        self._first_request_by = self._opened_at + settings.limits.handshake_timeout_s
         self._unsent = (0, 0.0)
         self._writable = Notifier()
         self._write_paused = self._read_paused = self._lost = False
@@ -213,13 +222,21 @@ class Http1Connection(asyncio.BufferedProtocol):
         self.peer = peer_name(transport)
         self.certificate = transport.get_extra_info("peercert") or {}
         transport.set_write_buffer_limits(high=_WRITE_HIGH_BYTES)
+        settings, sock = self.settings, transport.get_extra_info("socket")
+        # Only the short connections of probes may use the last file descriptors.
+        lacks_files = settings.keep_alive and sock is not None and is_among_last(sock.fileno())
         if (
-            not self.settings.connections.add(self)
-            or self.settings.free_connections() < -OVERFLOW_CONNECTIONS
+            not settings.connections.add(self)
+            or lacks_files
+            or settings.free_connections() < -OVERFLOW_CONNECTIONS
         ):
             self.abort()
-        elif self.settings.free_connections() < 0:
+        elif settings.free_connections() < 0:
             self._reject(HttpError(503, "the server has too many open connections; try again later"))
+
+    def set_handshake_deadline(self, deadline: float) -> None:
+        """Set the time by which the headers of the first request must arrive."""
+        self._first_request_by = deadline
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return self.settings.connections.buffer
@@ -255,7 +272,10 @@ class Http1Connection(asyncio.BufferedProtocol):
     # Events from the request reader
 
     def on_request_begin(self) -> None:
-        self._read_by = min(self._read_by, self._loop.time() + self.settings.limits.handshake_timeout_s)
+        self._read_by = min(
+            self._first_request_by, self._loop.time() + self.settings.limits.handshake_timeout_s
+        )
+        self._first_request_by = math.inf
 
     def on_request(self, head: RequestHead) -> Http1Exchange:
         exchange = Http1Exchange(self, head.method, head.target, head.headers)
@@ -293,6 +313,8 @@ class Http1Connection(asyncio.BufferedProtocol):
     def on_request_end(self, exchange: Http1Exchange) -> None:
         exchange.received, exchange.expects_continue = True, False
         self._read_by = math.inf
+        if self._read_paused:
+            self.update_reading()
         if exchange.listener is not None:
             exchange.listener.on_body_end()
 
@@ -306,8 +328,12 @@ class Http1Connection(asyncio.BufferedProtocol):
         else:
             vectored_write(self._link)([data, body])
 
-    async def drain(self) -> None:
-        while self._write_paused and not self._lost:
+    def is_blocked_by(self, exchange: Http1Exchange) -> bool:
+        """Return whether the write buffer is full with the response to a request."""
+        return self._write_paused and not self._lost and exchange.number == self._begun
+
+    async def drain(self, exchange: Http1Exchange) -> None:
+        while self.is_blocked_by(exchange):
             await self._writable.next_change()
 
     def finish(self, exchange: Http1Exchange) -> None:
@@ -325,7 +351,11 @@ class Http1Connection(asyncio.BufferedProtocol):
 
     def update_reading(self) -> None:
         """Pause or resume reading, depending on how much unprocessed data the connection holds."""
-        pause = (self._current is not None and self._current.paused) or self._early_bytes > _READ_AHEAD_BYTES
+        current = (
+            self._current
+        )  # once its body is complete, reading continues in order to detect a disconnect
+        is_full = current is not None and current.paused and not current.received
+        pause = is_full or self._early_bytes > _READ_AHEAD_BYTES
         if pause != self._read_paused and not self._lost and not self._link.is_closing():
             self._read_paused = pause
             # Later reads run in the context of `resume_reading`, which must not be that of a handler.
@@ -341,9 +371,9 @@ class Http1Connection(asyncio.BufferedProtocol):
             self.close()
         if unsent := self._link.get_write_buffer_size():
             timeout_s = limits.idle_s if current is not None and current.is_streaming else limits.stall_s
-            if unsent != self._unsent[0]:
-                self._unsent = (unsent, now)
-            elif timeout_s is not None and now - self._unsent[1] >= timeout_s:
+            before, since = self._unsent  # a buffer that grows, as with keepalive comments, is not progress
+            self._unsent = (unsent, since if 0 < before <= unsent else now)
+            if timeout_s is not None and now - self._unsent[1] >= timeout_s:
                 self.abort()
             self._active_at = now
             return
@@ -357,7 +387,7 @@ class Http1Connection(asyncio.BufferedProtocol):
             self._reject(HttpError(408, f"timed out while waiting for the request {part}"))
         elif current is None and self._read_by == math.inf:
             idle_s = _LAST_REQUEST_S if self.settings.connections.draining else limits.idle_s
-            if idle_s is not None and now - self._active_at >= idle_s:
+            if now >= self._first_request_by or (idle_s is not None and now - self._active_at >= idle_s):
                 self.close()
                 if self._link.get_extra_info("ssl_object") is not None:
                     self._link.abort()  # an idle client does not answer the TLS shutdown
@@ -381,6 +411,7 @@ class Http1Connection(asyncio.BufferedProtocol):
     def _begin(self, exchange: Http1Exchange) -> None:
         """Pass a request to the application, followed by the part of its body that has already arrived."""
         self._current = exchange
+        exchange.number = self._begun = self._begun + 1
         try:
             if exchange.error is not None:
                 send_error(exchange, exchange.error)
@@ -435,11 +466,16 @@ class Http1Connection(asyncio.BufferedProtocol):
         if not is_sending or self._lost or self._link.is_closing():
             self.close()
             return
-        self._close_by = self._loop.time() + self.settings.limits.handshake_timeout_s
+        is_slow = exchange.error is not None and exchange.error.status == 408
+        self._close_by = self._loop.time() + (
+            _TIMEOUT_LINGER_S if is_slow else self.settings.limits.handshake_timeout_s
+        )
         self.update_reading()
         link: Any = self._link
-        if hasattr(link, "can_write_eof") and link.can_write_eof():
-            with contextlib.suppress(OSError):
+        with contextlib.suppress(
+            OSError, AttributeError, NotImplementedError
+        ):  # optional in a custom transport
+            if link.can_write_eof():
                 link.write_eof()
 
     def _disconnect(self) -> None:

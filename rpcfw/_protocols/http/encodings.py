@@ -119,9 +119,14 @@ def compress(data: bytes) -> bytes:
 
 
 class GzipReader:
-    """Decompresses a gzip stream in small pieces, so that the caller can stop at its size limit."""
+    """Decompresses a gzip stream in small pieces, so that the caller can stop at its size limit.
 
-    def __init__(self) -> None:
+    Args:
+        max_members: The maximum number of concatenated gzip members. Each takes time even if it is empty.
+    """
+
+    def __init__(self, max_members: float = 1024) -> None:
+        self._members_left = max_members - 1
         self._inflater = zlib.decompressobj(_GZIP_BITS)
 
     def feed(self, data: bytes) -> Iterator[bytes]:
@@ -130,6 +135,9 @@ class GzipReader:
             rest, piece = data[start : start + 4096], b""
             while rest or (len(piece) == _PIECE_BYTES and not self._inflater.eof):
                 if self._inflater.eof:  # a gzip stream can have several members
+                    self._members_left -= 1
+                    if self._members_left < 0:
+                        raise HttpError(400, "the gzip data has too many members; compress it in one piece")
                     self._inflater = zlib.decompressobj(_GZIP_BITS)
                 try:
                     piece = self._inflater.decompress(rest, _PIECE_BYTES)

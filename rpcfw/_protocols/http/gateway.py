@@ -121,7 +121,8 @@ class Gateway:
             supported = (BINARY,) if media_type in FORMS else (media_type,)
         else:
             supported = (*NDJSON, JSON)
-        if media_type not in supported and (length or "transfer-encoding" in exchange.headers):
+        is_form = media_type in FORMS and exchange.method == "POST"
+        if media_type not in supported and (length or is_form or "transfer-encoding" in exchange.headers):
             problem = (
                 f"unsupported Content-Type {media_type!r:.100}"
                 if media_type

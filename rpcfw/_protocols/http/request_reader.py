@@ -11,6 +11,7 @@ from rpcfw._protocols.http.exchange import add_header
 
 MAX_TARGET_BYTES: Final = 8 * 1024
 MAX_HEADERS: Final = 100
+_MAX_LENGTH_DIGITS: Final = 32
 
 T = TypeVar("T")
 
@@ -118,6 +119,8 @@ class RequestReader(Generic[T]):
             raise HttpError(505, f"HTTP/{version} is not supported here; use HTTP/1.1")
         if encoding is not None and (encoding.lower() != "chunked" or version == "1.0"):
             raise HttpError(400, "Transfer-Encoding must be 'chunked', and requires HTTP/1.1")
+        if len(headers.get("content-length", "")) > _MAX_LENGTH_DIGITS:
+            raise HttpError(400, f"Content-Length has more than {_MAX_LENGTH_DIGITS} digits")
         if "," in headers.get("host", "," if version == "1.1" else ""):
             raise HttpError(400, "the request must have exactly one Host header")
         try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import codecs
+import math
 from collections import deque
 from collections.abc import Iterator
 from typing import Any, Final, Self
@@ -19,6 +20,8 @@ from rpcfw.errors import Code, RpcError
 _ITEMS_PER_TURN: Final = 64
 """The handler yields to the event loop after this many items, even if more are available."""
 _UNCOUNTED_BYTES: Final = 64 * 1024
+_YIELD_TO_LOOP: Final = object()
+"""Follows each piece of input, because a small compressed body can expand to millions of blank lines."""
 
 
 class Upload:
@@ -36,7 +39,7 @@ class Upload:
         self._exchange = exchange
         self._context = context
         self._dispatcher = dispatcher
-        self._gzip = GzipReader() if is_gzip else None
+        self._gzip = GzipReader(math.inf) if is_gzip else None
         self._chunks: deque[bytes] = deque()
         self._buffered = self._count = 0
         self._items: Iterator[Any] = iter(())
@@ -60,7 +63,7 @@ class Upload:
 
     def discard(self) -> None:
         """Release the buffered data because the call has ended. A task that is still reading receives CANCELLED."""
-        if not self._is_done:
+        if not self._is_done or self._error is not None:  # an earlier error's traceback references the data
             self._error = RpcError(Code.CANCELLED, "the call ended before the request body was read")
         self._is_done, self._items = True, iter(())
         self._chunks.clear()
@@ -76,7 +79,9 @@ class Upload:
         while True:
             try:
                 for item in self._items:
-                    return item
+                    if item is not _YIELD_TO_LOOP:
+                        return item
+                    await asyncio.sleep(0)
             except RpcError as error:
                 self.discard()
                 self._error = error
@@ -101,8 +106,12 @@ class Upload:
         self._exchange.resume_body()
 
     def _read(self, data: bytes) -> Iterator[Any]:
-        for piece in (data,) if self._gzip is None else self._gzip.feed(data):
+        if self._gzip is None:
+            yield from self._split(data, final=False)
+            return
+        for piece in self._gzip.feed(data):
             yield from self._split(piece, final=False)
+            yield _YIELD_TO_LOOP
 
     def _read_last(self) -> Iterator[Any]:
         if self._gzip is not None:
