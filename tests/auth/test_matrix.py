@@ -7,15 +7,18 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any, Protocol
 
 import pytest
+import trustme
 
 import rpcfw
 from rpcfw import generic
-from rpcfw.auth import BearerToken
+from rpcfw.auth import BearerToken, ClientCertificates, Login
 from rpcfw.health import Health
 from rpcfw.middleware import Hedge
-from rpcfw.transport import default_transports
-from tests.auth.shop import BOB, Orders, static_login
+from rpcfw.transport import TlsTransport, default_transports
+from tests.auth.shop import ADA, BOB, Orders, static_login
+from tests.protocols.callers import CALLERS
 from tests.protocols.calls.virtual import virtual_time
+from tests.transport.issue import write_certificate
 
 
 @dataclasses.dataclass
@@ -107,3 +110,55 @@ async def test_a_cluster_finds_its_nodes_healthy_without_a_token_and_calls_them_
             await asyncio.sleep(60)  # of heartbeats
             assert {await code_of(who.stub(Orders).get()) for _ in range(50)} == {expected}
             assert {kind.value for kind, _ in who.event_counts} == {"added", "up"}
+
+
+# Callers that use another protocol
+
+OK, UNKNOWN, DENIED = "OK", "UNAUTHENTICATED", "PERMISSION_DENIED"
+FOREIGN_CALLS = {  # the options of the call, and its outcome for Ada, Bob, a wrong token and no token
+    "unary": ((Orders, "get"), {}, [OK, OK, UNKNOWN, UNKNOWN]),
+    "role": ((Orders, "refund"), {}, [OK, DENIED, UNKNOWN, UNKNOWN]),
+    "public": ((Orders, "opening_hours"), {}, [OK, OK, OK, OK]),
+    "server stream": ((Orders, "watch"), {"arguments": {"count": 2}}, [OK, OK, UNKNOWN, UNKNOWN]),
+    "client stream": ((Orders, "upload"), {"items": ["a", "b"]}, [OK, OK, UNKNOWN, UNKNOWN]),
+    "one-way": ((Orders, "note"), {"arguments": {"text": "a"}}, [OK, OK, UNKNOWN, UNKNOWN]),
+    "invalid argument": ((Orders, "watch"), {}, ["INVALID_ARGUMENT"] * 2 + [UNKNOWN] * 2),
+    "unknown method": ((Now, "get"), {}, ["UNIMPLEMENTED"] * 2 + [UNKNOWN] * 2),
+}
+
+
+@pytest.fixture(params=CALLERS)
+def caller_class(request):
+    return CALLERS[request.param]
+
+
+@pytest.mark.parametrize("name", FOREIGN_CALLS)
+async def test_a_foreign_call_runs_only_with_a_sufficient_token(caller_class, name):
+    (method, options, expected), shop = FOREIGN_CALLS[name], Orders()
+    async with (
+        rpcfw.serve(shop, middleware=[static_login()], protocols=[caller_class.protocol()]) as server,
+        caller_class(server.endpoint) as caller,
+    ):
+        tokens = [*({"authorization": f"Bearer {token}"} for token in (ADA, BOB, "wrong")), {}]
+        assert [await code_of(caller.call(method, metadata=token, **options)) for token in tokens] == expected
+    assert len(shop.ran) == expected.count(OK)
+
+
+@pytest.mark.both_loops
+async def test_a_foreign_caller_is_identified_by_its_certificate(caller_class, tmp_path):
+    authority, configs = trustme.CA(), {}
+    for name in ("127.0.0.1", "cart.shop", "support.shop"):
+        (tmp_path / name).mkdir()
+        configs[name] = write_certificate(authority, tmp_path / name, name)
+    own = dataclasses.replace(configs.pop("127.0.0.1"), require_client_certificate=True)
+    async with rpcfw.serve(
+        Orders(),
+        listen="tls://127.0.0.1:0",
+        transports={"tls": TlsTransport(own)},
+        middleware=[Login(ClientCertificates({"cart.shop": ["buyer"], "support.shop": ["support"]}))],
+        protocols=[caller_class.protocol()],
+    ) as server:
+        for (name, config), refund in zip(configs.items(), (DENIED, OK), strict=True):
+            async with caller_class(server.endpoint, {"tls": TlsTransport(config)}) as caller:
+                assert await caller.call((Orders, "get")) == name
+                assert await code_of(caller.call((Orders, "refund"))) == refund

@@ -23,6 +23,7 @@ from rpcfw._core.speedups import FORM
 from rpcfw._protocols.native.server.exchange import ServerExchange
 from rpcfw.telemetry import AccessLog, PrometheusMetrics
 from rpcfw.transport import default_transports
+from tests.protocols.callers import CALLERS, DeclaredError
 from tests.protocols.calls.place import assert_idle, assert_unused, until
 from tests.protocols.calls.virtual import virtual_time
 
@@ -389,3 +390,87 @@ async def test_a_large_reply_is_counted_before_the_client_has_read_it(monkeypatc
             await client.stub(Shop).end("large")
     assert counted == [1, 2, 3]
     assert counter.totals()[:2] == (3, [None] * 3)
+
+
+# The same outcomes for callers that use another protocol
+
+
+class ForeignSetup:
+    """A server with all kinds of observers, and a caller that does not use the native protocol."""
+
+    def __init__(self, caller_class, path):
+        self.path, self.shop, self.transports = path, Shop(), default_transports()
+        self.caller_class, self.registry = caller_class, CollectorRegistry()
+        self.recorders = [Recorder(Side.SERVER), Counter(Side.SERVER)]
+
+    @contextlib.asynccontextmanager
+    async def serving(self, listen="tcp://127.0.0.1:0"):
+        self.server = rpcfw.serve(
+            self.shop,
+            listen=listen,
+            transports=self.transports,
+            middleware=[passing] if self.path.has_middleware else (),
+            observers=[*self.recorders, PrometheusMetrics(self.registry)],
+            protocols=[self.caller_class.protocol()],
+        )
+        async with self.server, self.caller_class(self.server.endpoint, self.transports) as self.caller:
+            await self.call("result")
+            yield
+
+    async def call(self, how, **options):
+        arguments = {"how": how, "waits": self.path.waits, "ballast": self.path.ballast}
+        return self.caller.as_bytes(await self.caller.call((Shop, "end"), arguments, **options))
+
+    async def check(self, code):
+        await until(lambda: self.server.running == 0)
+        assert_idle(self.server)
+        assert [recorder.totals()[:2] for recorder in self.recorders] == [(2, [None, code])] * 2
+        Setup.check_metrics(self.registry, Side.SERVER, code)
+
+
+@pytest.fixture(params=CALLERS)
+def caller_class(request):
+    return CALLERS[request.param]
+
+
+@pytest.fixture(params=[name for name, path in PATHS.items() if not path.is_cluster])
+def foreign(request, caller_class):
+    return ForeignSetup(caller_class, PATHS[request.param])
+
+
+@pytest.mark.parametrize(
+    "how", [how for how in OUTCOMES if how != "too large"]
+)  # a limit of the native client
+async def test_a_foreign_caller_and_the_observers_get_the_outcome_of_the_handler(foreign, how):
+    expected, metadata = OUTCOMES[how], {}
+    async with foreign.serving():
+        try:
+            received = await foreign.call(how, reply_metadata=metadata)
+        except DeclaredError as error:
+            received = {"SOLD_OUT": error.args[1]["sku"]}[error.args[0]]
+        except RpcError as error:
+            received = error.code
+            assert error.executed is True  # noqa: PT017  # only some cases raise
+        assert (received, metadata.get("shelf")) == (expected.received, expected.metadata.get("shelf"))
+        await foreign.check(expected.code)
+
+
+@pytest.mark.both_loops
+async def test_a_handler_is_cancelled_when_a_foreign_caller_gives_up(foreign):
+    async with foreign.serving():
+        calling = asyncio.ensure_future(foreign.call("hang"))
+        await foreign.shop.started.wait()
+        calling.cancel()
+        await asyncio.wait([calling])
+        await foreign.check(Code.CANCELLED)
+        assert foreign.shop.cancellations == 1
+
+
+@virtual_time
+async def test_a_handler_is_cancelled_at_the_deadline_of_a_foreign_caller(foreign):
+    async with foreign.serving("mem://outcomes"):
+        with pytest.raises(RpcError) as raised:
+            await foreign.call("hang", timeout_s=0.25)
+        assert raised.value.code is Code.DEADLINE_EXCEEDED
+        await foreign.check(Code.DEADLINE_EXCEEDED)
+        assert foreign.shop.cancellations == 1

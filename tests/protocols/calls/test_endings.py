@@ -238,14 +238,20 @@ HTTP_REQUEST = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"
 TLS_HANDSHAKE = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(50)
 
 
-@pytest.mark.parametrize("says", [HTTP_REQUEST, TLS_HANDSHAKE], ids=["http", "tls"])
-async def test_a_server_tells_another_protocol_at_its_first_bytes(here: Place, says: bytes) -> None:
+@pytest.mark.parametrize(
+    ("says", "answer"),
+    [(HTTP_REQUEST, b"rpcfw run --http"), (TLS_HANDSHAKE, b"does not speak rpcfw")],
+    ids=["http", "tls"],
+)
+async def test_a_server_tells_another_protocol_at_its_first_bytes(
+    here: Place, says: bytes, answer: bytes
+) -> None:
     server = await here.serve(Service())
     reader, writer = await asyncio.open_connection(server.endpoint.host, server.endpoint.port)
     writer.write(says)
     async with asyncio.timeout(PATIENCE_S):
         heard = await reader.read()
-    assert b"does not speak rpcfw" in heard
+    assert answer in heard
     writer.close()
     with contextlib.suppress(ConnectionError):
         await writer.wait_closed()
