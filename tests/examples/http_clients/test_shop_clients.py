@@ -42,6 +42,8 @@ pid nginx.pid;
 events {{}}
 http {{
     access_log off;
+    gzip on;  # with compression, nginx holds back small items unless the response disables buffering
+    gzip_types *;
     {temporary_paths}
     server {{
         listen unix:{socket};
