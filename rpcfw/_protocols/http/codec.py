@@ -54,7 +54,12 @@ class OperationCodec:
             names.index(parameter.name) for parameter in spec.parameters if not parameter.is_stream
         ]
         self._encode = json_encoder(spec.result, method.codec.items_out or method.codec.result)
-        stream = spec.stream_parameter
+        self._is_in_order = self._order == sorted(self._order)
+        whole = operation.in_body[0] if operation.is_whole_body else None
+        self._decode_whole = None if whole is None else json_decoder(plan_of(whole.type, reveal=True))
+        self._path_types = [parameter.type for parameter in in_url]
+        self._is_plain_path = not operation.in_query and all(each in (int, str) for each in self._path_types)
+        self.stream = stream = spec.stream_parameter
         self.decode_item = None if stream is None else json_decoder(plan_of(stream.type, reveal=True))
 
     def arguments(
@@ -66,13 +71,13 @@ class OperationCodec:
             RpcError: INVALID_ARGUMENT. The name of the invalid field is in ``details["field"]``.
         """
         try:
-            values = self._from_body(body, *content_type)
+            values = self._from_body(body, *content_type) if body or self.operation.in_body else ()
             if self._decode_url is None:
                 return values
-            values += self._decode_url(self._url_as_json(path_values, query))
+            values += self._plain_path(path_values) or self._decode_url(self._url_as_json(path_values, query))
         except MessageError as error:
             raise self.invalid(error) from None
-        return tuple(values[index] for index in self._order)
+        return values if self._is_in_order else tuple(values[index] for index in self._order)
 
     def invalid(self, error: MessageError, where: str = "") -> RpcError:
         """Return the error for invalid input, with the path of the invalid field in its details."""
@@ -108,8 +113,12 @@ class OperationCodec:
             except Exception as error:
                 raise MessageError(f"the request body is not valid {media_type} ({error})") from None
         elif charset or body[:1] != b"{":
-            body = as_utf8(body, text_decoder(body, charset)).removeprefix(codecs.BOM_UTF8).strip()
-        if body and operation.is_whole_body:
+            body = as_utf8(body, text_decoder(body, charset)).removeprefix(codecs.BOM_UTF8).strip(b" \t\r\n")
+        if body and self._decode_whole is not None:
+            try:
+                return (self._decode_whole(body),)
+            except MessageError:  # decode it again below, so that the error names the parameter
+                pass
             body = encode_json({operation.in_body[0].name: _checked_json(body, "the request body")})
         elif operation.in_query and not operation.in_body and body not in (b"", b"{}"):
             example = f"?{operation.in_query[0].name}=..."
@@ -117,6 +126,17 @@ class OperationCodec:
                 f"this route has no request body; pass the arguments in the URL, as in {example}"
             )
         values: tuple[Any, ...] = self._decode_body(body or b"{}")
+        return values
+
+    def _plain_path(self, texts: Sequence[str]) -> tuple[Any, ...]:
+        """Convert path parameters that are unconstrained strings or small integers. Otherwise, return nothing."""
+        if not self._is_plain_path:
+            return ()
+        values: tuple[Any, ...] = ()
+        for declared, text in zip(self._path_types, texts):  # noqa: B905  # `strict` is slow
+            if declared is int and not (text.isascii() and text.isdigit() and len(text) < 19):
+                return ()
+            values += (declared(text),)
         return values
 
     def _url_as_json(self, path_values: Sequence[str], query: str) -> bytes:

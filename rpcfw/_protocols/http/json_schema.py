@@ -31,6 +31,8 @@ Mode = Literal["validation", "serialization"]
 
 _NUMBER: Final = r"^[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]{1,9})?$"
 _TIME: Final = r"^([01][0-9]|2[0-3])(:[0-5][0-9]){2}(\.[0-9]+)?(Z|[+-]([01][0-9]|2[0-3]):[0-5][0-9])?$"
+_DURATION: Final = r"^-?P(#D|(#D)?T(#H(#M)?(#(\.#)?S)?|#M(#(\.#)?S)?|#(\.#)?S))$"
+"""``#`` stands for digits. The format "duration" does not fit, because it has months but no fractions."""
 _SCALARS: Final[dict[Any, Json]] = {
     type(None): {"type": "null"},
     bool: {"type": "boolean"},
@@ -44,7 +46,6 @@ _SCALARS: Final[dict[Any, Json]] = {
     datetime.datetime: {"type": "string", "format": "date-time"},
     datetime.date: {"type": "string", "format": "date"},
     datetime.time: {"type": "string", "pattern": _TIME, "examples": ["12:00:00"]},  # "time" requires a zone
-    datetime.timedelta: {"type": "string", "format": "duration"},
     decimal.Decimal: {"type": "string", "pattern": _NUMBER, "examples": ["1.50"]},
     uuid.UUID: {"type": "string", "format": "uuid"},
 }
@@ -106,6 +107,9 @@ class Schemas:
             return self.define(declared, mode, lambda: _titled(target, values))
         if target in (tuple, *LISTS, *MAPS):
             return self._collection(declared, mode)
+        if declared is datetime.timedelta:
+            digits = "[0-9]{1,8}" if mode == "validation" else "[0-9]+"
+            return {"type": "string", "pattern": _DURATION.replace("#", digits), "examples": ["PT90S"]}
         if declared is decimal.Decimal and mode == "validation":
             return any_of([_SCALARS[declared], _SCALARS[float]])
         return dict(_SCALARS.get(bare(declared), {}))
@@ -187,7 +191,7 @@ class Schemas:
         """Return the schema of a dict key, which is always a string in JSON."""
         target = bare(declared)
         if target in (int, float):
-            return {"pattern": r"^(0|-?[1-9][0-9]{0,18})$" if target is int else _NUMBER}
+            return {"pattern": r"^(0|[1-9][0-9]{0,18}|-[1-9][0-9]{0,17})$" if target is int else _NUMBER}
         choices = list(target) if isinstance(target, enum.EnumType) else get_args(target)
         if isinstance(target, enum.EnumType) or get_origin(target) is Literal:
             return {"enum": [str(value) for value in _choice(choices)["enum"]]}

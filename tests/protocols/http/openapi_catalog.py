@@ -94,7 +94,7 @@ class Profile(pydantic.BaseModel):
     """A customer."""
 
     full_name: str = pydantic.Field(alias="fullName")
-    age: int = pydantic.Field(default=18, ge=0)
+    city: str = pydantic.Field(default="Paris", min_length=1)  # no number: pydantic converts false to 0
     color: Color = Color.RED
     roles: frozenset[str] = frozenset()
 

@@ -70,7 +70,7 @@ def test_fields_with_defaults_are_required_only_in_responses():
     assert SCHEMAS["Line-Input"]["required"] == ["sku"]
     assert SCHEMAS["Line-Output"]["required"] == ["sku", "amount", "tags"]
     assert SCHEMAS["Profile-Input"]["required"] == ["fullName"]
-    assert SCHEMAS["Profile-Output"]["required"] == ["fullName", "age", "color", "roles", "initial"]
+    assert SCHEMAS["Profile-Output"]["required"] == ["fullName", "city", "color", "roles", "initial"]
     assert SCHEMAS["Transfer-Output"]["required"] == ["type"]
 
 

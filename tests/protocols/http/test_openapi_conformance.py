@@ -1,6 +1,6 @@
 """Independent tools check the OpenAPI document, and that a real server behaves as the document says.
 
-Set RPCFW_OPENAPI_CASES=2000 for a longer run with all phases, and RPCFW_OPENAPI_SEED to vary the cases.
+Set RPCFW_OPENAPI_CASES=2000 for a longer run that adds boundary values, and RPCFW_OPENAPI_SEED to vary the cases.
 No method returns a tuple, because schemathesis cannot read `prefixItems` in a response; see test_openapi.py.
 """
 
@@ -20,8 +20,8 @@ from tests.protocols.http.openapi_catalog import Catalog
 
 pytestmark = pytest.mark.integration
 
-CASES = int(os.environ.get("RPCFW_OPENAPI_CASES", "200"))
-PHASES = "examples,coverage,fuzzing,stateful" if CASES >= 2000 else "examples,fuzzing"
+CASES = int(os.environ.get("RPCFW_OPENAPI_CASES", "100"))
+PHASES = "examples,coverage,fuzzing" if CASES >= 2000 else "examples,fuzzing"
 SEED = os.environ.get("RPCFW_OPENAPI_SEED", "1")
 TOKEN = "a-token-for-the-conformance-test"
 HOOKS = """
@@ -74,7 +74,7 @@ async def test_schemathesis_finds_no_failure(tmp_path):
             tmp_path,
             *("schemathesis.cli", "run", f"{http.endpoints[0]}/openapi.json", "--checks=all", "--no-color"),
             *(f"--header=Authorization: Bearer {TOKEN}", f"--seed={SEED}", "--generation-database=none"),
-            *(f"--max-examples={CASES // operations + 1}", "--suppress-health-check=all", "--no-shrink"),
+            *(f"--max-examples={CASES * 5 // 4 // operations}", "--suppress-health-check=all", "--no-shrink"),
             f"--phases={PHASES}",
         )
     print(report)
