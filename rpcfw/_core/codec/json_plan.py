@@ -18,13 +18,13 @@ from rpcfw._core.codec.containers import holds_models
 from rpcfw._core.codec.expansion import Deeper, decoder_of, read_deeper
 from rpcfw._core.codec.foreign import adapter_of, holds_encoded, holds_secrets, nested_types
 from rpcfw._core.codec.json_defaults import default_setter
-from rpcfw._core.codec.json_limits import check_json
+from rpcfw._core.codec.json_limits import MAX_DEPTH, check_json
 from rpcfw._core.codec.models import pack_foreign
 from rpcfw._core.codec.plan import ArgumentsPlan, Plan
 from rpcfw._core.codec.problems import MessageError, explain_decoding
 from rpcfw._core.codec.projection import projection_of
 from rpcfw._core.codec.rules import rules_of
-from rpcfw._core.codec.structure import bare, fields_of, parts_of
+from rpcfw._core.codec.structure import bare, fields_of, parts_of, sort_of
 from rpcfw._core.codec.validators import decodable, unpack_foreign
 from rpcfw._core.hints import MAPS
 
@@ -67,6 +67,8 @@ def json_decoder(plan: Plan) -> Callable[[bytes], Any]:
     for part in parts:
         _check_keys(part)
     parse = decoder_of(decodable(declared), _read_foreign, msgspec.json.Decoder).decode
+    if sort_of(declared) == "model":
+        parse = declared.__pydantic_validator__.validate_json
     rules = rules_of(declared) if any(map(rules_of, parts)) else None
     has_models, has_secrets = any(map(holds_models, parts)), any(map(holds_secrets, parts))
 
@@ -83,7 +85,8 @@ def json_decoder(plan: Plan) -> Callable[[bytes], Any]:
         return MessageError(problem.summary) if has_secrets else problem
 
     def decode(data: bytes) -> Any:
-        check_json(data, has_models=has_models)
+        if len(data) > MAX_DEPTH:
+            check_json(data, has_models=has_models)
         try:
             value = parse(data) if rules is None else rules(parse(data))
         except Exception as error:
@@ -115,6 +118,8 @@ def json_encoder(declared: Any, plan: Plan) -> Callable[[Any], bytes]:
     if holds_encoded(declared):
         write = functools.partial(adapter_of(declared).dump_json, by_alias=True)
     has_floats = any(bare(part) in (float, Any, object) for part in nested_types(declared))
+    if sort_of(declared) == "model":
+        write, has_floats = functools.partial(declared.__pydantic_serializer__.to_json, by_alias=True), False
     set_defaults = default_setter(declared)
 
     def encode(value: Any) -> bytes:

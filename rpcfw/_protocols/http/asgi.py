@@ -12,7 +12,7 @@ from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._protocols.dispatcher.host import TimeLimits
 from rpcfw._protocols.http.connection import MIN_BODY_RATE
 from rpcfw._protocols.http.errors import HttpError, fail_request
-from rpcfw._protocols.http.exchange import Application, Exchange, Headers, add_header
+from rpcfw._protocols.http.exchange import Application, Exchange, HeaderDecoder, Headers
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
@@ -26,12 +26,8 @@ class IncompleteResponse(Exception):
 class AsgiExchange(Exchange):
     """A request from an ASGI server, and its response."""
 
-    __slots__ = ("_changed", "_failure", "_finished", "_messages", "_paused", "_scope", "root_path")
-
     def __init__(self, scope: Message) -> None:
-        headers: dict[str, str] = {}
-        for name, value in scope["headers"]:
-            add_header(headers, name, value)
+        headers = HeaderDecoder().decode([(name, value) for name, value in scope["headers"]])
         self.root_path = scope.get("root_path", "").rstrip("/")
         raw_path = scope.get("raw_path")
         path = raw_path.partition(b"?")[0].decode(errors="replace") if raw_path else quote(scope["path"])

@@ -23,6 +23,7 @@ from rpcfw.errors import Code, RpcError
 
 LARGE_BYTES: Final = 64 * 1024
 """Bodies of at least this size count against the server's memory budget."""
+_SMALL_BYTES: Final = 16 * 1024
 _MIN_GZIP_BYTES: Final = 1024
 _ITEMS_PER_TURN: Final = 64
 _KEEPALIVE_S: Final = 15.0
@@ -40,7 +41,7 @@ class ExchangeContext(ServerContext, eq=False):
 
     exchange: Exchange
     dispatcher: Dispatcher
-    metadata: bytes = b""
+    metadata: bytes
 
     @property
     def peer(self) -> str:
@@ -86,7 +87,7 @@ class ExchangeContext(ServerContext, eq=False):
             self.held = 0
 
 
-class HttpCall(ExchangeContext, eq=False, kw_only=True):
+class HttpCall(ExchangeContext, eq=False):
     """A call of an RPC method through an HTTP operation.
 
     Attributes:
@@ -100,8 +101,8 @@ class HttpCall(ExchangeContext, eq=False, kw_only=True):
     path_values: Sequence[str]
     content_type: tuple[str, str]
     media_type: str
-    timeout_s: float | None
     is_gzip: bool
+    timeout_s: float | None
     body: bytes | bytearray = b""
     upload: Upload | None = None
     reply_headers: dict[str, str] | None = None
@@ -109,10 +110,11 @@ class HttpCall(ExchangeContext, eq=False, kw_only=True):
 
     def begin(self) -> None:
         """Start receiving the request body. If the body is a client stream, also start the handler."""
-        exchange, stream = self.exchange, self.codec.method.spec.stream_parameter
+        exchange, stream = self.exchange, self.codec.stream
         exchange.listener = self
         if stream is None:
-            exchange.resume_body()
+            if "expect" in exchange.headers:
+                exchange.resume_body()
             return
         exchange.is_upload = True
         source = exchange, self, self.dispatcher, self.is_gzip
@@ -128,6 +130,9 @@ class HttpCall(ExchangeContext, eq=False, kw_only=True):
         """Buffer a part of the request body, or pass it to the client stream."""
         if self.upload is not None:
             self.upload.feed(data)
+            return
+        if not self.body and len(data) <= _SMALL_BYTES <= self.dispatcher.settings.max_message_bytes:
+            self.body = data
             return
         try:
             self._append(data)
@@ -179,7 +184,7 @@ class HttpCall(ExchangeContext, eq=False, kw_only=True):
     def _read(self, method: ServedMethod) -> tuple[Any, ...]:
         body, self.body = bytes(self.body), b""
         arguments = self.codec.arguments(self.path_values, self.exchange.query, body, self.content_type)
-        return method.codec.with_stream(arguments, self.upload)
+        return arguments if self.upload is None else method.codec.with_stream(arguments, self.upload)
 
     # The response
 
@@ -198,27 +203,28 @@ class HttpCall(ExchangeContext, eq=False, kw_only=True):
         if method.spec.kind.streams_out:
             return self._send_stream(method, result)
         body = self.codec.encode(result, self.media_type)
-        self.sent(len(body))
+        if self.observation is not None:
+            self.sent(len(body))
         if len(body) >= _MIN_GZIP_BYTES:
             return self._send_large(body)
-        self._send(body, {"content-type": self.media_type, "vary": "Accept"})
+        self._send(body, (("content-type", self.media_type), ("vary", "Accept")))
         return None
 
     async def _send_large(self, body: bytes) -> None:
-        headers = {"content-type": self.media_type, "vary": "Accept, Accept-Encoding"}
+        headers = [("content-type", self.media_type), ("vary", "Accept, Accept-Encoding")]
         if len(body) >= LARGE_BYTES:
             ExchangeContext.finish(self)  # the handler has returned, so the request no longer counts
             self.dispatcher.hold(self, len(body))
         if accepts_gzip(self.exchange.headers.get("accept-encoding", "")):
             body = compress(body) if len(body) < 4 * LARGE_BYTES else await asyncio.to_thread(compress, body)
-            headers["content-encoding"] = "gzip"
+            headers.append(("content-encoding", "gzip"))
         self._send(body, headers)
 
-    def _send(self, body: bytes, headers: dict[str, str]) -> None:
+    def _send(self, body: bytes, headers: Headers) -> None:
         if self.reply_headers:
-            headers = {**headers, **self.reply_headers, "content-type": self.media_type}
+            headers = [*{**dict(headers), **self.reply_headers, "content-type": self.media_type}.items()]
         status = self.codec.operation.status
-        self.exchange.respond(status, [*headers.items()], b"" if status == 205 else body)
+        self.exchange.respond(status, headers, b"" if status == 205 else body)
 
     async def _send_stream(self, method: ServedMethod, result: Any) -> None:
         if not hasattr(result, "__aiter__"):
@@ -289,7 +295,8 @@ class HttpCall(ExchangeContext, eq=False, kw_only=True):
 
     def finish(self) -> None:
         """Release the request body and stop the keepalive timer."""
-        ExchangeContext.finish(self)
+        if self.held:
+            ExchangeContext.finish(self)
         if self.cancelled and self.exchange.listener is self:  # the task was cancelled before it started
             code = Code.UNAVAILABLE if self.dispatcher.stopped else Code.DEADLINE_EXCEEDED
             message = f"{self.codec.method.path}: the call was cancelled before its handler started"

@@ -15,19 +15,19 @@ import http
 import math
 import socket
 import struct
+import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from email.utils import formatdate
 from typing import Any, Final
 
-from rpcfw._core.runtime.clock import wall_clock
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher.connection_set import ConnectionSet
 from rpcfw._protocols.dispatcher.host import OVERFLOW_CONNECTIONS, TimeLimits
 from rpcfw._protocols.http.errors import HttpError, fail_request, send_error
 from rpcfw._protocols.http.exchange import Application, Exchange, Headers
-from rpcfw._protocols.http.request_reader import RequestHead, RequestReader
+from rpcfw._protocols.http.request_reader import RequestReader
 from rpcfw.errors import Code, RpcError
 from rpcfw.transport import Link, is_among_last, peer_name, vectored_write
 
@@ -79,20 +79,17 @@ class Http1Exchange(Exchange):
         error: The error to send instead of passing the request to the application.
     """
 
-    __slots__ = ("_connection", "early_body", "error", "expects_continue", "finished", "is_chunked", "is_streaming",
-                 "keep_alive", "number", "paused", "received")  # fmt: skip
+    early_body: bytes | bytearray = b""
+    error: HttpError | None = None
+    number = 0
+    keep_alive = is_chunked = True
+    received = finished = paused = is_streaming = expects_continue = False
 
     def __init__(
         self, connection: Http1Connection, method: str, target: str, headers: dict[str, str]
     ) -> None:
-        path, _, query = target.partition("?")
-        Exchange.__init__(self, method, path, query, headers)
-        self._connection = connection
-        self.early_body: list[bytes] = []
-        self.error: HttpError | None = None
-        self.number = 0
-        self.keep_alive = self.is_chunked = True
-        self.received = self.finished = self.paused = self.is_streaming = self.expects_continue = False
+        self._connection, self.method, self.headers = connection, method, headers
+        self.path, _, self.query = target.partition("?")
 
     @property
     def peer(self) -> str:
@@ -171,20 +168,23 @@ class Http1Exchange(Exchange):
             framing += "connection: close\r\n"
         elif not self.is_chunked:
             framing += "connection: keep-alive\r\n"
-        line = _STATUS_LINES.get(status) or f"HTTP/1.1 {status} \r\n"
-        extra = _lines(self.extra_headers) if self.extra_headers else ""
-        common = _common_lines(None if self._connection.is_simulated else int(wall_clock()))
-        return f"{line}{common}{_lines(headers)}{extra}{framing}\r\n".encode()
+        unix_time = None if self._connection.is_simulated else int(time.time())
+        return _head_lines(status, (*headers, *self.extra_headers), unix_time) + framing.encode() + b"\r\n"
 
 
 def _lines(headers: Headers) -> str:
     return "".join([f"{name}: {value}\r\n" for name, value in headers])
 
 
+@functools.lru_cache(maxsize=32)
+def _head_lines(status: int, headers: Headers, unix_time: int | None) -> bytes:
+    line = _STATUS_LINES.get(status) or f"HTTP/1.1 {status} \r\n"
+    return f"{line}{_date_line(unix_time)}x-content-type-options: nosniff\r\n{_lines(headers)}".encode()
+
+
 @functools.lru_cache(maxsize=1)
-def _common_lines(unix_time: int | None) -> str:
-    date = "" if unix_time is None else f"date: {formatdate(unix_time, usegmt=True)}\r\n"
-    return f"{date}x-content-type-options: nosniff\r\n"
+def _date_line(unix_time: int | None) -> str:
+    return "" if unix_time is None else f"date: {formatdate(unix_time, usegmt=True)}\r\n"
 
 
 class Http1Connection(asyncio.BufferedProtocol):
@@ -204,6 +204,7 @@ class Http1Connection(asyncio.BufferedProtocol):
         self.is_simulated = hasattr(self._loop, "start_task")
         self._context = contextvars.copy_context()
         self._link: Link
+        self._buffer = settings.connections.buffer
         self._reader: RequestReader[Http1Exchange] | None = RequestReader(self, settings.max_header_bytes)
         self._queue: deque[Http1Exchange] = deque()
         self._current: Http1Exchange | None = None
@@ -239,13 +240,14 @@ class Http1Connection(asyncio.BufferedProtocol):
         self._first_request_by = deadline
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        return self.settings.connections.buffer
+        return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
         if self._reader is None:
             return
         try:
-            self._reader.feed(self.settings.connections.buffer[:nbytes].tobytes())
+            if self._reader.feed(self._buffer[:nbytes].tobytes()):
+                self._wait_for_rest(nbytes)
         except HttpError as error:
             self._reject(error)
 
@@ -271,25 +273,21 @@ class Http1Connection(asyncio.BufferedProtocol):
 
     # Events from the request reader
 
-    def on_request_begin(self) -> None:
-        self._read_by = min(
-            self._first_request_by, self._loop.time() + self.settings.limits.handshake_timeout_s
-        )
-        self._first_request_by = math.inf
-
-    def on_request(self, head: RequestHead) -> Http1Exchange:
-        exchange = Http1Exchange(self, head.method, head.target, head.headers)
-        exchange.keep_alive, exchange.is_chunked = head.keep_alive, head.is_http11
-        exchange.expects_continue = (
-            head.is_http11 and head.headers.get("expect", "").lower() == "100-continue"
-        )
+    def on_request(
+        self, method: str, target: str, headers: dict[str, str], is_http11: bool, keep_alive: bool
+    ) -> Http1Exchange:
+        exchange = Http1Exchange(self, method, target, headers)
+        self._read_by = self._first_request_by = math.inf
+        if not (keep_alive and is_http11):
+            exchange.keep_alive, exchange.is_chunked = keep_alive, is_http11
+        if "expect" in headers:
+            exchange.expects_continue = is_http11 and headers["expect"].lower() == "100-continue"
         if self._reader is None:
             return exchange
         if len(self._queue) >= MAX_PIPELINED:  # the client must send the unanswered requests again
             self._queue[-1].keep_alive = False
-            self._reader, self._read_by = None, math.inf
+            self._reader = None
             return exchange
-        self.extend_body_timeout()
         if self._current is None and not self._queue and not self._write_paused:
             self._begin(exchange)
         else:
@@ -299,15 +297,12 @@ class Http1Connection(asyncio.BufferedProtocol):
     def on_body(self, exchange: Http1Exchange, data: bytes) -> None:
         if exchange is not self._current:
             if not exchange.finished and self._reader is not None:
-                exchange.early_body.append(data)
+                exchange.early_body = exchange.early_body or bytearray()
+                exchange.early_body += data
                 self._early_bytes += len(data)
                 self.update_reading()
         elif exchange.listener is not None:
             exchange.expects_continue = False
-            latest = self._loop.time() + self.settings.limits.stall_s
-            self._read_by = (
-                latest if exchange.is_upload else min(latest, self._read_by + len(data) / MIN_BODY_RATE)
-            )
             exchange.listener.on_body(data)
 
     def on_request_end(self, exchange: Http1Exchange) -> None:
@@ -408,6 +403,17 @@ class Http1Connection(asyncio.BufferedProtocol):
                     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             self._link.abort()
 
+    def _wait_for_rest(self, nbytes: int) -> None:
+        """Start or extend the timeout for an incomplete request, after `nbytes` bytes of it have arrived."""
+        if self._reader is None:
+            return
+        now, limits, exchange = self._loop.time(), self.settings.limits, self._reader.exchange
+        if exchange is None:
+            self._read_by = min(self._read_by, self._first_request_by, now + limits.handshake_timeout_s)
+        else:
+            earned = math.inf if exchange.is_upload else self._read_by + nbytes / MIN_BODY_RATE
+            self._read_by = min(now + limits.stall_s, earned)
+
     def _begin(self, exchange: Http1Exchange) -> None:
         """Pass a request to the application, followed by the part of its body that has already arrived."""
         self._current = exchange
@@ -429,7 +435,7 @@ class Http1Connection(asyncio.BufferedProtocol):
         """Start the next pipelined request, unless the client has stopped reading the responses."""
         if self._current is None and self._queue and not self._write_paused:
             exchange = self._queue.popleft()
-            body, exchange.early_body = b"".join(exchange.early_body), []
+            body, exchange.early_body = bytes(exchange.early_body), b""
             self._early_bytes -= len(body)
             self._begin(exchange)
             if body and exchange.listener is not None:

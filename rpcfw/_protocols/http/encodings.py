@@ -59,7 +59,6 @@ def parse_content_type(header: str) -> tuple[str, str]:
     return JSON if media_type.endswith("+json") else media_type, charsets[0] if charsets else ""
 
 
-@functools.lru_cache(maxsize=256)
 def negotiate(accept: str, offers: tuple[str, ...]) -> str | None:
     """Return the offer that an Accept header prefers, or None if it accepts none. Earlier offers win ties."""
     qualities = _qualities(accept)

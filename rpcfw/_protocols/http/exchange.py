@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import abc
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
+
+_CACHED_HEADERS: Final = 48
+_CACHED_HEADER_BYTES: Final = 256
 
 Headers = Sequence[tuple[str, str]]
 """Response headers. Names are lowercase, and values contain no control characters."""
@@ -40,8 +43,11 @@ class Exchange(abc.ABC):
         root_path: The prefix under which the application is mounted.
     """
 
-    __slots__ = ("extra_headers", "headers", "is_upload", "listener", "method", "path", "query", "started")
-
+    # Class-level defaults make an exchange cheaper to create.
+    listener: RequestListener | None = None
+    extra_headers: Headers = ()
+    started = False
+    is_upload = False
     root_path = ""
 
     def __init__(self, method: str, path: str, query: str, headers: dict[str, str]) -> None:
@@ -49,9 +55,6 @@ class Exchange(abc.ABC):
         self.path = path
         self.query = query
         self.headers = headers
-        self.listener: RequestListener | None = None
-        self.extra_headers: Headers = ()
-        self.started = self.is_upload = False
 
     @property
     @abc.abstractmethod
@@ -105,11 +108,28 @@ Application = Callable[[Exchange], None]
 """Handles a request. It is called once the request headers have been received."""
 
 
-def add_header(headers: dict[str, str], raw_name: bytes, raw_value: bytes) -> None:
-    """Decode a request header and add it to `headers`, joining it to any earlier header of the same name."""
-    name = raw_name.decode("latin-1").lower()
-    try:
-        value = raw_value.decode().rstrip(" \t")
-    except UnicodeDecodeError:
-        value = raw_value.decode("latin-1").rstrip(" \t")
-    headers[name] = f"{headers[name]}{';' if name == 'cookie' else ','} {value}" if name in headers else value
+class HeaderDecoder(dict[tuple[bytes, bytes], tuple[str, str]]):
+    """Decodes the headers of the requests on one connection. Most of them repeat, so recent ones are cached."""
+
+    def decode(self, raw: Sequence[tuple[bytes, bytes]]) -> dict[str, str]:
+        """Return the headers by lowercase name. The values of a repeated header are joined."""
+        headers = dict(map(self.__getitem__, raw))
+        if len(headers) == len(raw):
+            return headers
+        repeated: dict[str, list[str]] = {}
+        for name, value in map(self.__getitem__, raw):
+            repeated.setdefault(name, []).append(value)
+        return {name: ("; " if name == "cookie" else ", ").join(values) for name, values in repeated.items()}
+
+    def __missing__(self, raw: tuple[bytes, bytes]) -> tuple[str, str]:
+        name, value = raw
+        try:
+            text = value.decode()
+        except UnicodeDecodeError:
+            text = value.decode("latin-1")
+        header = name.lower().decode("latin-1"), text.rstrip(" \t")
+        if len(name) + len(value) <= _CACHED_HEADER_BYTES:
+            if len(self) >= _CACHED_HEADERS:
+                self.clear()
+            self[raw] = header
+        return header

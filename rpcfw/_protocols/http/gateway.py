@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Sequence
 from typing import Final
 from urllib.parse import parse_qs
@@ -47,7 +48,9 @@ class Gateway:
 
     def __init__(self, host: Host, encodings: Sequence[Encoding], docs: Docs | None) -> None:
         self._dispatcher = host.dispatcher
+        self._limits = host.dispatcher.settings
         self._docs = docs
+        self._formats = functools.lru_cache(maxsize=512)(self._select_formats)
         by_type = {encoding.media_type.lower(): encoding for encoding in encodings}
         self._media_types = (JSON, *MSGPACK, *by_type)
         self._codecs: dict[Operation, OperationCodec | str] = {}
@@ -66,7 +69,7 @@ class Gateway:
         try:
             if "access_token=" in exchange.query:
                 _use_query_token(exchange)
-            metadata = metadata_of(exchange.headers, self._dispatcher.settings.max_metadata_bytes)
+            metadata = metadata_of(exchange.headers, self._limits.max_metadata_bytes)
             operation, values = self._router.find(exchange.method, exchange.path)
             if operation is not None:
                 call = self._call(exchange, operation, values, metadata)
@@ -88,47 +91,56 @@ class Gateway:
         self, exchange: Exchange, operation: Operation, values: Sequence[str], metadata: bytes
     ) -> HttpCall:
         """Check the headers of a request and return its call. Raises RpcError."""
-        codec, headers, spec = self._codecs[operation], exchange.headers, operation.method
-        if isinstance(codec, str):
-            raise RpcError(Code.UNIMPLEMENTED, codec)
-        content_type = parse_content_type(headers.get("content-type", ""))
-        self._check_body(exchange, operation, content_type[0])
-        coding = headers.get("content-encoding", "identity").lower()
-        if coding not in ("identity", "gzip", "x-gzip"):
-            raise HttpError(
-                415, f"unsupported Content-Encoding {coding!r:.40}; use gzip", [("accept-encoding", "gzip")]
-            )
+        headers = exchange.headers
+        length = int(headers["content-length"]) if "content-length" in headers else 0
+        codec, content_type, media_type, is_gzip = self._formats(
+            operation,
+            headers.get("content-type", ""),
+            headers.get("content-encoding", "identity"),
+            headers.get("accept", ""),
+            length > 0 or "transfer-encoding" in headers,
+        )
+        if length > self._limits.max_message_bytes and not operation.method.kind.streams_in:
+            raise body_too_large(self._limits.max_message_bytes)
         return HttpCall(
             exchange,
             self._dispatcher,
             metadata,
-            codec=codec,
-            path_values=values,
-            content_type=content_type if content_type[0] else (JSON, ""),
-            media_type=self._response_type(headers.get("accept", ""), operation, content_type[0]),
-            timeout_s=timeout_of(headers[TIMEOUT]) if TIMEOUT in headers else spec.timeout_s,
-            is_gzip=coding != "identity",
+            codec,
+            values,
+            content_type,
+            media_type,
+            is_gzip,
+            timeout_of(headers[TIMEOUT]) if TIMEOUT in headers else operation.method.timeout_s,
         )
 
-    def _check_body(self, exchange: Exchange, operation: Operation, media_type: str) -> None:
-        """Raise HttpError if the request body has an unsupported media type or is too large."""
-        length, stream = int(exchange.headers.get("content-length", 0)), operation.method.stream_parameter
+    def _select_formats(
+        self, operation: Operation, content_type: str, coding: str, accept: str, has_body: bool
+    ) -> tuple[OperationCodec, tuple[str, str], str, bool]:
+        """Return the codec, the request's type and charset, the response's type, and whether the request is gzipped."""
+        codec, stream = self._codecs[operation], operation.method.stream_parameter
+        if isinstance(codec, str):
+            raise RpcError(Code.UNIMPLEMENTED, codec)
+        media_type, charset = parse_content_type(content_type)
         if stream is None:
             supported: Sequence[str] = self._media_types
-            if length > (limit := self._dispatcher.settings.max_message_bytes):
-                raise body_too_large(limit)
         elif is_bytes(stream.type):
             supported = (BINARY,) if media_type in FORMS else (media_type,)
         else:
             supported = (*NDJSON, JSON)
-        is_form = media_type in FORMS and exchange.method == "POST"
-        if media_type not in supported and (length or is_form or "transfer-encoding" in exchange.headers):
+        if media_type not in supported and (has_body or (media_type in FORMS and operation.verb == "POST")):
             problem = (
                 f"unsupported Content-Type {media_type!r:.100}"
                 if media_type
                 else "missing Content-Type header"
             )
             raise HttpError(415, f"{problem}; send the header 'Content-Type: {supported[0]}'")
+        if coding.lower() not in ("identity", "gzip", "x-gzip"):
+            raise HttpError(
+                415, f"unsupported Content-Encoding {coding!r:.40}; use gzip", [("accept-encoding", "gzip")]
+            )
+        response_type = self._response_type(accept, operation, media_type)
+        return codec, (media_type or JSON, charset), response_type, coding.lower() != "identity"
 
     def _response_type(self, accept: str, operation: Operation, request_type: str) -> str:
         """Return the media type of the response. Raises HttpError if the client accepts none of the options."""

@@ -36,7 +36,8 @@ _FRAMING: Final = frozenset(
         "upgrade",
     ]
 )
-_NOT_METADATA: Final = _FRAMING | {"accept-encoding", "content-type", "grpc-timeout", TIMEOUT}
+_SPECIAL: Final = _FRAMING | {*RESERVED_METADATA, "accept-encoding", "content-type", "grpc-timeout", TIMEOUT}
+"""The request headers that are not copied to the metadata as they are."""
 _NAME: Final = re.compile(r"[0-9a-z!#$%&'*+.^_`|~-]+")
 _PRINTABLE: Final = string.punctuation + " "
 _pack = msgspec.msgpack.Encoder().encode
@@ -44,12 +45,15 @@ _pack = msgspec.msgpack.Encoder().encode
 
 def metadata_of(headers: Mapping[str, str], max_bytes: int) -> bytes:
     """Return the encoded call metadata for request headers. Raises HttpError if they are invalid or too large."""
-    metadata: dict[str, str | bytes] = {}
-    for name, value in headers.items():
-        if name not in _NOT_METADATA:
-            metadata[RESERVED_METADATA.get(name, name)] = (
-                decode_binary(name, value) if name[-4:] == "-bin" else value
-            )
+    metadata: dict[str, str | bytes] = dict(headers)
+    for name in _SPECIAL.intersection(headers):
+        value = metadata.pop(name)
+        if name in RESERVED_METADATA:
+            metadata[RESERVED_METADATA[name]] = value
+    if "-bin" in "".join(headers):
+        metadata.update(
+            {name: decode_binary(name, headers[name]) for name in headers if name.endswith("-bin")}
+        )
     packed = _pack(metadata) if metadata else b""
     if len(packed) > max_bytes:
         raise HttpError(431, f"the request headers exceed the limit of {max_bytes:,} bytes")

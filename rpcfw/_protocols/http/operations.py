@@ -160,10 +160,15 @@ class Router:
         verb = "GET" if verb == "HEAD" else verb
         if path in self._literal and verb in self._literal[path]:
             return self._literal[path][verb], ()
-        for by_verb, values in self._matches(path):
-            if verb in by_verb:
-                return by_verb[verb], values
-        return None, ()
+        if "%" not in path:
+            for pattern, by_verb in self._templates:
+                if verb in by_verb and (found := pattern.fullmatch(path)):
+                    return by_verb[verb], found.groups()
+            return None, ()
+        return next(
+            ((by_verb[verb], values) for by_verb, values in self._matches(path) if verb in by_verb),
+            (None, ()),
+        )
 
     def at(self, path: str) -> list[Operation]:
         """Return the operations for all verbs at a path."""

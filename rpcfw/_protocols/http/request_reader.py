@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Final, Generic, Protocol, TypeVar
 
 import httptools
 
 from rpcfw._protocols.http.errors import HttpError
-from rpcfw._protocols.http.exchange import add_header
+from rpcfw._protocols.http.exchange import HeaderDecoder
 
 MAX_TARGET_BYTES: Final = 8 * 1024
 MAX_HEADERS: Final = 100
@@ -16,23 +16,12 @@ _MAX_LENGTH_DIGITS: Final = 32
 T = TypeVar("T")
 
 
-class RequestHead(NamedTuple):
-    """The request line and headers of an HTTP request."""
-
-    method: str
-    target: str
-    headers: dict[str, str]
-    is_http11: bool
-    keep_alive: bool
-
-
 class RequestEvents(Protocol[T]):
     """The callbacks of a `RequestReader`. `T` is the object that represents one request."""
 
-    def on_request_begin(self) -> None:
-        """Handle the first byte of a request."""
-
-    def on_request(self, head: RequestHead, /) -> T:
+    def on_request(
+        self, method: str, target: str, headers: dict[str, str], is_http11: bool, keep_alive: bool, /
+    ) -> T:
         """Handle the request line and headers, and return the object to pass to the other callbacks."""
         ...
 
@@ -54,15 +43,24 @@ class RequestReader(Generic[T]):
         self.exchange: T | None = None
         self._events = events
         self._max_header_bytes = max_header_bytes
-        self._parser = httptools.HttpRequestParser(self)
-        self._target = b""
+        self._target: list[bytes] = []
+        self.on_url = self._target.append
+        self._raw_headers: list[tuple[bytes, bytes]] = []
+        self._decode_headers = HeaderDecoder().decode
         self._headers: dict[str, str] = {}
-        self._header_count = self._header_bytes = self._pending_bytes = 0
+        self._pending_bytes = 0
+        self._head_bytes = 0  # an upper bound for the size of the request line and headers
+        self._parser = httptools.HttpRequestParser(self)
         self._is_upgrade = False
 
-    def feed(self, data: bytes) -> None:
-        """Parse received data. Raises HttpError if a request is invalid or exceeds a limit."""
+    def feed(self, data: bytes) -> bool:
+        """Parse received data, and return whether it ends in the middle of a request.
+
+        Raises:
+            HttpError: A request is invalid or exceeds a limit.
+        """
         self._pending_bytes += len(data)
+        self._head_bytes = self._pending_bytes
         while data:
             try:
                 self._parser.feed_data(data)
@@ -75,7 +73,9 @@ class RequestReader(Generic[T]):
                 raise HttpError(400, f"invalid HTTP request: {error}") from None
         # httptools buffers a header, trailer or chunk extension without calling back until it is complete.
         if self._pending_bytes > self._max_header_bytes + MAX_TARGET_BYTES:
+            self._check_target()
             raise self._headers_too_large()
+        return self.exchange is not None or bool(self._target or (self._pending_bytes and data.strip()))
 
     def _decline_upgrade(self) -> bytes:
         """Replace the parser after an Upgrade header, and return a request head that prepares it for the body.
@@ -87,33 +87,24 @@ class RequestReader(Generic[T]):
         framing = "".join(f"{name}: {self._headers[name]}\r\n" for name in names)
         return f"POST / HTTP/1.1\r\n{framing}\r\n".encode()
 
-    def on_message_begin(self) -> None:
-        if self.exchange is None:
-            self._target, self._headers = b"", {}
-            self._header_count = self._header_bytes = 0
-            self._events.on_request_begin()
-
-    def on_url(self, part: bytes) -> None:
-        if self.exchange is None:
-            self._target += part
-            if len(self._target) > MAX_TARGET_BYTES:
-                raise HttpError(
-                    414, f"the URL is longer than {MAX_TARGET_BYTES:,} bytes; send the data in the body"
-                )
-
-    def on_header(self, name: bytes, value: bytes) -> None:
-        if self.exchange is None:  # trailers are ignored
-            self._header_count += 1
-            self._header_bytes += len(name) + len(value)
-            if self._header_count > MAX_HEADERS or self._header_bytes > self._max_header_bytes:
-                raise self._headers_too_large()
-            add_header(self._headers, name, value)
+    def on_header(self, *header: bytes) -> None:
+        self._raw_headers.append(header)  # type: ignore[arg-type]  # httptools passes a name and a value
 
     def on_headers_complete(self) -> None:
         self._pending_bytes = 0
-        if self.exchange is not None:
+        raw, self._raw_headers = self._raw_headers, []
+        if self.exchange is not None:  # this is the head from `_decline_upgrade`
+            self._target.clear()
             return
-        parser, headers = self._parser, self._headers
+        if self._head_bytes > MAX_TARGET_BYTES:
+            self._check_target()
+        if len(raw) > MAX_HEADERS or (
+            self._head_bytes > self._max_header_bytes
+            and sum(len(name) + len(value) for name, value in raw) > self._max_header_bytes
+        ):
+            raise self._headers_too_large()
+        parser = self._parser
+        self._headers = headers = self._decode_headers(raw)
         version, encoding = parser.get_http_version(), headers.get("transfer-encoding")
         if version not in ("1.1", "1.0"):
             raise HttpError(505, f"HTTP/{version} is not supported here; use HTTP/1.1")
@@ -124,17 +115,17 @@ class RequestReader(Generic[T]):
         if "," in headers.get("host", "," if version == "1.1" else ""):
             raise HttpError(400, "the request must have exactly one Host header")
         try:
-            target = self._target.decode()
+            target = b"".join(self._target).decode()
         except UnicodeDecodeError:
             raise HttpError(400, "the URL is not valid UTF-8; percent-encode it") from None
+        self._target.clear()
         if target[0] != "/" and "://" in target:  # the absolute form, which proxies use
             headers["host"], _, rest = target.partition("://")[2].partition("/")
             target = f"/{rest}"
         self._is_upgrade = parser.should_upgrade()
-        head = RequestHead(
+        self.exchange = self._events.on_request(
             parser.get_method().decode(), target, headers, version == "1.1", parser.should_keep_alive()
         )
-        self.exchange = self._events.on_request(head)
 
     def on_body(self, data: bytes) -> None:
         assert self.exchange is not None
@@ -143,9 +134,16 @@ class RequestReader(Generic[T]):
 
     def on_message_complete(self) -> None:
         self._pending_bytes = 0
+        self._raw_headers.clear()  # trailers are ignored
         if self.exchange is not None and not self._is_upgrade:
             exchange, self.exchange = self.exchange, None
             self._events.on_request_end(exchange)
+
+    def _check_target(self) -> None:
+        if sum(map(len, self._target)) > MAX_TARGET_BYTES:
+            raise HttpError(
+                414, f"the URL is longer than {MAX_TARGET_BYTES:,} bytes; send the data in the body"
+            )
 
     def _headers_too_large(self) -> HttpError:
         limits = f"{MAX_HEADERS} headers or {self._max_header_bytes:,} bytes"
