@@ -113,7 +113,7 @@ class OperationCodec:
             except Exception as error:
                 raise MessageError(f"the request body is not valid {media_type} ({error})") from None
         elif charset or body[:1] != b"{":
-            body = as_utf8(body, text_decoder(body, charset)).removeprefix(codecs.BOM_UTF8).strip(b" \t\r\n")
+            body = as_utf8(body, text_decoder(body, charset)).removeprefix(codecs.BOM_UTF8)
         if body and self._decode_whole is not None:
             try:
                 return (self._decode_whole(body),)
