@@ -31,7 +31,7 @@ _MAX_CHARS = 100
 def sample_arguments(method: Schema, definitions: Mapping[str, Schema]) -> list[str]:
     """Return ``key=value`` for each required argument, using ``...`` if no example can be generated."""
     needed = [p for p in method["parameters"] if p["required"] and not p.get("stream")]
-    return [f"{shlex.quote(p['name'])}={_typed(_Sampler(definitions).of(p['type']))}" for p in needed]
+    return [f"{shlex.quote(p['name'])}={_typed(Sampler(definitions).of(p['type']))}" for p in needed]
 
 
 def simplest_method(schema: Schema) -> Schema:
@@ -39,7 +39,7 @@ def simplest_method(schema: Schema) -> Schema:
 
     def effort(method: Schema) -> tuple[bool, int, int]:
         needed = [p for p in method["parameters"] if p["required"]]
-        sizes = [len(_typed(_Sampler(schema["definitions"]).of(p["type"]))) for p in needed]
+        sizes = [len(_typed(Sampler(schema["definitions"]).of(p["type"]))) for p in needed]
         return CallKind(method["kind"]).streams_in, len(needed), sum(sizes) // 20
 
     found: Schema = min(schema["methods"].values(), key=effort)
@@ -52,7 +52,7 @@ def _typed(value: Any) -> str:
     return text if text == "..." else shlex.quote(text)
 
 
-class _Sampler:
+class Sampler:
     """Generates an example value for a schema type, limiting its size in case the schema is recursive or hostile."""
 
     def __init__(self, definitions: Mapping[str, Schema]) -> None:

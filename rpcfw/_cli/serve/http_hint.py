@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Any
 from urllib.parse import urlencode
 
-from rpcfw._cli.samples import _Sampler, simplest_method
+from rpcfw._cli.samples import Sampler, simplest_method
 from rpcfw._core.interface import CallKind, Schema, ServiceSpec, service_schema
 from rpcfw.http import Http
 
@@ -30,7 +30,7 @@ def http_hint(http: Http, spec: ServiceSpec, tls_options: str, *, uses_tokens: b
         curl, url = f"{curl} --unix-socket {shlex.quote(url.removeprefix('unix://'))}", "http://localhost"
     request = _request(service_schema(spec), url, uses_tokens=uses_tokens)
     lines = [f"HTTP: {', '.join(http.endpoints)}", f"with curl: {curl} {request}"]
-    if http._has_docs and not is_unix:
+    if http.has_docs and not is_unix:
         note = "" if importlib.util.find_spec("swagger_ui") else " (requires rpcfw[http])"
         lines.append(f"API docs: {url}/docs{note}")
     return lines
@@ -63,7 +63,7 @@ def _json(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
 
 
-class _JsonSampler(_Sampler):
+class _JsonSampler(Sampler):
     """Generates example values for HTTP, where a duration is written in ISO 8601 format."""
 
     def of(self, schema: Schema, depth: int = 0) -> Any:

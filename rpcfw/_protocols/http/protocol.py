@@ -56,13 +56,13 @@ class Http(HttpProtocol):
             check_objects(encodings, "encodings", attribute, "Cbor()")
         self._policy = BrowserPolicy(cors_origins, allowed_hosts)
         self._encodings = tuple(encodings)
-        self._has_docs, self._title = docs, title
+        self.has_docs, self._title = docs, title
         self._gateway: Gateway
 
     def attach(self, host: Host) -> None:
         """Build the routes for a server's methods. Raises InterfaceError if a route is invalid."""
         super().attach(host)
-        self._gateway = Gateway(host, self._encodings, Docs(host, self._title) if self._has_docs else None)
+        self._gateway = Gateway(host, self._encodings, Docs(host, self._title) if self.has_docs else None)
 
     def accept(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol | None:
         """Return an HTTP/1.1 connection if HTTP shares the server's ports and `first` starts a request."""
