@@ -18,6 +18,7 @@ PACKAGES = {
         "curl": "curl",
         "dnsmasq": "dnsmasq-base",
         "etcd": "etcd-server",
+        "java": "default-jre-headless",
         "mariadbd": "mariadb-server-core mariadb-client-core",
         "nginx": "nginx",
         "node": "nodejs",
@@ -26,10 +27,11 @@ PACKAGES = {
         "prometheus": "prometheus",
         "redis-server": "redis-server",
         "systemd-analyze": "systemd",
+        "/usr/share/java/zookeeper.jar": "libzookeeper-java",
     },
     "benchmark": {"gcc": "gcc libc6-dev", "nats-server": "nats-server"},
 }
-"""The Debian packages that provide each program."""
+"""The Debian packages that provide each program, or each file with an absolute path."""
 NPM_PACKAGES = ["openapi-fetch@0.17.0", "openapi-typescript@7.13.0", "typescript@5.9.3"]
 """The npm packages that the tests use, as ``name@version``."""
 CONDA_PACKAGES: list[str] = []
@@ -80,7 +82,11 @@ def main(group: str) -> None:
     """Install the missing programs of a group."""
     folders = [os.environ["PATH"], "/usr/sbin", *map(str, Path("/usr/lib/postgresql").glob("*/bin"))]
     path = os.pathsep.join(folders)
-    missing = [names for program, names in PACKAGES[group].items() if not shutil.which(program, path=path)]
+    missing = [
+        names
+        for program, names in PACKAGES[group].items()
+        if not shutil.which(program, os.F_OK if os.path.isabs(program) else os.X_OK, path)
+    ]
     if missing:
         apt_install(" ".join(missing).split())
     if group == "tests":

@@ -32,6 +32,7 @@ BUILT_IN: Mapping[str, str] = MappingProxyType(
         "rediss": "rpcfw.registry.redis:RedisRegistry",
         "static": "rpcfw.registry.static:StaticRegistry",
         "zeroconf": "rpcfw.registry.zeroconf:ZeroconfRegistry",
+        "zookeeper": "rpcfw.registry.zookeeper:ZooKeeperRegistry",
     }
 )
 """Maps each scheme to the class whose `from_url()` opens it."""

@@ -1,4 +1,4 @@
-"""Private servers of etcd and Redis for tests, on free ports of loopback with a folder of their own, and a relay.
+"""Private servers of etcd, Redis and ZooKeeper, on free ports of loopback with a folder of their own, and a relay.
 
 A server can be killed without warning and started again at the same address, with its data or without. The relay
 stands between one registry and its server: cutting it is how that registry's process dies.
@@ -156,6 +156,35 @@ class RedisSentinel(Redis):
 
     def command(self) -> Sequence[str]:
         return (REDIS, str(self.folder / "sentinel.conf"), "--sentinel")
+
+
+class ZooKeeper(RealServer):
+    """A standalone ZooKeeper with short ticks, so that sessions can expire within a second."""
+
+    def __init__(self, *settings: str) -> None:
+        super().__init__()
+        lines = [
+            *(f"clientPort={self.port}", "clientPortAddress=127.0.0.1", f"dataDir={self.folder / 'data'}"),
+            *("tickTime=100", "maxSessionTimeout=600000", "maxClientCnxns=0", "admin.enableServer=false"),
+            *("forceSync=no", "preAllocSize=64", *settings),
+        ]
+        (self.folder / "zoo.cfg").write_text("\n".join(lines))
+
+    def command(self) -> Sequence[str]:
+        jars = [
+            f"/usr/share/java/{name}.jar" for name in ("zookeeper", "netty-codec")
+        ]  # the second is for TLS
+        return (
+            *("java", "-Xmx128m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData"),
+            *("-Dzookeeper.jmx.log4j.disable=true", "-cp", ":".join(jars)),
+            *("org.apache.zookeeper.server.ZooKeeperServerMain", str(self.folder / "zoo.cfg")),
+        )
+
+    async def answers(self) -> bool:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(1):  # while it starts, ZooKeeper may leave a connection unanswered
+                return b"Mode: standalone" in await self.ask(b"srvr")
+        return False
 
 
 S = TypeVar("S", bound=RealServer)

@@ -131,7 +131,7 @@ def test_urls_of_registries_are_told_from_those_of_endpoints() -> None:
 def test_no_optional_library_is_imported_before_its_scheme_is_opened() -> None:
     program = (
         "import sys; from rpcfw.registry import open_registry; open_registry('static://10.0.0.1:1');"
-        "print([name for name in ('dns', 'zeroconf', 'redis', 'aiohttp') if name in sys.modules])"
+        "print([name for name in ('dns', 'zeroconf', 'redis', 'aiohttp', 'kazoo') if name in sys.modules])"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"

@@ -1,0 +1,208 @@
+"""A registry backed by ZooKeeper, which can share its entries with Dubbo.
+
+The `nodes` module registers servers, `watch` tracks changes, and `layouts` defines the paths. Requires the
+`rpcfw[zookeeper]` extra, which is imported when the first registry is created.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import ssl
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import TYPE_CHECKING
+from urllib.parse import unquote
+
+from rpcfw._core.endpoint import without_password
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw.errors import Code, RpcError
+from rpcfw.registry.lease_keeper import LeaseKeeper
+from rpcfw.registry.registration import Registration
+from rpcfw.registry.remote import (
+    LEASE_S,
+    TIMEOUT_S,
+    Problems,
+    StoreUnavailable,
+    end_all,
+    seconds,
+    split_options,
+)
+from rpcfw.registry.snapshots import SnapshotHub
+from rpcfw.registry.store_connection import TLS_OPTIONS, host_and_port, tls_context
+from rpcfw.registry.zookeeper.layouts import DubboLayout, Layout, NativeLayout
+
+if TYPE_CHECKING:
+    from rpcfw.registry.zookeeper.watch import ZooKeeperFollower
+
+_PORT = 2181
+_OPTIONS = frozenset({"lease_s", "timeout_s", "layout", "root", "version", "group", *TLS_OPTIONS})
+
+
+class ZooKeeperRegistry:
+    """A registry that stores registrations in ZooKeeper as ephemeral nodes.
+
+    Args:
+        hosts: The `host:port` address of each ZooKeeper server.
+        layout: The paths of the nodes. The default is rpcfw's layout under `/rpcfw`.
+        lease_s: The session timeout, which is how long a registration remains after its server dies. ZooKeeper limits
+            it to between 4 and 40 seconds by default.
+        timeout_s: The timeout for `register()` and `services()`.
+        tls: The SSL context, if ZooKeeper uses TLS.
+        login: The username and password for the `digest` scheme. Other users can then only read the new nodes.
+
+    Attributes:
+        problem: The current connection error, or an empty string.
+
+    Raises:
+        ValueError: If an address is invalid.
+        ImportError: If kazoo is not installed.
+    """
+
+    def __init__(
+        self,
+        hosts: Sequence[str],
+        *,
+        layout: Layout | None = None,
+        lease_s: float = LEASE_S,
+        timeout_s: float = TIMEOUT_S,
+        tls: ssl.SSLContext | None = None,
+        login: tuple[str, str] | None = None,
+    ) -> None:
+        try:
+            from rpcfw.registry.zookeeper.nodes import EphemeralNodes
+            from rpcfw.registry.zookeeper.session import Ensemble, Session
+        except ModuleNotFoundError as error:
+            raise ImportError(
+                "the ZooKeeper registry requires kazoo; install it with: pip install 'rpcfw[zookeeper]'"
+            ) from error
+        if not hosts:
+            raise ValueError(f"at least one ZooKeeper address is required, such as 127.0.0.1:{_PORT}")
+        self.problem = ""
+        self._layout = paths = layout or NativeLayout("/rpcfw")
+        self._lease_s = lease_s
+        self._timeout_s = timeout_s
+        ensemble = Ensemble([_address(host) for host in hosts], lease_s, timeout_s, tls, login)
+        self._session = Session(ensemble, self._connection_changed, self._node_changed)
+        self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
+        self._problems = Problems(functools.partial(setattr, self, "problem"))
+        self._followers: dict[str, tuple[ZooKeeperFollower, asyncio.Task[None]]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._lease_keeper = LeaseKeeper(
+            EphemeralNodes(self._session, paths),
+            lease_s=lease_s,
+            timeout_s=timeout_s,
+            report=functools.partial(self._problems.report, "registrations"),
+            rng=new_rng(),
+            check=lambda registration: paths.name(registration, ""),
+        )
+
+    @classmethod
+    def from_url(cls, url: str) -> ZooKeeperRegistry:
+        """Create a registry from a URL like `zookeeper://user:password@host:port,host:port/chroot?lease_s=10`.
+
+        To use Dubbo's layout, add `layout=dubbo`, and optionally `version` and `group`. To enable TLS, pass file paths
+        in the `ca`, `cert` and `key` query parameters.
+
+        Raises:
+            ValueError: If the URL is invalid.
+        """
+        parts, options = split_options(url, "zookeeper", _OPTIONS)
+        user, _, hosts = parts.netloc.rpartition("@")
+        name, _, password = (unquote(part) for part in user.partition(":"))
+        lease_s = seconds(url, "lease_s", options.get("lease_s", str(LEASE_S)))
+        timeout_s = seconds(url, "timeout_s", options.get("timeout_s", str(TIMEOUT_S)))
+        tls = tls_context(url, options) if options.keys() & {*TLS_OPTIONS} else None
+        try:
+            if user and not (name and password):
+                raise ValueError("missing user or password; use zookeeper://USER:PASSWORD@HOST")
+            return cls(
+                (hosts or "127.0.0.1").split(","),
+                layout=_layout(unquote(parts.path), options),
+                lease_s=lease_s,
+                timeout_s=timeout_s,
+                tls=tls,
+                login=(name, password) if user else None,
+            )
+        except ValueError as error:
+            raise ValueError(f"{without_password(url)!r}: {error}") from None
+
+    def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
+        """Register a service for the duration of an `async with` block. See `Registry.register`."""
+        return self._lease_keeper.register(registration)
+
+    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
+        """Yield a service's registrations whenever they change. See `Registry.watch`."""
+        return self._hub.watch(service)
+
+    async def services(self) -> frozenset[str]:
+        """Return the names of all registered services, or raise `RpcError` with `UNAVAILABLE`."""
+        layout, children = self._layout, self._session.children
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                services = [unquote(name) for name in await children(layout.root)]
+                nodes = await asyncio.gather(*(children(layout.folder(service)) for service in services))
+        except StoreUnavailable as error:
+            raise RpcError(Code.UNAVAILABLE, str(error)) from error
+        except TimeoutError:
+            raise RpcError(
+                Code.UNAVAILABLE, f"ZooKeeper did not respond within {self._timeout_s:g} s"
+            ) from None
+        pairs = zip(services, nodes, strict=True)
+        return frozenset(service for service, names in pairs if any(map(layout.address, names)))
+
+    async def close(self) -> None:
+        """Close the registry, removing this process's registrations if ZooKeeper is reachable."""
+        try:
+            await self._lease_keeper.close()
+            self._hub.close()
+            await end_all(self._tasks)
+        finally:
+            await self._session.close()
+
+    def _connection_changed(self) -> None:
+        self._lease_keeper.renew_now()
+        for follower, _ in self._followers.values():
+            follower.changed.set()
+
+    def _node_changed(self, path: str) -> None:
+        if path in self._followers:
+            self._followers[path][0].changed.set()
+
+    def _first_watcher(self, service: str) -> None:
+        from rpcfw.registry.zookeeper.watch import ZooKeeperFollower
+
+        follower = ZooKeeperFollower(self._session, self._layout, service, grace_s=self._lease_s)
+        publish = functools.partial(self._hub.publish, service)
+        report = functools.partial(self._problems.report, service)
+        task = asyncio.create_task(follower.run(publish, report, new_rng()), name=f"rpcfw watch of {service}")
+        self._followers[self._layout.folder(service)] = follower, task
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def _last_watcher(self, service: str) -> None:
+        _, task = self._followers.pop(self._layout.folder(service))
+        task.cancel()
+        self._hub.forget(service)
+        self._problems.report(service, "")
+
+
+def _address(text: str) -> str:
+    host, port = host_and_port(text, _PORT)
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _layout(chroot: str, options: dict[str, str]) -> Layout:
+    """Return the layout that a URL's path and options select, or raise `ValueError`."""
+    kind = options.get("layout", "rpcfw")
+    names = [name for name in f"{chroot}/{options.get('root') or kind}".split("/") if name]
+    root = "/" + "/".join(names)
+    if not names or {".", ".."} & {*names} or not root.isprintable():
+        raise ValueError(f"{root!r} is not a valid ZooKeeper path")
+    if kind == "dubbo":
+        return DubboLayout(root, options.get("version", ""), options.get("group", ""))
+    if kind != "rpcfw":
+        raise ValueError(f"unknown layout {kind!r}; use rpcfw or dubbo")
+    if options.keys() & {"version", "group"}:
+        raise ValueError("the version and group options require layout=dubbo")
+    return NativeLayout(root)

@@ -1,0 +1,139 @@
+"""Maps registrations to ZooKeeper nodes and back, in rpcfw's layout or in Dubbo's. This module does no I/O.
+
+Every write creates a node with a new name, and a node's data never changes. Watchers therefore read each node once, and
+a server can delete its own node without the risk of deleting its successor's.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Protocol
+from urllib.parse import parse_qsl, quote, unquote, unquote_plus, urlencode, urlsplit
+
+from rpcfw._core.endpoint import Endpoint
+from rpcfw.registry.registration import Registration, from_network
+
+_USES_TLS = {"tcp": False, "grpc": False, "tls": True, "grpcs": True}
+_SHARED_LABELS = {"zone": "zone", "tag": "dubbo.tag"}
+"""Maps endpoint labels to the parameters of a Dubbo URL."""
+_HEADER_LABELS = {"tri-service-version": "version", "tri-service-group": "group"}
+
+
+class Layout(Protocol):
+    """The paths and names of the nodes that hold registrations."""
+
+    @property
+    def root(self) -> str:
+        """The path of the node that has one child per service."""
+        ...
+
+    def folder(self, service: str) -> str:
+        """Return the path of the node that has one child per registration."""
+        ...
+
+    def name(self, registration: Registration, token: str) -> str:
+        """Return a node name that contains a unique token, or raise `ValueError` if the layout cannot hold it."""
+        ...
+
+    def address(self, name: str) -> str:
+        """Return the server address in a node name, or an empty string if the node must be ignored."""
+        ...
+
+    def read(self, service: str, name: str, data: bytes) -> Registration:
+        """Parse a node, or raise `ValueError` if it is invalid."""
+        ...
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class NativeLayout:
+    """Nodes at `root/service/address@token`, whose data is the registration in JSON."""
+
+    root: str
+
+    def folder(self, service: str) -> str:
+        """Return the path of the service's node."""
+        return f"{self.root}/{quote(service, safe='')}"
+
+    def name(self, registration: Registration, token: str) -> str:
+        """Return the escaped address, followed by the token."""
+        return f"{quote(registration.endpoint.address, safe=':')}@{token}"
+
+    def address(self, name: str) -> str:
+        """Return the address that precedes the token."""
+        return unquote(name.partition("@")[0])
+
+    def read(self, service: str, name: str, data: bytes) -> Registration:
+        """Parse the node's data, and check that it matches the node's path."""
+        registration = from_network(data)
+        if registration.key != f"{service}/{self.address(name)}":
+            raise ValueError(
+                f"the path does not match the stored registration, which is for {registration.key}"
+            )
+        return registration
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class DubboLayout:
+    """Dubbo's discovery by interface: nodes at `root/service/providers/URL`, where the URL describes the provider.
+
+    As in Dubbo, a provider's version and group must equal the consumer's, unless the consumer uses `*`.
+    """
+
+    root: str
+    version: str = ""
+    group: str = ""
+
+    def folder(self, service: str) -> str:
+        """Return the path of the service's `providers` node."""
+        return f"{self.root}/{quote(service, safe='')}/providers"
+
+    def name(self, registration: Registration, token: str) -> str:
+        """Return the escaped `tri://` URL of the server."""
+        endpoint = registration.endpoint
+        if endpoint.scheme not in _USES_TLS:
+            raise ValueError(f"Dubbo cannot call {endpoint.address}; register a tcp:// or tls:// address")
+        if "*" in (self.version, self.group):
+            raise ValueError("only clients can use version=* or group=*; register with a specific value")
+        parameters = {
+            "interface": registration.service,
+            "side": "provider",
+            "version": self.version,
+            "group": self.group,
+            "revision": registration.version,
+            "weight": str(endpoint.weight),
+            "ssl-enabled": "true" if _USES_TLS[endpoint.scheme] else "",
+            **{parameter: endpoint.labels.get(label) for label, parameter in _SHARED_LABELS.items()},
+            "rpcfw.id": token,
+        }
+        # Dubbo escapes only the whole URL, so values are escaped as little as possible.
+        query = urlencode({name: value for name, value in parameters.items() if value}, safe=":/,@")
+        return quote(f"tri://{endpoint.address.partition('://')[2]}/{registration.service}?{query}", safe="")
+
+    def address(self, name: str) -> str:
+        """Return the `host:port` of an enabled Triple provider with a matching version and group."""
+        scheme, address, parameters = _split(name)
+        matches = all(
+            wanted in ("*", parameters.get(parameter, ""))
+            for parameter, wanted in (("version", self.version), ("group", self.group))
+        )
+        enabled = parameters.get("enabled") != "false" and parameters.get("disabled") != "true"
+        return address if scheme == "tri" and matches and enabled else ""
+
+    def read(self, service: str, name: str, data: bytes) -> Registration:
+        """Convert the provider's URL to a registration with a gRPC endpoint. Dubbo does not use the node's data."""
+        _, address, parameters = _split(name)
+        labels = {"weight": "weight", **_SHARED_LABELS, **_HEADER_LABELS}
+        query = urlencode({label: parameters[key] for label, key in labels.items() if key in parameters})
+        scheme = "grpcs" if parameters.get("ssl-enabled") == "true" else "grpc"
+        endpoint = Endpoint.parse(f"{scheme}://{address}?{query}")
+        version = parameters.get("revision", "1.0")
+        return from_network(Registration(service, endpoint, version).to_json())
+
+
+def _split(name: str) -> tuple[str, str, dict[str, str]]:
+    """Return the protocol, address and parameters of an escaped Dubbo URL. All are empty if it is not a URL."""
+    try:
+        url = urlsplit(unquote_plus(name))
+    except ValueError:
+        return "", "", {}
+    return url.scheme, url.netloc, dict(parse_qsl(url.query))

@@ -1,0 +1,58 @@
+"""The `LeaseStore` for ZooKeeper. Each registration is an ephemeral node, and the session is its lease."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Collection
+
+from rpcfw.registry.registration import Registration
+from rpcfw.registry.remote import bytes_of
+from rpcfw.registry.zookeeper.layouts import Layout
+from rpcfw.registry.zookeeper.session import Session
+
+
+class EphemeralNodes:
+    """Stores a process's registrations in ZooKeeper."""
+
+    def __init__(self, session: Session, layout: Layout) -> None:
+        self._session = session
+        self._layout = layout
+        self._paths: dict[str, list[str]] = {}
+        """The nodes that may exist for each key. There are several if the outcome of a write is unknown."""
+
+    async def put(self, registration: Registration) -> None:
+        """Create a node that replaces all nodes for the same address, including those of a crashed process."""
+        name = self._layout.name(registration, secrets.token_hex(8))
+        path = f"{self._layout.folder(registration.service)}/{name}"
+        while True:
+            old = await self._same_address(registration)
+            kept = [known for known in self._paths.get(registration.key, ()) if known in old]
+            self._paths[registration.key] = [*kept, path]
+            if await self._session.create(path, bytes_of(registration), replacing=old):
+                return
+
+    async def remove(self, registration: Registration) -> None:
+        """Delete this process's node for a registration."""
+        for path in self._paths.get(registration.key, ()):
+            await self._session.delete(path)
+        self._paths.pop(registration.key, None)
+
+    async def renew(self, registrations: Collection[Registration]) -> list[str]:
+        """Return the keys of the registrations that must be written again. kazoo keeps the session alive."""
+        return [registration.key for registration in registrations if await self._is_lost(registration)]
+
+    async def end(self) -> None:
+        """Do nothing, because watches share the session."""
+
+    async def _is_lost(self, registration: Registration) -> bool:
+        """Return whether the node belongs to an earlier session, or is gone and has no replacement."""
+        owner = await self._session.owner(self._paths[registration.key][-1])
+        if owner is None:
+            return not await self._same_address(registration)
+        return owner != self._session.id
+
+    async def _same_address(self, registration: Registration) -> list[str]:
+        layout, folder = self._layout, self._layout.folder(registration.service)
+        address = layout.address(layout.name(registration, ""))
+        names = await self._session.children(folder)
+        return [f"{folder}/{name}" for name in names if layout.address(name) == address]

@@ -1,0 +1,109 @@
+"""Watches one service's registrations in ZooKeeper, by listing its nodes again after each change and reconnection.
+
+If the watcher's session has ended, the servers have probably lost theirs too. Known registrations are then kept for one
+lease period, to give the servers time to register again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import Callable, Iterable
+
+from rpcfw._core.text.logs import get_logger
+from rpcfw.registry.registration import Registration
+from rpcfw.registry.remote import Backoff, StoreUnavailable
+from rpcfw.registry.zookeeper.layouts import Layout
+from rpcfw.registry.zookeeper.session import AccessDenied, Session
+
+log = get_logger("rpcfw.registry")
+
+CHECK_S = 30.0
+"""Interval in seconds between listings without a notification. ZooKeeper does not report changes to ACLs."""
+_GAP_S = 0.05
+"""Minimum time between listings, so that a burst of changes is read at once."""
+
+
+class ZooKeeperFollower:
+    """Reads a service's registrations from ZooKeeper.
+
+    Attributes:
+        changed: Set this event to read the registrations again.
+    """
+
+    def __init__(self, session: Session, layout: Layout, service: str, *, grace_s: float) -> None:
+        self.changed = asyncio.Event()
+        self._session = session
+        self._layout = layout
+        self._service = service
+        self._folder = layout.folder(service)
+        self._grace_s = grace_s
+        self._nodes: dict[str, Registration | None] = {}
+        """The registrations by node name, with `None` for ignored and invalid nodes."""
+        self._session_id = 0
+        self._known: dict[str, Registration] = {}
+        self._lost: dict[str, Registration] = {}
+        self._lost_until = 0.0
+
+    async def run(
+        self,
+        publish: Callable[[Iterable[Registration]], None],
+        report: Callable[[str], None],
+        rng: random.Random,
+    ) -> None:
+        """Publish the registrations after each change, and report errors, until the task is cancelled."""
+        backoff = Backoff(rng)
+        while True:
+            self.changed.clear()
+            try:
+                pause_s = await self._refresh()
+            except StoreUnavailable as error:
+                report(str(error))
+                pause_s = backoff.next_s()
+            except Exception as error:  # a bug here must not end the watch
+                report(f"unexpected error while watching {self._service} in ZooKeeper: {error!r}")
+                pause_s = backoff.next_s()
+            else:
+                backoff.reset()
+                report("")
+                publish(self._known.values())
+            await asyncio.sleep(_GAP_S)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(pause_s):
+                    await self.changed.wait()
+
+    async def _refresh(self) -> float:
+        """Update the known registrations, and return the number of seconds until the next update is due."""
+        while True:
+            names = sorted(await self._session.children(self._folder, watch=True))
+            added = [name for name in names if name not in self._nodes and self._layout.address(name)]
+            complete = all(await asyncio.gather(*map(self._read, added)))
+            self._nodes = {name: self._nodes.get(name) for name in names}
+            if complete:  # otherwise, a node may have been replaced by one that is not in the list
+                break
+        now = asyncio.get_running_loop().time()
+        if self._session_id != self._session.id:
+            self._session_id, self._lost, self._lost_until = (
+                self._session.id,
+                self._known,
+                now + self._grace_s,
+            )
+        found = {entry.key: entry for entry in self._nodes.values() if entry is not None}
+        self._lost = {
+            key: entry for key, entry in self._lost.items() if key not in found and now < self._lost_until
+        }
+        self._known = self._lost | found
+        return self._lost_until - now if self._lost else CHECK_S
+
+    async def _read(self, name: str) -> bool:
+        """Read a node into the cache. Return `False` if it no longer exists."""
+        path = f"{self._folder}/{name}"
+        try:
+            data = await self._session.data(path)
+            if data is None:
+                return False
+            self._nodes[name] = self._layout.read(self._service, name, data)
+        except (ValueError, AccessDenied) as error:
+            log.warning("ZooKeeper: skipping invalid entry %.300r: %.300s", path, error)
+        return True
