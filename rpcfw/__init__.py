@@ -50,6 +50,7 @@ from rpcfw.registry import Registration, Registry, open_registry
 from rpcfw.transport import TlsConfig
 
 if TYPE_CHECKING:
+    from rpcfw import grpc as grpc
     from rpcfw import http as http
     from rpcfw import naming as naming
     from rpcfw.naming import lookup as lookup
@@ -128,10 +129,10 @@ _aliases.install()
 
 
 def __getattr__(name: str) -> Any:
-    """Import `http`, `naming` and the module paths of earlier releases on first use."""
+    """Import `grpc`, `http`, `naming` and the module paths of earlier releases on first use."""
     from importlib import import_module
 
-    if name == "http":
+    if name in ("grpc", "http"):
         return import_module(f"rpcfw.{name}")
     if name in ("naming", "lookup"):
         naming = import_module("rpcfw.naming")

@@ -13,6 +13,7 @@ from typing import Self, TypeVar
 
 from msgspec import UNSET, UnsetType
 
+from rpcfw._client.channels import channel_to
 from rpcfw._client.cluster.cluster import Cluster
 from rpcfw._client.cluster.events import EventKind
 from rpcfw._client.cluster.node import Node
@@ -37,7 +38,7 @@ from rpcfw._core.runtime.rng import new_rng
 from rpcfw._protocols.native.client.channel import Channel
 from rpcfw._protocols.native.client.connector import Shared
 from rpcfw._protocols.native.client.options import ConnectionOptions
-from rpcfw._protocols.native.datagram import SCHEME, DatagramChannel, channel_to, has_transport
+from rpcfw._protocols.native.datagram import SCHEME, DatagramChannel, has_transport
 from rpcfw.balancer import Balancer, PowerOfTwo
 from rpcfw.crash_points import around_attempts
 from rpcfw.middleware.retry import Retry, retries_in_stack

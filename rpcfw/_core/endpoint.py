@@ -12,9 +12,11 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from urllib.parse import parse_qsl, quote, urlencode, urlsplit
 
-SCHEMES = ("tcp", "tls", "unix", "mem", "udp")
-NETWORK_SCHEMES = ("tcp", "tls", "udp")
+SCHEMES = ("tcp", "tls", "unix", "mem", "udp", "grpc", "grpcs")
+NETWORK_SCHEMES = ("tcp", "tls", "udp", "grpc", "grpcs")
 """The schemes that have a host and a port."""
+ALPN = "alpn"
+"""The label that lists the protocols to negotiate in a TLS handshake, separated by commas."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -23,6 +25,7 @@ class Endpoint:
 
     Attributes:
         scheme: The transport: ``tcp``, ``tls``, ``unix``, ``mem`` or ``udp``.
+            A client can also use ``grpc`` or ``grpcs``.
         host: The host name or IP address. Empty for ``unix``, and the endpoint's name for ``mem``.
         port: The port. When listening, 0 picks a free port. Always 0 for ``unix`` and ``mem``.
         path: The socket path for ``unix``, and empty otherwise.
@@ -90,6 +93,19 @@ class Endpoint:
         host = parts.netloc if parts.scheme == "mem" else parts.hostname or ""
         path = parts.path if parts.scheme == "unix" else ""
         return cls(parts.scheme, host, port or 0, path, int(weight), MappingProxyType(labels))
+
+    @property
+    def is_grpc(self) -> bool:
+        """Whether a client calls this endpoint with gRPC, as for ``grpc://`` or ``unix:///path?protocol=grpc``."""
+        return self.scheme in ("grpc", "grpcs") or (not self.port and self.labels.get("protocol") == "grpc")
+
+    @property
+    def transport(self) -> Endpoint:
+        """The endpoint that the transport connects to. For ``grpc`` and ``grpcs``, its scheme is ``tcp`` or ``tls``."""
+        if not self.is_grpc:
+            return self
+        scheme = {"grpc": "tcp", "grpcs": "tls"}.get(self.scheme, self.scheme)
+        return dataclasses.replace(self, scheme=scheme, labels=MappingProxyType({**self.labels, ALPN: "h2"}))
 
     @property
     def address(self) -> str:

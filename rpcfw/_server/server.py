@@ -248,8 +248,7 @@ class Server:
     def _add_protocols(self, protocols: Sequence[ServerProtocol]) -> None:
         for protocol in protocols:
             if isinstance(protocol, BuiltinProtocol):
-                protocol.attach(self._host)
-                self._host.protocols.append(protocol)
+                self._host.add(protocol)
         self.protocols = self._drain.protocols = (*self.protocols, *protocols)
 
     def _observe(self, observers: Sequence[Observer]) -> None:
@@ -316,7 +315,8 @@ class Server:
             for endpoint in self._listen:
                 if endpoint.scheme in self._transports:
                     accept = self._host.detect(endpoint, self._connections.accept)
-                    await self._connections.listen(endpoint, self._transports[endpoint.scheme], accept)
+                    transport = self._transports[endpoint.scheme]
+                    await self._connections.listen(self._host.with_alpn(endpoint), transport, accept)
                 else:
                     await self._datagrams.listen(endpoint)
             for protocol in self.protocols:
@@ -389,6 +389,11 @@ class Server:
     def _listenable(self, listen: Sequence[str | Endpoint]) -> list[Endpoint]:
         endpoints = without_overlap([Endpoint.parse(endpoint) for endpoint in listen])
         for endpoint in endpoints:
+            if endpoint.scheme in ("grpc", "grpcs"):
+                raise ValueError(
+                    f"cannot listen on {endpoint.address}; listen on {endpoint.transport.address}, and enable gRPC "
+                    "with --grpc or protocols=[rpcfw.grpc.Grpc()]"
+                )
             if not has_transport(endpoint, self._transports):
                 raise ValueError(
                     f"cannot listen on {endpoint}: no transport is configured for {endpoint.scheme}://"

@@ -143,13 +143,15 @@ class FollowingContext(ssl.SSLContext):
     stay in use. Reloading invalidates TLS sessions, so a client cannot resume a session after `ca` has changed.
     """
 
-    def __new__(cls, config: TlsConfig, side: Literal["client", "server"]) -> FollowingContext:
+    def __new__(
+        cls, config: TlsConfig, side: Literal["client", "server"], alpn: str = ""
+    ) -> FollowingContext:
         """Create a wrapper context that delegates each handshake to the most recently loaded SSL context."""
         # The outer context has no certificate and trusts nobody, so using it without `wrap_bio` fails.
         return super().__new__(cls, ssl.PROTOCOL_TLS_SERVER if side == "server" else ssl.PROTOCOL_TLS_CLIENT)
 
-    def __init__(self, config: TlsConfig, side: Literal["client", "server"]) -> None:
-        """Load the certificate, key and CA files.
+    def __init__(self, config: TlsConfig, side: Literal["client", "server"], alpn: str = "") -> None:
+        """Load the certificate, key and CA files. `alpn` lists the protocols to negotiate, separated by commas.
 
         Raises:
             OSError: If a file is unreadable or invalid. The message includes the path. May be an `ssl.SSLError`.
@@ -159,6 +161,7 @@ class FollowingContext(ssl.SSLContext):
             raise ValueError("a TLS server requires a certificate: set cert= and key= to PEM files")
         self._config = config
         self._side = side
+        self._alpn = alpn
         self._files = [path for path in (config.certificate, config.key, config.ca) if path is not None]
         self._loaded = self._refused = self._stamp()
         self._context = self._build()
@@ -202,6 +205,8 @@ class FollowingContext(ssl.SSLContext):
         server = self._side == "server"
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
+        if self._alpn:
+            context.set_alpn_protocols(self._alpn.split(","))
         if config.certificate is not None:
             _load_pair(context, config.certificate, config.key)
             if problem := invalid_now(config.certificate):

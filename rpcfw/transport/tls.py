@@ -12,7 +12,7 @@ import ssl
 from types import MappingProxyType
 from typing import Self
 
-from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.endpoint import ALPN, Endpoint
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport.certificates import TLS_LABELS, FollowingContext, TlsConfig
 from rpcfw.transport.failure import unreachable
@@ -64,7 +64,7 @@ class TlsTransport:
         self._backlog = backlog
         self._connect_timeout_s = connect_timeout_s
         self._handshake_timeout_s = handshake_timeout_s
-        self._client_contexts: dict[TlsConfig, FollowingContext] = {}
+        self._client_contexts: dict[tuple[TlsConfig, str], FollowingContext] = {}
 
     def sharing_ports(self) -> Self:
         """Return a copy of this transport with `reuse_port` enabled."""
@@ -77,7 +77,7 @@ class TlsTransport:
         loop = asyncio.get_running_loop()
         try:
             config = self._config or TlsConfig.from_endpoint(endpoint)
-            context = self._client_context(config)
+            context = self._client_context(config, endpoint.labels.get(ALPN, ""))
         except (OSError, ValueError) as error:
             message = f"cannot connect to {endpoint.address}: {_reason(error)}"
             raise RpcError(Code.FAILED_PRECONDITION, message, origin=Origin.LOCAL, executed=False) from error
@@ -104,11 +104,11 @@ class TlsTransport:
         """
         config = self._config or TlsConfig.from_endpoint(endpoint)
         try:
-            context = FollowingContext(config, "server")
+            context = FollowingContext(config, "server", endpoint.labels.get(ALPN, ""))
         except OSError as error:
             raise OSError(error.errno, f"cannot listen on {endpoint.address}: {_reason(error)}") from error
         sockets = ServerSockets(self._reuse_port, self._backlog, context, self._handshake_timeout_s)
-        public = {name: value for name, value in endpoint.labels.items() if name not in TLS_LABELS}
+        public = {name: value for name, value in endpoint.labels.items() if name not in (*TLS_LABELS, ALPN)}
         return await sockets.listen(dataclasses.replace(endpoint, labels=MappingProxyType(public)), receiver)
 
     def _trust_check(self, verify_code: int) -> str | None:
@@ -122,12 +122,12 @@ class TlsTransport:
             'use --ca, transports={"tls": TlsTransport(TlsConfig(ca=...))}, or the SSL_CERT_FILE environment variable'
         )
 
-    def _client_context(self, config: TlsConfig) -> FollowingContext:
+    def _client_context(self, config: TlsConfig, alpn: str) -> FollowingContext:
         # Cache one context per set of files, because loading the system's root certificates takes about 20 ms.
         files = dataclasses.replace(config, server_hostname=None)
-        context = self._client_contexts.get(files)
+        context = self._client_contexts.get((files, alpn))
         if context is None:
-            context = self._client_contexts[files] = FollowingContext(files, "client")
+            context = self._client_contexts[files, alpn] = FollowingContext(files, "client", alpn)
         return context
 
 

@@ -17,6 +17,7 @@ import rpcfw
 from rpcfw._cli.targets import first_snapshot
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._protocols.native.client.channel import Channel
+from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw.errors import RpcError
 from rpcfw.registry import Registration, Registry
 from rpcfw.transport import Transport
@@ -115,6 +116,8 @@ class StatusClients:
             async with self._slots, asyncio.timeout(self._timeout_s):
                 channel = self._channel(endpoint)
                 connection = await channel.connected()
+                if not isinstance(connection, ClientConnection):  # a gRPC server reports no load
+                    return ServerState()
                 await connection.session.ping()
                 hello = connection.hello
                 served = {name: version for name, (version, _) in hello.services.items()} if hello else {}

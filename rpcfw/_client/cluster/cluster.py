@@ -29,7 +29,7 @@ from rpcfw._client.cluster.silence import CHECK_INTERVAL_S, SilenceWatch
 from rpcfw._core.call import Call, Recover, RetryableHandler
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.text.logs import get_logger
-from rpcfw._protocols.native.client.attempts import Abandoned, Unsent
+from rpcfw._protocols.calls.attempts import Abandoned, Unsent
 from rpcfw._protocols.native.client.connector import Shared
 from rpcfw._protocols.native.datagram import has_transport
 from rpcfw.balancer import Balancer
@@ -185,7 +185,7 @@ class Cluster(RetryableHandler):
 
     def _supports(self, endpoint: Endpoint) -> bool:
         transports = self._peer_resources.transports
-        if endpoint.scheme in transports or isinstance(self._source, Sequence):
+        if endpoint.transport.scheme in transports or isinstance(self._source, Sequence):
             return True
         # Datagrams are neither encrypted nor signed, so a registry must not direct a TLS-only client to them.
         return has_transport(endpoint, transports) and "tcp" in transports

@@ -15,7 +15,7 @@ from rpcfw._client.cluster.streamed import Passed
 from rpcfw._core.call import Call, Recover
 from rpcfw._core.interface import CallKind
 from rpcfw._core.speedups import record_success
-from rpcfw._protocols.native.client.attempts import Repeater, next_attempt
+from rpcfw._protocols.calls.attempts import Repeater, next_attempt
 from rpcfw.errors import Code
 
 FastPath = tuple[Sequence[Node], Callable[[Sequence[Any], Call], Any] | None]

@@ -14,7 +14,7 @@ import msgspec
 from rpcfw._client.cluster.node import Node
 from rpcfw._core.call import Call
 from rpcfw._core.call_route import CallRoute
-from rpcfw._protocols.native.client.attempts import Abandoned
+from rpcfw._protocols.calls.attempts import Abandoned
 from rpcfw._protocols.native.client.channel import Channel
 from rpcfw.limiter import RetryBudget
 

@@ -18,8 +18,8 @@ from rpcfw._core.call import Call
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.interface import CallKind, MethodSpec
 from rpcfw._core.items import WatchedItems, through
-from rpcfw._protocols.native.client.attempts import Abandoned
-from rpcfw._protocols.native.client.pending_calls import clock_of
+from rpcfw._core.runtime.clock import clock_of
+from rpcfw._protocols.calls.attempts import Abandoned
 from rpcfw.balancer.statistics import Statistics
 from rpcfw.breaker import Breaker, ConsecutiveFailures, FailureRatio, State
 from rpcfw.breaker.circuit import DEFAULT_RECOVERY, Circuit

@@ -14,15 +14,16 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from rpcfw._client.channels import channel_to
 from rpcfw._client.cluster.events import ClusterEvent, EventKind
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.cluster.silence import CHECK_INTERVAL_S, Silence
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.text.logs import get_logger
+from rpcfw._protocols.calls.connection import PooledConnection
 from rpcfw._protocols.native.client.channel import Channel
-from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw._protocols.native.client.connector import Shared
-from rpcfw._protocols.native.datagram import DatagramChannel, channel_to
+from rpcfw._protocols.native.datagram import DatagramChannel
 from rpcfw._protocols.native.wire.liveness import SLOWER
 from rpcfw.errors import RpcError
 from rpcfw.transport import Transport
@@ -193,7 +194,7 @@ class Peer:
                 wait_s *= self._rng.uniform(0.8, 1.2)
             await asyncio.sleep(wait_s)
 
-    async def _exchange_heartbeats(self, channel: Channel, connection: ClientConnection) -> None:
+    async def _exchange_heartbeats(self, channel: Channel, connection: PooledConnection) -> None:
         """Exchange heartbeats until the connection stops accepting calls. Any received data counts as a heartbeat."""
         loop, session, detector = asyncio.get_running_loop(), connection.session, self._options.new_detector()
         silence, is_slow = self._silence, False
@@ -227,7 +228,7 @@ class Peer:
         finally:
             session.on_pong = None
 
-    def _ping(self, connections: Iterable[ClientConnection], now: float) -> None:
+    def _ping(self, connections: Iterable[PooledConnection], now: float) -> None:
         for connection in connections:  # there are several if `pool_size` > 1
             connection.session.beat()
         self._silence.pinged(now, self.reported.get("ping_s", 0.0) * SLOWER)
@@ -236,7 +237,7 @@ class Peer:
         """Return the configured heartbeat interval, or the server's minimum if that is longer."""
         return max(self._options.heartbeat_s, self.reported.get("ping_s", 0.0) * SLOWER)
 
-    async def _until(self, at: float, connection: ClientConnection) -> float:
+    async def _until(self, at: float, connection: PooledConnection) -> float:
         """Sleep until the event loop time `at`, or until the connection becomes unusable. Return the current time.
 
         A timer that fires slightly early counts as on time. Otherwise a second timer would be set for the same instant.

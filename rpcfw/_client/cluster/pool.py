@@ -18,7 +18,7 @@ from rpcfw._client.cluster.priority import active_priority
 from rpcfw._core.call import Call, Recover
 from rpcfw._core.call_route import CallRoute, Outcomes
 from rpcfw._core.runtime.deadlines import LATE_S
-from rpcfw._protocols.native.client.attempts import Abandoned, Unsent
+from rpcfw._protocols.calls.attempts import Abandoned, Unsent
 from rpcfw.balancer import ClockAware
 from rpcfw.errors import RpcError
 

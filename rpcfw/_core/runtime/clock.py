@@ -1,4 +1,4 @@
-"""The wall clock, for timestamps that are shared between processes, such as a token's expiry time."""
+"""The event loop's clock, and the wall clock for timestamps that other processes compare, such as expiry times."""
 
 from __future__ import annotations
 
@@ -11,3 +11,8 @@ def wall_clock() -> float:
     """Return the current Unix time, or the simulated time on a simulated loop."""
     clock: Callable[[], float] = getattr(asyncio.get_running_loop(), "wall_clock", time.time)
     return clock()
+
+
+def clock_of(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
+    """Return the function that reads a loop's time. For asyncio loops this is `time.monotonic`, which is faster."""
+    return time.monotonic if type(loop).time is asyncio.BaseEventLoop.time else loop.time

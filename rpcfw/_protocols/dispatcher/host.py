@@ -9,7 +9,7 @@ import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
-from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.endpoint import ALPN, Endpoint
 from rpcfw._core.interface import ServiceSpec
 from rpcfw._protocols.dispatcher.connection_set import ConnectionSet
 from rpcfw._protocols.dispatcher.dispatcher import Dispatcher
@@ -42,6 +42,16 @@ class TimeLimits(Protocol):
         ...
 
     @property
+    def keepalive_s(self) -> float | None:
+        """The time that an HTTP/2 client may be silent before the server sends a ping."""
+        ...
+
+    @property
+    def keepalive_timeout_s(self) -> float:
+        """The time allowed for the response to a ping."""
+        ...
+
+    @property
     def idle_s(self) -> float | None:
         """The time that a connection without requests stays open."""
         ...
@@ -53,7 +63,21 @@ class TimeLimits(Protocol):
 
 
 class BuiltinProtocol(abc.ABC):
-    """The base class of protocols that can share the server's ports."""
+    """The base class of protocols that can share the server's ports.
+
+    Attributes:
+        alpn: The protocols to offer in TLS handshakes. A protocol that offers more of them sees connections first.
+        listen: The protocol's own endpoint, or None if it shares the server's ports.
+    """
+
+    alpn: tuple[str, ...] = ()
+    listen: Endpoint | None = None
+
+    def with_alpn(self, endpoint: Endpoint) -> Endpoint:
+        """Return a TLS endpoint with the label that makes it offer this protocol. Other endpoints are unchanged."""
+        if endpoint.scheme != "tls" or not self.alpn:
+            return endpoint
+        return dataclasses.replace(endpoint, labels={**endpoint.labels, ALPN: ",".join(self.alpn)})
 
     @abc.abstractmethod
     def attach(self, host: Host) -> None:
@@ -94,6 +118,16 @@ class Host:
     def free_connections(self) -> int:
         """The number of further connections that the server accepts. Negative if it is over its limit."""
         return self.limits.max_connections - len(self.connections) - self.native_connections()
+
+    def add(self, protocol: BuiltinProtocol) -> None:
+        """Enable a protocol. Raises InterfaceError if it cannot serve one of the methods."""
+        protocol.attach(self)
+        self.protocols = sorted([*self.protocols, protocol], key=lambda each: -len(each.alpn))
+
+    def with_alpn(self, endpoint: Endpoint) -> Endpoint:
+        """Return an endpoint of the server with the TLS options that the protocols on that port need."""
+        shared = next((protocol for protocol in self.protocols if protocol.listen is None), None)
+        return endpoint if shared is None else shared.with_alpn(endpoint)
 
     def detect(
         self, endpoint: Endpoint, native: Callable[[], asyncio.BufferedProtocol]

@@ -65,6 +65,12 @@ class ExchangeContext(ServerContext, eq=False):
         """Send an error response."""
         self.exchange.respond(*self._error_response(method, error, refused=refused))
 
+    def fail_unstarted(self, method: ServedMethod) -> None:
+        """Respond to a call whose task was cancelled before it started, at its deadline or during shutdown."""
+        code = Code.UNAVAILABLE if self.dispatcher.stopped else Code.DEADLINE_EXCEEDED
+        message = f"{method.path}: the call was cancelled before its handler started"
+        self.fail(method, RpcError(code, message), refused=True)
+
     def _error_response(
         self, method: ServedMethod | None, error: Exception, *, refused: bool
     ) -> tuple[int, Headers, bytes]:
@@ -298,9 +304,7 @@ class HttpCall(ExchangeContext, eq=False):
         if self.held:
             ExchangeContext.finish(self)
         if self.cancelled and self.exchange.listener is self:  # the task was cancelled before it started
-            code = Code.UNAVAILABLE if self.dispatcher.stopped else Code.DEADLINE_EXCEEDED
-            message = f"{self.codec.method.path}: the call was cancelled before its handler started"
-            self.fail(self.codec.method, RpcError(code, message), refused=True)
+            self.fail_unstarted(self.codec.method)
         self.body = b""
         if self.keepalive is not None:
             self.keepalive.cancel()

@@ -36,7 +36,16 @@ _FRAMING: Final = frozenset(
         "upgrade",
     ]
 )
-_SPECIAL: Final = _FRAMING | {*RESERVED_METADATA, "accept-encoding", "content-type", "grpc-timeout", TIMEOUT}
+_SPECIAL: Final = _FRAMING | {
+    *RESERVED_METADATA,
+    "accept-encoding",
+    "content-type",
+    "grpc-timeout",
+    "grpc-encoding",
+    "grpc-accept-encoding",
+    "connect-timeout-ms",
+    TIMEOUT,
+}
 """The request headers that are not copied to the metadata as they are."""
 _NAME: Final = re.compile(r"[0-9a-z!#$%&'*+.^_`|~-]+")
 _PRINTABLE: Final = string.punctuation + " "
@@ -61,7 +70,8 @@ def metadata_of(headers: Mapping[str, str], max_bytes: int) -> bytes:
 
 
 def decode_binary(name: str, value: str) -> bytes:
-    """Decode the base64 value of a header whose name ends in ``-bin``. The padding is optional."""
+    """Decode the base64 value of a header whose name ends in ``-bin``. If it has several values, use the last."""
+    value = value.rpartition(",")[2].strip()
     try:
         return base64.b64decode(value.rstrip("=") + "=" * (-len(value.rstrip("=")) % 4), validate=True)
     except ValueError:

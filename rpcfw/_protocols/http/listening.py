@@ -15,18 +15,20 @@ from rpcfw._protocols.http.connection import Http1Connection, HttpSettings
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw.transport import Listener
 
-_SCHEMES = {"http": "tcp", "https": "tls"}
+_TRANSPORTS = ("tcp", "tls")
 
 
 class HttpProtocol(BuiltinProtocol):
     """A server protocol whose requests arrive over HTTP.
 
     Attributes:
-        listen: The protocol's own endpoint, or None if it shares the server's ports.
+        schemes: The protocol's URL schemes without and with TLS.
     """
 
+    schemes = ("http", "https")
+
     def __init__(self, listen: str | Endpoint | None) -> None:
-        self.listen = None if listen is None else _parse_address(listen)
+        self.listen = None if listen is None else _parse_address(listen, self.schemes)
         self._host: Host
         self._listener: Listener | None = None
         self._settings: dict[Endpoint, HttpSettings] = {}
@@ -38,7 +40,7 @@ class HttpProtocol(BuiltinProtocol):
             endpoints: Sequence[Endpoint] = [] if self._listener is None else [self._listener.endpoint]
         else:
             endpoints = self._host.endpoints() if hasattr(self, "_host") else []
-        return [_url_of(endpoint) for endpoint in endpoints if endpoint.scheme != "udp"]
+        return [_url_of(endpoint, self.schemes) for endpoint in endpoints if endpoint.scheme != "udp"]
 
     def attach(self, host: Host) -> None:
         """Store the resources of the server that uses this protocol."""
@@ -76,7 +78,9 @@ class HttpProtocol(BuiltinProtocol):
             if self._host.shares_ports and not endpoint.port:
                 raise ValueError(f"several workers cannot share {endpoint.address}; use a fixed TCP port")
             transport = self._host.transports[endpoint.scheme]
-            self._listener = await transport.listen(endpoint, lambda: self.accept_own(endpoint))
+            self._listener = await transport.listen(
+                self.with_alpn(endpoint), lambda: self.accept_own(endpoint)
+            )
 
     def accept_own(self, endpoint: Endpoint) -> asyncio.BufferedProtocol:
         """Return the asyncio protocol for a new connection to the protocol's own endpoint."""
@@ -97,19 +101,19 @@ class HttpProtocol(BuiltinProtocol):
             await self._listener.wait_closed()
 
 
-def _parse_address(listen: str | Endpoint) -> Endpoint:
-    """Parse ``host:port``, an ``http://`` or ``https://`` URL, or an endpoint URL."""
+def _parse_address(listen: str | Endpoint, schemes: Sequence[str]) -> Endpoint:
+    """Parse ``host:port``, a URL with one of `schemes`, or an endpoint URL."""
     if isinstance(listen, int):
         raise TypeError(f'listen must be a host and a port; use listen="127.0.0.1:{listen}"')
     if isinstance(listen, str):
         scheme, _, rest = plain_url(listen).rpartition("://")
-        listen = f"{_SCHEMES.get(scheme, scheme or 'tcp')}://{rest}"
+        listen = f"{dict(zip(schemes, _TRANSPORTS, strict=True)).get(scheme, scheme or 'tcp')}://{rest}"
     return Endpoint.parse(listen)
 
 
-def _url_of(endpoint: Endpoint) -> str:
+def _url_of(endpoint: Endpoint, schemes: Sequence[str]) -> str:
     scheme, _, rest = endpoint.address.partition("://")
-    return f"{next((url for url, own in _SCHEMES.items() if own == scheme), scheme)}://{rest}"
+    return f"{dict(zip(_TRANSPORTS, schemes, strict=True)).get(scheme, scheme)}://{rest}"
 
 
 def _is_loopback(host: str) -> bool:

@@ -43,6 +43,8 @@ class _Limits:
     handshake_timeout_s: float
     stall_s: float
     max_connections: int = MAX_CONNECTIONS
+    keepalive_s: float | None = None
+    keepalive_timeout_s: float = 0.0
     idle_s: float | None = None
     max_age_s: float | None = None
 

@@ -54,7 +54,7 @@ class Http(HttpProtocol):
         super().__init__(listen)
         for attribute in ("encode", "decode"):
             check_objects(encodings, "encodings", attribute, "Cbor()")
-        self._policy = BrowserPolicy(cors_origins, allowed_hosts)
+        self.policy = BrowserPolicy(cors_origins, allowed_hosts)
         self._encodings = tuple(encodings)
         self.has_docs, self._title = docs, title
         self._gateway: Gateway
@@ -70,5 +70,5 @@ class Http(HttpProtocol):
 
     def handle(self, exchange: Exchange) -> None:
         """Handle an HTTP request."""
-        if self._policy.allows(exchange):
+        if self.policy.allows(exchange):
             self._gateway(exchange)

@@ -20,7 +20,7 @@ from rpcfw.errors import Code, RpcError
 _ITEMS_PER_TURN: Final = 64
 """The handler yields to the event loop after this many items, even if more are available."""
 _UNCOUNTED_BYTES: Final = 64 * 1024
-_YIELD_TO_LOOP: Final = object()
+YIELD_TO_LOOP: Final = object()
 """Follows each piece of input, because a small compressed body can expand to millions of blank lines."""
 
 
@@ -79,7 +79,7 @@ class Upload:
         while True:
             try:
                 for item in self._items:
-                    if item is not _YIELD_TO_LOOP:
+                    if item is not YIELD_TO_LOOP:
                         return item
                     await asyncio.sleep(0)
             except RpcError as error:
@@ -111,7 +111,7 @@ class Upload:
             return
         for piece in self._gzip.feed(data):
             yield from self._split(piece, final=False)
-            yield _YIELD_TO_LOOP
+            yield YIELD_TO_LOOP
 
     def _read_last(self) -> Iterator[Any]:
         if self._gzip is not None:

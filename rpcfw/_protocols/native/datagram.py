@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Mapping
 from typing import Any, Final
 
 from rpcfw._core.call import Call
@@ -17,8 +17,6 @@ from rpcfw._core.metadata import Metadata, pack_metadata, unpack_metadata
 from rpcfw._core.method_codec import codec_of
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext
-from rpcfw._protocols.native.client.channel import Channel
-from rpcfw._protocols.native.client.connector import Shared
 from rpcfw._protocols.native.wire.frames import (
     BY_NAME,
     END,
@@ -47,18 +45,7 @@ SCHEME: Final = "udp"
 
 def has_transport(endpoint: Endpoint, transports: Mapping[str, Transport]) -> bool:
     """Return whether `transports` supports an endpoint's URL scheme. Always True for datagram endpoints."""
-    return endpoint.scheme in transports or endpoint.scheme == SCHEME
-
-
-def channel_to(
-    endpoint: Endpoint,
-    transports: Mapping[str, Transport],
-    shared: Shared,
-    on_change: Callable[[], None] | None = None,
-) -> Channel | DatagramChannel:
-    """Create a client channel to an endpoint for which `has_transport` is true. See `Channel` for the arguments."""
-    transport = transports.get(endpoint.scheme)
-    return DatagramChannel(endpoint) if transport is None else Channel(endpoint, transport, shared, on_change)
+    return endpoint.transport.scheme in transports or endpoint.scheme == SCHEME
 
 
 class DatagramChannel:

@@ -38,7 +38,7 @@ _LINGER_S = 5.0
 _HTTP_DISABLED = (
     b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n"
     b"This is an rpcfw server, and HTTP is not enabled on this port. To enable it, start the server with\n"
-    b"`rpcfw run --http`, or pass protocols=[rpcfw.http.Http()] to rpcfw.serve().\n"
+    b"`rpcfw run --http`, or pass protocols=[rpcfw.http.Http()] to rpcfw.serve(). For gRPC, use --grpc.\n"
 )
 
 

@@ -174,7 +174,7 @@ class Finder:
 
     def _endpoint(self, name: str, address: str, port: int, weight: int) -> Endpoint:
         labels = self._options.labels
-        if self._options.scheme == "tls" and "hostname" not in labels:
+        if self._options.scheme in ("tls", "grpcs") and "hostname" not in labels:
             labels = MappingProxyType({**labels, "hostname": name.removesuffix(".")})
         return Endpoint(self._options.scheme, address, port, weight=weight, labels=labels)
 

@@ -19,6 +19,7 @@ from rpcfw._core.call import Call, Handler, Recover, RetryableHandler, Traffic
 from rpcfw._core.idempotency_keys import KEY, MEMORY, SPAN
 from rpcfw._core.interface import CallKind
 from rpcfw._protocols.native.client.channel import Channel
+from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw.errors import Code, RpcError
 from rpcfw.testing._loop.clock import context_on
 from rpcfw.testing._network.conditions import Delay, Latency
@@ -131,7 +132,7 @@ class _DuplicatingHandler(RetryableHandler):
         for channel in self._client.channels:
             if isinstance(channel, Channel) and channel.endpoint.address == peer:
                 for connection in channel.connections:
-                    if connection.hello is not None:
+                    if isinstance(connection, ClientConnection) and connection.hello is not None:
                         return connection.hello.memory
         return ""
 

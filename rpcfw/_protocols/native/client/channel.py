@@ -16,9 +16,9 @@ from typing import Any
 from rpcfw._core.call import Call, Recover, RetryableHandler
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.speedups import Pool
-from rpcfw._protocols.native.client.attempts import Abandoned, Unsent, deadline_passed
-from rpcfw._protocols.native.client.connection import ClientConnection
-from rpcfw._protocols.native.client.connector import Connector, Shared
+from rpcfw._protocols.calls.attempts import Abandoned, Unsent, deadline_passed
+from rpcfw._protocols.calls.connection import PooledConnection
+from rpcfw._protocols.native.client.connector import ConnectionFactory, Connector, Shared
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport import Transport
 
@@ -46,6 +46,7 @@ class Channel(Pool, RetryableHandler):
         transport: Transport,
         shared: Shared,
         on_change: Callable[[], None] | None = None,
+        factory: ConnectionFactory | None = None,
     ) -> None:
         """Create the channel without connecting.
 
@@ -55,21 +56,22 @@ class Channel(Pool, RetryableHandler):
             shared: state shared by all channels of the client.
             on_change: called when a connection opens or stops accepting calls. If this is set, the caller is
                 responsible for resending calls that fail with `Unsent`. Otherwise the channel resends them.
+            factory: creates the connections. Defaults to those of the native protocol.
         """
         self.endpoint = endpoint
         self._on_change = on_change
         self._repeater = self if on_change is None else None
         self._shared = shared
         self._pool_size = shared.options.pool_size
-        self._connector = Connector(endpoint, transport, shared, self._opened, self._retire)
-        self._ready: list[ClientConnection] = []
-        self.sole: ClientConnection | None = None
-        self._draining: set[ClientConnection] = set()
+        self._connector = Connector(endpoint, transport, shared, self._opened, self._retire, factory)
+        self._ready: list[PooledConnection] = []
+        self.sole: PooledConnection | None = None
+        self._draining: set[PooledConnection] = set()
         self._filling: asyncio.Task[None] | None = None
         self.last_end = ""
         self.is_lost = False
         self._reaper: asyncio.TimerHandle | None = None
-        self._age_timers: dict[ClientConnection, asyncio.TimerHandle] = {}
+        self._age_timers: dict[PooledConnection, asyncio.TimerHandle] = {}
         self._closed = False
         self._turn = 0
 
@@ -84,7 +86,7 @@ class Channel(Pool, RetryableHandler):
         return sum(connection.pending for connection in (*self._ready, *self._draining))
 
     @property
-    def connections(self) -> tuple[ClientConnection, ...]:
+    def connections(self) -> tuple[PooledConnection, ...]:
         """The connections that accept calls."""
         return tuple(self._ready)
 
@@ -123,7 +125,7 @@ class Channel(Pool, RetryableHandler):
             again = recover(call, began, error)
         return await again
 
-    async def _connection_for(self, call: Call, unsent: str) -> ClientConnection:
+    async def _connection_for(self, call: Call, unsent: str) -> PooledConnection:
         """Return a connection for a call, opening one if necessary."""
         is_first = not self._ready
         try:
@@ -138,7 +140,7 @@ class Channel(Pool, RetryableHandler):
             raise
         return connection
 
-    async def _connected_in_time(self, call: Call) -> ClientConnection:
+    async def _connected_in_time(self, call: Call) -> PooledConnection:
         if call.deadline == math.inf:
             return await self.connected()
         if call.deadline <= asyncio.get_running_loop().time():
@@ -159,7 +161,7 @@ class Channel(Pool, RetryableHandler):
 
     # Connection selection
 
-    async def connected(self) -> ClientConnection:
+    async def connected(self) -> PooledConnection:
         """Return a connection that accepts calls. Raises RpcError UNAVAILABLE if none can be opened."""
         if self._closed:
             message = "this client is closed; create a new one"
@@ -169,14 +171,14 @@ class Channel(Pool, RetryableHandler):
             await asyncio.wait([self._filling])
         return self._next() if self._ready else await self._connector.connect()
 
-    def _next(self) -> ClientConnection:
+    def _next(self) -> PooledConnection:
         """Return the next connection in round-robin order. If it is at its call limit, return the least busy one."""
         ready = self._ready
         self._turn += 1
         connection = ready[self._turn % len(ready)]
         return min(ready, key=lambda other: other.pending) if connection.is_full else connection
 
-    async def _spread(self, call: Call, first: ClientConnection) -> ClientConnection:
+    async def _spread(self, call: Call, first: PooledConnection) -> PooledConnection:
         """Start opening the remaining connections of the pool, and return the least busy open connection.
 
         If the connection `first` is busy, this waits briefly for the new connections. The timeout is about the time
@@ -200,7 +202,7 @@ class Channel(Pool, RetryableHandler):
 
     # Connection lifecycle
 
-    def _opened(self, connection: ClientConnection) -> None:
+    def _opened(self, connection: PooledConnection) -> None:
         """Add a new connection to the pool."""
         self._ready.append(connection)
         self.sole = connection if self._pool_size == 1 else None
@@ -213,7 +215,7 @@ class Channel(Pool, RetryableHandler):
         if self._on_change is not None:
             self._on_change()
 
-    def _retire(self, connection: ClientConnection) -> None:
+    def _retire(self, connection: PooledConnection) -> None:
         """Remove a connection from the pool after it has closed or stopped accepting calls."""
         if self.sole is connection:
             self.sole = None
@@ -230,7 +232,7 @@ class Channel(Pool, RetryableHandler):
         if self._on_change is not None and not self._closed:
             self._on_change()
 
-    def _replace(self, connection: ClientConnection) -> None:
+    def _replace(self, connection: PooledConnection) -> None:
         if not connection.session.closed:
             self._retire(connection)
             connection.drain()

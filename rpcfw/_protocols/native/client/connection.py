@@ -9,12 +9,12 @@ import asyncio
 from collections.abc import Callable
 
 from rpcfw._core.limits import ConnectionLimits
-from rpcfw._core.runtime.deadlines import came_late
+from rpcfw._protocols.calls.connection import not_connected
 from rpcfw._protocols.native.client.requests import ClientRequests
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.session import Session
 from rpcfw._protocols.native.wire.handshake import Hello
-from rpcfw.errors import Code, Origin, ProtocolError, RpcError
+from rpcfw.errors import ProtocolError
 
 
 class ClientConnection(ClientRequests):
@@ -58,28 +58,6 @@ class ClientConnection(ClientRequests):
             ]
         )
 
-    async def opened(self, timeout_s: float) -> None:
-        """Wait for the handshake. On failure or timeout, close the connection and raise RpcError UNAVAILABLE."""
-        for is_last in (False, True):
-            timeout = asyncio.timeout(timeout_s)
-            try:
-                async with timeout:
-                    return await asyncio.shield(self._opened)
-            except TimeoutError:
-                if is_last or not came_late(timeout):
-                    break
-            except asyncio.CancelledError:
-                self.session.abort("the connection attempt was cancelled")
-                raise
-        reason = f"{self.peer} did not complete the handshake within {timeout_s:g} s; is it an rpcfw server?"
-        self.session.abort(reason)
-        raise _not_connected(reason)
-
-    @property
-    def usable(self) -> bool:
-        """Whether the connection accepts new calls."""
-        return self._opened.done() and not self.draining and not self.session.closed
-
     def drain(self) -> None:
         """Stop accepting calls, and close the connection after the last call has finished."""
         self.draining, self._look_at = True, 0
@@ -95,7 +73,7 @@ class ClientConnection(ClientRequests):
         if self.farewell and self.farewell not in reason:
             reason = f"{reason} (server message: {self.farewell})"
         if not self._opened.done():
-            self._opened.set_exception(_not_connected(f"no connection to {self.peer}: {reason}"))
+            self._opened.set_exception(not_connected(f"no connection to {self.peer}: {reason}"))
             self._opened.exception()  # mark it as retrieved in case no task is waiting
         self._fail_all(f"the connection to {self.peer} was lost: {reason}")
         self._queue.dismiss()
@@ -120,7 +98,3 @@ class ClientConnection(ClientRequests):
 
     def _unexpected(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         raise ProtocolError("unexpected frame type received from the server")
-
-
-def _not_connected(reason: str) -> RpcError:
-    return RpcError(Code.UNAVAILABLE, reason, origin=Origin.CONNECTION, executed=False)

@@ -12,6 +12,7 @@ from typing import Any
 from rpcfw._core.budget import Budget
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.runtime.deadlines import came_late
+from rpcfw._protocols.calls.connection import PooledConnection
 from rpcfw._protocols.native.busy_poller import BusyPoller
 from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw._protocols.native.client.options import ConnectionOptions
@@ -19,6 +20,9 @@ from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.write_pacer import WritePacer
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport import Transport
+
+ConnectionFactory = Callable[[Callable[[], None]], PooledConnection]
+"""Creates a connection. It receives the function to call when that connection closes or stops accepting calls."""
 
 
 class Shared:
@@ -46,8 +50,9 @@ class Connector:
         endpoint: Endpoint,
         transport: Transport,
         shared: Shared,
-        on_open: Callable[[ClientConnection], None],
-        on_closed: Callable[[ClientConnection], None],
+        on_open: Callable[[PooledConnection], None],
+        on_closed: Callable[[PooledConnection], None],
+        factory: ConnectionFactory | None = None,
     ) -> None:
         """Create the connector without connecting.
 
@@ -57,13 +62,15 @@ class Connector:
             shared: state shared by all channels of the client.
             on_open: called with each connection that is ready for calls.
             on_closed: called with each connection that closes or stops accepting calls.
+            factory: creates the connections. Defaults to those of the native protocol.
         """
+        self._factory = factory
         self._endpoint = endpoint
         self._transport = transport
         self._shared = shared
         self._on_open = on_open
         self._on_closed = on_closed
-        self._attempt: asyncio.Task[ClientConnection] | None = None
+        self._attempt: asyncio.Task[PooledConnection] | None = None
         self._failures = 0
         self._last_failure = ""
         self._stopped = False
@@ -71,7 +78,7 @@ class Connector:
         self.took_s = 0.0
         self.is_linked = False
 
-    async def connect(self) -> ClientConnection:
+    async def connect(self) -> PooledConnection:
         """Open a connection, or wait for the attempt already in progress. Raise RpcError if connecting fails."""
         loop = asyncio.get_running_loop()
         if self._attempt is None:
@@ -95,24 +102,19 @@ class Connector:
                 raise _unavailable("this client was closed") from None
             raise
 
-    async def open(self, *, again: bool = True) -> ClientConnection:
+    async def open(self, *, again: bool = True) -> PooledConnection:
         """Make one connection attempt.
 
         If `again` is true and the attempt timed out because this process was paused, retry once.
         """
         options = self._shared.options
         began = asyncio.get_running_loop().time()
-        connection = ClientConnection(
-            self._endpoint.address,
-            self._shared.resources,
-            options.settings,
-            lambda: self._on_closed(connection),
-            options.max_waiting,
-        )
+        connection: PooledConnection = (self._factory or self._native)(lambda: self._on_closed(connection))
+        session: Any = connection.session  # every session is an asyncio protocol
         attempt = asyncio.timeout(options.attempt_s)
         try:
             async with attempt:
-                await self._transport.connect(self._endpoint, lambda: connection.session)
+                await self._transport.connect(self._endpoint.transport, lambda: session)
                 self.is_linked = True
                 await connection.opened(options.handshake_timeout_s)
             if not connection.usable:
@@ -136,6 +138,12 @@ class Connector:
         self._on_open(connection)
         return connection
 
+    def _native(self, on_closed: Callable[[], None]) -> PooledConnection:
+        resources, options = self._shared.resources, self._shared.options
+        return ClientConnection(
+            self._endpoint.address, resources, options.settings, on_closed, options.max_waiting
+        )
+
     async def stop(self) -> None:
         """Cancel the connection attempt in progress."""
         self._stopped = True
@@ -152,7 +160,7 @@ class Connector:
         self.retry_at = asyncio.get_running_loop().time() + wait_s * jitter
         self._last_failure = error.message  # the error itself would keep its callers' frames alive
 
-    def _attempt_ended(self, attempt: asyncio.Task[ClientConnection]) -> None:
+    def _attempt_ended(self, attempt: asyncio.Task[PooledConnection]) -> None:
         self._attempt = None
         if not attempt.cancelled():
             attempt.exception()  # mark it as retrieved; the next call reports the failure

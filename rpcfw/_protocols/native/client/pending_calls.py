@@ -6,18 +6,19 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 from typing import Any
 
 from rpcfw._core.call import Call
 from rpcfw._core.codec import GUARDED_BYTES, Encoded
 from rpcfw._core.method_codec import MethodCodec
+from rpcfw._core.runtime.clock import clock_of
 from rpcfw._core.runtime.deadlines import Deadlines
 from rpcfw._core.speedups import Caller
 from rpcfw._core.speedups.choice import compiled, futures
-from rpcfw._protocols.native.client.attempts import Abandoned, Unsent
-from rpcfw._protocols.native.client.call_queue import CallQueue
+from rpcfw._protocols.calls.attempts import Abandoned, Unsent
+from rpcfw._protocols.calls.call_queue import CallQueue
+from rpcfw._protocols.calls.connection import PooledConnection
 from rpcfw._protocols.native.client.replies import Pending, settle, unreadable
 from rpcfw._protocols.native.client.streams import ClientStreams
 from rpcfw._protocols.native.session import Session
@@ -26,12 +27,7 @@ from rpcfw._protocols.native.wire.handshake import Hello
 from rpcfw.errors import Code, Origin, RpcError
 
 
-def clock_of(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
-    """Return the function that reads a loop's time. For asyncio loops this is `time.monotonic`, which is faster."""
-    return time.monotonic if type(loop).time is asyncio.BaseEventLoop.time else loop.time
-
-
-class PendingCalls(Caller):
+class PendingCalls(Caller, PooledConnection):
     """The calls in progress on one connection.
 
     Attributes:
@@ -43,6 +39,8 @@ class PendingCalls(Caller):
         clock: returns the event loop's time.
         next_stream: the stream ID of the next call.
     """
+
+    session: Session
 
     def __init__(self, peer: str, session: Session, on_closed: Callable[[], None], max_waiting: int) -> None:
         """Initialize an empty set of pending calls.

@@ -1,7 +1,7 @@
 """Sends requests on a client connection: checks a call, encodes its arguments and writes the frame.
 
-Every call goes through `ClientRequests.call`. `begin` sends small unary requests, either here or in the compiled core,
-and `call_with_checks` sends all others. `pending_calls` handles the replies, and `streams` handles stream items.
+Every call goes through `PooledConnection.call`. `begin` sends small unary requests, either here or in the compiled
+core, and `call_with_checks` sends all others. `pending_calls` handles the replies, and `streams` handles stream items.
 """
 
 from __future__ import annotations
@@ -12,21 +12,19 @@ from collections.abc import Callable
 from math import floor
 from typing import Any
 
-from rpcfw._core.call import Call, Recover
+from rpcfw._core.call import Call
 from rpcfw._core.codec import Encoded, size_of
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.metadata import pack_metadata
 from rpcfw._core.method_codec import MethodCodec
-from rpcfw._core.observers.client import CountedCalls
 from rpcfw._core.reflection import DESCRIBE
 from rpcfw._core.speedups.choice import calls, compiled
-from rpcfw._protocols.native.client.attempts import (
-    Repeater,
+from rpcfw._protocols.calls.attempts import (
     check_server,
     deadline_passed,
     has_key,
-    next_attempt,
 )
+from rpcfw._protocols.calls.connection import QUIET_S
 from rpcfw._protocols.native.client.binding import Binder, Bound
 from rpcfw._protocols.native.client.pending_calls import PendingCalls
 from rpcfw._protocols.native.session import Session
@@ -45,11 +43,6 @@ from rpcfw._protocols.native.wire.frames import (
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport import is_hung_up
 
-QUIET_S = 0.01
-"""The idle time in seconds after which the client checks that a connection is still open before sending a request.
-
-The peer may have closed the connection while this process was busy.
-"""
 _SMALL_BYTES = 1024
 """Requests up to this size are within every peer's limits and are sent in one frame."""
 _DESCRIBE_TIMEOUT_S = 5.0
@@ -67,48 +60,6 @@ class ClientRequests(PendingCalls):
         self._binder = Binder(peer)
         self._methods: dict[MethodSpec, Bound] = {}
         self._heads: dict[bytes, bytes] = {}  # the encoded prefix for the most recent metadata
-
-    async def call(
-        self,
-        call: Call,
-        recover: Recover | None = None,
-        above: Repeater | None = None,
-        counted: CountedCalls | None = None,
-    ) -> Any:
-        """Make a call and return its result or an async iterator of items.
-
-        If the call is cancelled, the server is notified immediately.
-
-        Retries and metrics are passed in as arguments, because wrapping this coroutine in another one would be too
-        slow.
-
-        Args:
-            call: the call to make.
-            recover: called to handle the error if the call fails with an RpcError.
-            above: resends the call if it did not run.
-            counted: records the call and its outcome in the metrics.
-        """
-        clock = self.clock if counted is None else counted.clock
-        stream, began = self.next_stream, clock()
-        future = self.begin(call, began)
-        if counted is not None:
-            counted.counter.begun += 1
-        try:
-            result = await (self.call_with_checks(call) if future is None else future)
-        except BaseException as error:
-            if future is not None and isinstance(error, asyncio.CancelledError):
-                self.give_up(stream, Code.CANCELLED)
-            future = None  # break the cycle: future -> error -> traceback -> this frame
-            result = next_attempt(call, recover, above, began, error)
-            if result is None:
-                if counted is not None:
-                    counted.failed(clock() - began, error)
-                raise
-        else:
-            if counted is not None and not counted.counter.replied(clock() - began, 0):
-                counted.succeeded(clock() - began)
-            return result
-        return await (result if counted is None else counted.outcome_of(result, began))
 
     if compiled is None:
 

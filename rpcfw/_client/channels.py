@@ -1,0 +1,37 @@
+"""Creates the channel to an endpoint, for the protocol that its URL selects."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Mapping
+
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._protocols.calls.connection import PooledConnection
+from rpcfw._protocols.native.client.channel import Channel
+from rpcfw._protocols.native.client.connector import Shared
+from rpcfw._protocols.native.datagram import DatagramChannel
+from rpcfw.transport import Transport
+
+
+def channel_to(
+    endpoint: Endpoint,
+    transports: Mapping[str, Transport],
+    shared: Shared,
+    on_change: Callable[[], None] | None = None,
+) -> Channel | DatagramChannel:
+    """Create a client channel to an endpoint for which `has_transport` is true. See `Channel` for the arguments."""
+    transport = transports.get(endpoint.transport.scheme)
+    if transport is None:
+        return DatagramChannel(endpoint)
+    return Channel(
+        endpoint, transport, shared, on_change, _grpc_factory(endpoint, shared) if endpoint.is_grpc else None
+    )
+
+
+def _grpc_factory(endpoint: Endpoint, shared: Shared) -> Callable[[Callable[[], None]], PooledConnection]:
+    from rpcfw._protocols.grpc.client.connection import GrpcConnection
+
+    options, resources = shared.options, (shared.resources.budget, shared.resources.scratch)
+    return functools.partial(
+        GrpcConnection, endpoint, options.settings, resources, max_waiting=options.max_waiting
+    )

@@ -1,0 +1,7 @@
+"""The gRPC server and client, with gRPC-Web and Connect for browsers."""
+
+from importlib.util import find_spec
+
+for _name in ("ngh2", "google", "google.protobuf", "google.rpc"):
+    if find_spec(_name) is None:
+        raise ImportError("gRPC requires the grpc extra; run `pip install 'rpcfw[grpc]'`", name=_name)

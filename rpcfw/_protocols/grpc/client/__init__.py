@@ -1,0 +1,1 @@
+"""A gRPC connection for the connection pool of a client, and the calls on that connection."""

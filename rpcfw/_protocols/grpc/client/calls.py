@@ -1,0 +1,332 @@
+"""The state of one gRPC call on a client: it reads the response, and sends and receives the items of streams."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import AsyncIterable, Callable, Iterator, Mapping
+from typing import Any, Final, Protocol, Self
+
+from rpcfw._core.budget import LARGE_BYTES, Budget
+from rpcfw._core.call import Call
+from rpcfw._core.codec import MessageError
+from rpcfw._core.items import Batch
+from rpcfw._core.runtime.notifier import Notifier
+from rpcfw._protocols.calls.attempts import Unsent
+from rpcfw._protocols.grpc.client.headers import reply_metadata
+from rpcfw._protocols.grpc.http2.link import Http2Link, RawHeaders, ResetCode
+from rpcfw._protocols.grpc.messages import MessageReader, send_items
+from rpcfw._protocols.grpc.status import error_from
+from rpcfw._protocols.protobuf.expansion import MessageTooLarge
+from rpcfw._protocols.protobuf.method import ProtoMethod
+from rpcfw.errors import Code, Origin, RpcError
+
+_BATCH_ITEMS: Final = 256
+_CODE_OF_STATUS: Final = {
+    "400": Code.INTERNAL,
+    "401": Code.UNAUTHENTICATED,
+    "403": Code.PERMISSION_DENIED,
+    "404": Code.UNIMPLEMENTED,
+    **dict.fromkeys(("429", "502", "503", "504"), Code.UNAVAILABLE),
+}
+"""The error code for an HTTP response without a gRPC status, as specified by gRPC."""
+_CODE_OF_RESET: Final[Mapping[int, Code]] = {
+    ResetCode.CANCEL: Code.CANCELLED,
+    ResetCode.ENHANCE_YOUR_CALM: Code.RESOURCE_EXHAUSTED,
+    ResetCode.INADEQUATE_SECURITY: Code.PERMISSION_DENIED,
+}
+
+
+class CallOwner(Protocol):
+    """The parts of a connection that its calls use."""
+
+    peer: str
+    budget: Budget
+    use_gzip: bool
+    decode_headers: Callable[[RawHeaders], dict[str, str]]
+
+    @property
+    def session(self) -> Http2Link:
+        """The HTTP/2 connection."""
+        ...
+
+    def on_response(self) -> None:
+        """Record that the server has sent headers or data."""
+
+    def end(self, call: ClientCall, *, reset: bool) -> None:
+        """Remove a call that has ended. If `reset` is true, also cancel its stream."""
+
+
+class ClientCall:
+    """A gRPC call with a single response message.
+
+    Attributes:
+        stream: The ID of the HTTP/2 stream.
+        future: Receives the result or the error. For a streamed response, the result is None.
+        sender: The task that sends the client stream, if there is one.
+    """
+
+    stream = 0
+    sender: asyncio.Task[None] | None = None
+    _reader: MessageReader | None = None
+    _message: bytes | None = None
+    _held = 0
+
+    def __init__(self, owner: CallOwner, call: Call, codec: ProtoMethod, future: asyncio.Future[Any]) -> None:
+        self.owner, self.call, self.codec, self.future = owner, call, codec, future
+
+    def on_headers(self, raw: RawHeaders, is_last: bool) -> None:
+        """Handle the response headers or the trailers."""
+        owner = self.owner
+        headers = owner.decode_headers(raw)
+        owner.on_response()
+        try:
+            if self.call.reply_metadata is not None:
+                self.call.reply_metadata.update(reply_metadata(headers))
+            if is_last and "grpc-status" in headers:
+                self._on_status(headers)
+            elif self._reader is not None:
+                raise self._broken("the trailers have no grpc-status")
+            elif (
+                is_last
+                or headers[":status"] != "200"
+                or "application/grpc" not in headers.get("content-type", "")
+            ):
+                status, kind = headers[":status"], headers.get("content-type", "")
+                message = f"{self.codec.path}: {owner.peer} sent HTTP status {status} with {kind!r:.60} instead of gRPC"
+                raise RpcError(_CODE_OF_STATUS.get(status, Code.UNKNOWN), message, origin=Origin.CONNECTION)
+            else:
+                limit = owner.session.limits.max_message_bytes
+                self._reader = MessageReader(limit, headers.get("grpc-encoding", "identity"))
+        except RpcError as error:
+            self.fail(self._unreadable(error))
+
+    def on_data(self, data: bytes, is_last: bool) -> None:
+        """Handle a part of the response."""
+        assert self._reader is not None
+        self.owner.session.consume(self.stream, len(data))
+        self.owner.on_response()
+        try:
+            for message in self._reader.feed(data):
+                if self._message is not None:
+                    raise RpcError(
+                        Code.UNIMPLEMENTED, "the server sent several messages, but the method returns one"
+                    )
+                self._message = message
+            if self._reader.pending:
+                self._hold(len(self._reader.pending))
+        except RpcError as error:
+            self.fail(self._unreadable(error))
+
+    def on_closed(self, code: int) -> None:
+        """Fail the call, because its stream closed before the status arrived."""
+        if code == ResetCode.REFUSED_STREAM:
+            # A client stream may be partly consumed, which only `Retry` takes into account.
+            kind = RpcError if self.call.method.kind.streams_in else Unsent
+            message = f"{self.codec.path}: {self.owner.peer} refused the call before processing it"
+            self.fail(kind(Code.UNAVAILABLE, message, origin=Origin.CONNECTION, executed=False))
+            return
+        is_late = self.owner.session.loop.time() >= self.call.deadline
+        found = Code.DEADLINE_EXCEEDED if is_late else _CODE_OF_RESET.get(code, Code.INTERNAL)
+        message = f"{self.codec.path}: {self.owner.peer} closed the stream without a status (HTTP/2 error code {code})"
+        self.fail(RpcError(found, message, origin=Origin.CONNECTION))
+
+    def fail(self, error: Exception | None) -> None:
+        """End the call with an error, or silently if `error` is None, and cancel it on the server."""
+        self._end(reset=True)
+        if not self.future.done():
+            self.future.set_exception(
+                error or RpcError(Code.CANCELLED, f"{self.codec.path}: the call was cancelled")
+            )
+            if error is None:
+                self.future.exception()  # mark it as retrieved
+
+    def _end(self, *, reset: bool) -> None:
+        if self._held:
+            self.owner.budget.give(self._held)
+            self._held = 0
+        if (sender := self.sender) is not None:
+            reset = True  # the client stream may still be open
+            if not sender.cancelling() and sender is not asyncio.current_task():
+                sender.cancel()
+        self.owner.end(self, reset=reset)
+
+    def _on_status(self, trailers: Mapping[str, str]) -> None:
+        if trailers["grpc-status"] != "0":
+            if self.call.traffic is not None:
+                self.call.traffic.reply(self.owner.peer, 0)
+            self.fail(error_from(trailers, self.codec))
+            return
+        result = self._result()
+        self._end(reset=False)
+        if not self.future.done():
+            self.future.set_result(result)
+
+    def _result(self) -> Any:
+        message, self._message = self._message, None
+        if message is None or (self._reader is not None and self._reader.pending):
+            raise RpcError(Code.INTERNAL, "the server did not send a complete message")
+        if self.call.traffic is not None:
+            self.call.traffic.reply(self.owner.peer, len(message))
+        return self._decode(message)
+
+    def _decode(self, message: bytes) -> Any:
+        try:
+            return self.codec.decode_result(message)
+        except Exception as error:
+            code = Code.RESOURCE_EXHAUSTED if isinstance(error, MessageTooLarge) else Code.INTERNAL
+            raise RpcError(code, f"the reply does not match the declared type: {error}") from None
+
+    def _hold(self, size: int) -> None:
+        if size >= LARGE_BYTES and size > self._held:
+            if not self.owner.budget.take(size - self._held):
+                raise RpcError(
+                    Code.RESOURCE_EXHAUSTED, "not enough memory for the reply; increase max_memory_bytes"
+                )
+            self._held = size
+
+    def _unreadable(self, error: RpcError) -> RpcError:
+        """Return the caller's error for a problem that occurred while reading the response."""
+        if error.origin is not Origin.LOCAL:
+            return error
+        code = Code.INTERNAL if error.code is Code.INVALID_ARGUMENT else error.code
+        origin = Origin.LOCAL if code is Code.RESOURCE_EXHAUSTED else Origin.CONNECTION
+        return RpcError(code, f"{self.codec.path}: {error.message}", origin=origin, executed=True)
+
+    def _broken(self, problem: str) -> RpcError:
+        return RpcError(Code.INTERNAL, f"{self.codec.path}: {problem}", origin=Origin.CONNECTION)
+
+    # The client stream
+
+    async def send(self, items: AsyncIterable[Any]) -> None:
+        """Send the items of the client stream. An exception from `items` is raised to the caller."""
+        session, traffic = self.owner.session, self.call.traffic
+
+        def write(data: bytes, count: int) -> None:
+            session.send(self.stream, None, data)
+            if traffic is not None:
+                traffic.items(count, len(data), is_sent=True)
+
+        try:
+            await send_items(
+                items, self.codec.encode_item, write, lambda: session.drain(self.stream), self.owner.use_gzip
+            )
+        except MessageError as error:
+            self.fail(RpcError(Code.INVALID_ARGUMENT, f"{self.codec.path}: {error}"))
+        except Exception as error:
+            self.fail(error)
+        else:
+            self.sender = None
+            session.send(self.stream, None, b"", ())
+
+    async def wait_for_sender(self) -> None:
+        """Wait until the client stream has been closed, after the call has ended."""
+        if self.sender is not None and not self.sender.done():
+            await asyncio.wait([self.sender])
+
+
+class StreamingCall(ClientCall):
+    """A gRPC call whose response is a stream. Messages are decoded when they are consumed."""
+
+    def __init__(self, owner: CallOwner, call: Call, codec: ProtoMethod, future: asyncio.Future[Any]) -> None:
+        super().__init__(owner, call, codec, future)
+        self._chunks: deque[bytes] = deque()
+        self._messages: Iterator[bytes] = iter(())
+        self._changed = changed = Notifier()
+        self._error: BaseException | None = None
+        self._is_over = False
+
+        def wake(future: asyncio.Future[Any]) -> None:
+            future.exception()  # mark it as retrieved, in case the stream is never read
+            changed.notify()
+
+        future.add_done_callback(wake)
+
+    def on_data(self, data: bytes, is_last: bool) -> None:
+        """Buffer a part of the response. The flow control window limits how much can be buffered."""
+        self.owner.on_response()
+        self._chunks.append(data)
+        self._changed.notify()
+
+    def _result(self) -> Any:
+        if self.call.traffic is not None:
+            self.call.traffic.reply(self.owner.peer, 0)
+
+    async def next_batch(self) -> Batch:
+        """Return the next items, or raise the call's error or StopAsyncIteration. Cancelling this loses no items."""
+        while not self._is_over:
+            if batch := self._decode_batch():
+                return batch
+            if self._chunks and self._reader is not None:
+                data = b"".join(self._chunks)
+                self._chunks.clear()
+                self.owner.session.consume(self.stream, len(data))
+                self._messages = self._reader.feed(data)
+            elif self.future.done():
+                await self.wait_for_sender()
+                if not self._is_over:
+                    self._is_over, self._error = True, self._error or self.future.exception()
+                    if self._error is None and self._reader is not None and self._reader.pending:
+                        self._error = self._broken("the stream ended in the middle of a message")
+            else:
+                await self._changed.next_change()
+        error, self._error = self._error, None
+        try:
+            raise error or StopAsyncIteration
+        finally:
+            del error  # break the cycle through the traceback
+
+    def _decode_batch(self) -> list[Any]:
+        batch, size = [], 0
+        try:
+            for message in self._messages:
+                batch.append(self._decode(message))
+                size += len(message)
+                if len(batch) >= _BATCH_ITEMS or size >= LARGE_BYTES:
+                    break
+            if self._reader is not None and not self.future.done():
+                self._hold(len(self._reader.pending))
+        except RpcError as error:
+            self._error = self._unreadable(error)
+            self._drop()
+        if batch and self.call.traffic is not None:
+            self.call.traffic.items(len(batch), size, is_sent=False)
+        return batch
+
+    def discard(self) -> None:
+        """Cancel the call and drop its unread items. A task that is waiting for an item receives CANCELLED."""
+        self._is_over = self._is_over or not self._changed
+        self._drop()
+
+    def _drop(self) -> None:
+        self.owner.session.consume(self.stream, sum(map(len, self._chunks)))
+        self._chunks.clear()
+        self._messages = iter(())
+        self.fail(None)
+
+
+class ReplyBatches:
+    """Iterates over the items of a streamed response in batches. Closing or dropping it cancels the call."""
+
+    cancel_safe = True
+
+    def __init__(self, call: StreamingCall) -> None:
+        self._call = call
+
+    def __aiter__(self) -> Self:
+        return self
+
+    def __anext__(self) -> Any:
+        return self._call.next_batch()
+
+    async def aclose(self) -> None:
+        """Cancel the call if it is still in progress."""
+        self._call.discard()
+        await self._call.wait_for_sender()
+
+    def __del__(self) -> None:
+        session = self._call.owner.session
+        if not self._call.future.done():
+            with contextlib.suppress(RuntimeError):  # the loop has closed
+                session.loop.call_soon_threadsafe(self._call.discard, context=session.context)

@@ -1,0 +1,301 @@
+"""`GrpcConnection`, a connection to a gRPC server that a client's connection pool can use like a native one."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from typing import Any, Final
+
+from rpcfw._core.budget import Budget
+from rpcfw._core.call import Call
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.interface import CallKind, MethodSpec
+from rpcfw._core.items import Items
+from rpcfw._core.limits import ConnectionLimits
+from rpcfw._core.runtime.clock import clock_of
+from rpcfw._core.runtime.deadlines import Deadlines
+from rpcfw._protocols.calls.attempts import Abandoned, Unsent, deadline_passed
+from rpcfw._protocols.calls.call_queue import CallQueue
+from rpcfw._protocols.calls.connection import QUIET_S, PooledConnection
+from rpcfw._protocols.grpc.client.calls import ClientCall, ReplyBatches, StreamingCall
+from rpcfw._protocols.grpc.client.headers import request_headers, timeout_header
+from rpcfw._protocols.grpc.client.session import ClientSession
+from rpcfw._protocols.grpc.http2.link import RawHeaders, ResetCode
+from rpcfw._protocols.grpc.messages import ENCODINGS, frame
+from rpcfw._protocols.http.exchange import HeaderDecoder
+from rpcfw._protocols.protobuf.method import ProtoMethod, proto_method
+from rpcfw.errors import Code, Origin, RpcError
+from rpcfw.transport import is_hung_up
+
+_LAST_CALL: Final = 2**30 - 1
+_HEADER_LABELS: Final = ("tri-service-version", "tri-service-group")
+"""The endpoint labels that are sent as headers. Dubbo selects a service by them."""
+
+
+class GrpcConnection(PooledConnection):
+    """A connection to a gRPC server. Call number `n` uses the HTTP/2 stream ``2n - 1``.
+
+    Args:
+        endpoint: The server. Its labels ``compression`` and ``authority`` apply to all calls.
+        limits: The client's size limits.
+        resources: The client's memory budget and read buffer.
+        on_closed: Called when the connection stops accepting calls, and again when it closes.
+        max_waiting: The maximum number of calls to queue when the server's stream limit is reached.
+    """
+
+    session: ClientSession
+
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        limits: ConnectionLimits,
+        resources: tuple[Budget, memoryview],
+        on_closed: Callable[[], None],
+        max_waiting: int,
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self.clock = clock_of(self._loop)
+        self.peer = endpoint.address
+        self.budget, buffer = resources
+        self.session = ClientSession(self, limits, buffer)
+        self.use_gzip = endpoint.labels.get("compression") == "gzip"
+        self.decode_headers: Callable[[RawHeaders], dict[str, str]] = HeaderDecoder().decode
+        self.draining = False
+        self.farewell = ""
+        self.next_stream = 1
+        self._on_closed = on_closed
+        self._opened: asyncio.Future[None] = self._loop.create_future()
+        self._calls: dict[int, ClientCall] = {}
+        self._queue = CallQueue(self.peer, self._calls, max_waiting)
+        self._deadlines = Deadlines(self._loop, self._deadlines_of_calls, self._expire)
+        self._idle_since = self._loop.time()
+        self._headers = _common_headers(endpoint)
+        self._methods: dict[MethodSpec, tuple[ProtoMethod, RawHeaders]] = {}
+        self._metadata: tuple[bytes, RawHeaders] = b"", ()
+
+    @property
+    def pending(self) -> int:
+        return len(self._calls)
+
+    @property
+    def is_full(self) -> bool:
+        return not self._queue.free
+
+    @property
+    def idle_s(self) -> float:
+        return 0.0 if self._calls else self._loop.time() - self._idle_since
+
+    # Starting calls
+
+    def begin(self, call: Call, now: float) -> asyncio.Future[Any] | None:
+        spec = call.method
+        if spec.kind is not CallKind.UNARY or spec.oneway or self.draining or not self._queue.free:
+            return None
+        if now - self.session.read_at > QUIET_S and is_hung_up(self.session.link):
+            return None
+        try:
+            return self._send(call, now).future
+        except Exception:  # `call_with_checks` raises it again, where the caller can handle it
+            return None
+
+    async def call_with_checks(self, call: Call) -> Any:
+        if not self.draining and is_hung_up(self.session.link):
+            self._stop_accepting()
+        has_waited = not self.draining and not self._queue.free
+        if has_waited and not await self._queue.turn(call):
+            raise _unsent(f"{self.peer} is not responding", has_waited)
+        if self.draining:
+            raise self._closing(has_waited)
+        started = self._send(call, self.clock())
+        if isinstance(started, StreamingCall):
+            return Items(ReplyBatches(started))
+        try:
+            if call.method.oneway:
+                started.future.add_done_callback(asyncio.Future.exception)  # the outcome is ignored
+                await self.session.drain(started.stream)
+                return None
+            return await started.future
+        except asyncio.CancelledError:
+            started.fail(None)
+            raise
+        finally:
+            await started.wait_for_sender()
+
+    def _send(self, call: Call, now: float) -> ClientCall:
+        """Send the headers and the first message of a call. Raises RpcError if the call is invalid or has expired."""
+        spec, session = call.method, self.session
+        codec, common = self._methods.get(spec) or self._bind(spec)
+        headers = [*common]
+        if call.deadline != math.inf:
+            if call.deadline <= now:
+                raise deadline_passed(call)
+            headers.append(timeout_header(call.deadline - now))
+        if metadata := call.metadata_bytes:
+            if metadata != self._metadata[0]:
+                self._metadata = metadata, request_headers(metadata)
+            headers += self._metadata[1]
+        items = _client_stream(call) if spec.kind.streams_in else None
+        try:
+            data = (
+                frame(codec.encode_request(call.arguments), self.use_gzip)
+                if items is None or codec.has_header
+                else b""
+            )
+        except Exception as error:
+            raise RpcError(Code.INVALID_ARGUMENT, f"{spec.path}: {error}", executed=False) from error
+        stream = session.request(headers, data, items is None)
+        if not stream:
+            self._stop_accepting()
+            raise self._closing(has_waited=False)
+        started = (StreamingCall if spec.kind.streams_out else ClientCall)(
+            self, call, codec, self._loop.create_future()
+        )
+        started.stream = session.last_stream = stream
+        session.streams[stream] = self._calls[stream] = started
+        self.next_stream = (stream + 1) // 2 + 1
+        if call.deadline < self._deadlines.next_look:
+            self._deadlines.watch(call.deadline)
+        if call.traffic is not None:
+            call.traffic.request(self.peer, len(data))
+        if items is not None:
+            started.sender = self._loop.create_task(started.send(items))
+        if self.next_stream > _LAST_CALL:
+            self._stop_accepting()
+        return started
+
+    def _bind(self, spec: MethodSpec) -> tuple[ProtoMethod, RawHeaders]:
+        codec = proto_method(spec)
+        self._methods[spec] = bound = codec, [(b":path", codec.path.encode()), *self._headers]
+        return bound
+
+    # Ending calls
+
+    def on_response(self) -> None:
+        """Allow another ping, because the server has sent headers or data."""
+        self.session.may_ping_at = 0.0
+
+    def end(self, call: ClientCall, *, reset: bool) -> None:
+        """Remove a call that has ended. If `reset` is true, also cancel its stream."""
+        if self._calls.pop(call.stream, None) is None:
+            return
+        session = self.session
+        if session.streams.get(call.stream) is not None:
+            if reset or session.unsent(call.stream):
+                session.reset(call.stream, ResetCode.CANCEL)
+            del session.streams[call.stream]
+        if self._queue:
+            self._queue.admit()
+        if not self._calls:
+            self._idle_since = self._loop.time()
+            if self.draining:
+                self._loop.call_soon(session.close, f"the connection to {self.peer} was drained")
+
+    def give_up(self, stream: int, code: Code, error: Exception | None = None) -> None:
+        if (call := self._calls.get(2 * stream - 1)) is not None:
+            call.fail(error)
+
+    def turn_away(self, which: Callable[[Call], bool]) -> None:
+        self._queue.turn_away(which)
+
+    def abandon(self, which: Callable[[Call], bool]) -> None:
+        for started in list(self._calls.values()):
+            spec = started.call.method
+            if spec.kind is CallKind.UNARY and not spec.oneway and which(started.call):
+                error = Abandoned(Code.UNAVAILABLE, f"{spec.path}: {self.peer} is not responding")
+                error.endpoint = self.peer
+                started.fail(error)
+
+    def _deadlines_of_calls(self) -> list[tuple[int, float]]:
+        return [(stream, started.call.deadline) for stream, started in self._calls.items()]
+
+    def _expire(self, stream: int) -> None:
+        started = self._calls[stream]
+        message = f"{started.call.method.path}: {self.peer} did not finish the call before the deadline"
+        started.fail(RpcError(Code.DEADLINE_EXCEEDED, message))
+
+    # The connection
+
+    def drain(self) -> None:
+        self.draining = True
+        self._queue.dismiss()
+        if not self._calls:
+            self.session.close(f"the connection to {self.peer} was closed by the client")
+
+    def on_settings(self, max_streams: int) -> None:
+        """Apply the server's stream limit, and complete the handshake."""
+        if not self.draining:
+            self._queue.limit = max_streams
+            self._queue.admit()
+        if not self._opened.done():
+            self._opened.set_result(None)
+
+    def on_goaway(self, reason: str) -> None:
+        """Stop accepting calls, and close the connection after the last one."""
+        self.farewell = reason
+        self._stop_accepting()
+        if not self._calls:
+            self._loop.call_soon(self.session.close, f"{self.peer} asked this client to disconnect: {reason}")
+
+    def on_lost(self) -> None:
+        """Fail the handshake and all calls in progress."""
+        self.draining = True
+        reason = self.session.reason + (f" (server message: {self.farewell})" if self.farewell else "")
+        if not self._opened.done():
+            message = f"no gRPC connection to {self.peer}: {reason}"
+            self._opened.set_exception(
+                RpcError(Code.UNAVAILABLE, message, origin=Origin.CONNECTION, executed=False)
+            )
+            self._opened.exception()  # mark it as retrieved in case no task is waiting
+        self._deadlines.close()
+        self._queue.dismiss()
+        for stream, started in list(self._calls.items()):
+            message = f"the connection to {self.peer} was lost: {reason}"
+            if stream > self.session.written and not started.call.method.kind.streams_in:
+                started.fail(self._closing(has_waited=False))
+            else:
+                started.fail(RpcError(Code.UNAVAILABLE, message, origin=Origin.CONNECTION))
+        self._on_closed()
+
+    def _stop_accepting(self) -> None:
+        self.draining = True
+        self._queue.dismiss()
+        self._on_closed()
+
+    def _closing(self, has_waited: bool) -> Unsent:
+        why = f": {self.farewell}" if self.farewell else ""
+        return _unsent(f"the connection to {self.peer} is closing{why}", has_waited)
+
+
+def _unsent(message: str, has_waited: bool) -> Unsent:
+    error = Unsent(Code.UNAVAILABLE, message, origin=Origin.CONNECTION, executed=False)
+    error.has_waited = has_waited
+    return error
+
+
+def _client_stream(call: Call) -> Any:
+    parameter = call.method.stream_parameter
+    assert parameter is not None
+    items = call.argument(parameter.name)
+    if not hasattr(items, "__aiter__"):
+        message = (
+            f"{call.method.path}: the stream argument must be an async iterator, not {type(items).__name__}"
+        )
+        raise RpcError(Code.INVALID_ARGUMENT, message, executed=False)
+    return items
+
+
+def _common_headers(endpoint: Endpoint) -> RawHeaders:
+    labels, address = endpoint.labels, endpoint.address.partition("://")[2] if endpoint.port else "localhost"
+    headers = {
+        ":method": "POST",
+        ":scheme": "https" if endpoint.transport.scheme == "tls" else "http",
+        ":authority": labels.get("authority") or labels.get("hostname") or address,
+        "content-type": "application/grpc",
+        "te": "trailers",
+        "user-agent": "rpcfw",
+        "grpc-accept-encoding": ",".join(ENCODINGS),
+        **({"grpc-encoding": "gzip"} if labels.get("compression") == "gzip" else {}),
+        **{name: labels[name] for name in _HEADER_LABELS if name in labels},
+    }
+    return [(name.encode(), value.encode()) for name, value in headers.items()]

@@ -1,0 +1,64 @@
+"""Converts call metadata to gRPC request headers, and response headers to reply metadata."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from rpcfw._core.metadata import unpack_metadata
+from rpcfw._protocols.grpc.status import EXECUTED, encode_base64
+from rpcfw._protocols.http.headers import RESERVED_METADATA, decode_binary
+from rpcfw.errors import Code, RpcError
+
+_HEADER_OF: Final = {key: header for header, key in RESERVED_METADATA.items()}
+_NAME: Final = re.compile(r"[0-9a-z_.-]+")
+_TRANSPORT: Final = frozenset(
+    "connection content-length content-type host keep-alive proxy-connection te transfer-encoding upgrade grpc-timeout "
+    f"grpc-encoding grpc-accept-encoding grpc-status grpc-message grpc-status-details-bin :status {EXECUTED}".split()
+)
+
+
+def request_headers(packed: bytes) -> list[tuple[bytes, bytes]]:
+    """Return the headers for encoded call metadata. Raises RpcError if gRPC cannot carry an entry."""
+    headers = []
+    for key, value in unpack_metadata(packed).items():
+        name = _HEADER_OF.get(key, key)
+        if name[0] == ":":
+            continue  # this entry only has a meaning in the native protocol
+        if name.endswith("-bin"):
+            value = encode_base64(value if isinstance(value, bytes) else value.encode())
+        elif isinstance(value, bytes) and name != key:
+            value = value.hex()
+        if not _NAME.fullmatch(name) or name in _TRANSPORT:
+            raise _invalid(
+                f"the metadata key {name!r} is invalid or reserved in gRPC; use only a-z, 0-9, '-', '_' and '.'"
+            )
+        if isinstance(value, bytes) or not (
+            value.isascii() and value.isprintable() and value == value.strip()
+        ):
+            raise _invalid(
+                f"in gRPC, the value of the metadata key {name!r} must be printable ASCII without surrounding spaces; "
+                f"send other values under the key '{name}-bin'"
+            )
+        headers.append((name.encode(), value.encode()))
+    return headers
+
+
+def reply_metadata(headers: Mapping[str, str]) -> dict[str, str | bytes]:
+    """Return the reply metadata in response headers or trailers. Raises RpcError if a binary value is invalid."""
+    return {
+        name: decode_binary(name, value) if name.endswith("-bin") else value
+        for name, value in headers.items()
+        if name not in _TRANSPORT
+    }
+
+
+def timeout_header(seconds: float) -> tuple[bytes, bytes]:
+    """Return the grpc-timeout header for a positive timeout. Its value can have at most 8 digits."""
+    value = b"%du" % max(1, seconds * 1e6) if seconds < 99 else b"%dm" % min(seconds * 1e3, 99_999_999)
+    return b"grpc-timeout", value
+
+
+def _invalid(message: str) -> RpcError:
+    return RpcError(Code.INVALID_ARGUMENT, message, executed=False)

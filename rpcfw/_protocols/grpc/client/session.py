@@ -1,0 +1,145 @@
+"""The client side of an HTTP/2 connection to a gRPC server, with keepalive that follows the server's ping policy.
+
+By default, a gRPC server disconnects a client that pings more than once in five minutes, unless the server has sent
+headers or data in between (gRFC A8). The session never exceeds that rate. It saves its one ping for a time when calls
+are waiting and the server is silent. While it may not ping, it assumes that the server is alive.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from typing import Any, Final, Protocol
+
+from rpcfw._core.limits import ConnectionLimits
+from rpcfw._core.runtime.notifier import Notifier
+from rpcfw._protocols.grpc.http2.link import Http2Link
+
+MIN_PING_INTERVAL_S: Final = 301.0
+_SILENCE_S: Final = 0.1
+_CHECK_INTERVAL_S: Final = 1.0
+_LINGER_S: Final = 5.0
+
+
+class SessionEvents(Protocol):
+    """The callbacks of a `ClientSession`."""
+
+    def on_settings(self, max_streams: int) -> None:
+        """Handle the server's settings."""
+
+    def on_goaway(self, reason: str) -> None:
+        """Handle the server's request not to start more calls."""
+
+    def on_lost(self) -> None:
+        """Handle the end of the connection."""
+
+
+class ClientSession(Http2Link):
+    """An HTTP/2 connection to a gRPC server, with the methods that a cluster uses for heartbeats.
+
+    Attributes:
+        may_ping_at: The loop time from which the server's ping policy allows another ping.
+        written: The highest stream ID whose request may have been written to the transport.
+        peer_load: Always empty, because gRPC servers do not report their load in heartbeats.
+    """
+
+    def __init__(self, events: SessionEvents, limits: ConnectionLimits, buffer: memoryview) -> None:
+        super().__init__(limits, buffer, is_client=True)
+        self.peer_load: dict[str, Any] = {}
+        self.on_pong: Callable[[], None] | None = None
+        self.may_ping_at = -math.inf
+        self.written = self.last_stream = 0
+        self._events = events
+        self._assumed_at = self._pinged_at = -math.inf
+        self._is_pinging = self._has_settings = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._gone = Notifier()
+
+    @property
+    def heard_at(self) -> float:
+        """The last time at which the server was known or assumed to be alive."""
+        return max(self.read_at, self._assumed_at)
+
+    def beat(self) -> None:
+        """Ping the server if calls are waiting for it and its policy allows a ping."""
+        if not self._ping_after(_SILENCE_S):
+            self._assumed_at = self.loop.time()
+
+    def keep_alive(self, interval_s: float | None, timeout_s: float) -> None:
+        """Ping the server if calls have waited for `interval_s` seconds, and disconnect if it does not respond."""
+        if interval_s is None or self.closed:
+            return
+        if (
+            self._ping_after(interval_s)
+            and self.loop.time() - max(self._pinged_at, self.read_at) >= timeout_s
+        ):
+            self.abort(f"the server did not respond to a ping within {timeout_s:g} s")
+            return
+        delay_s = min(interval_s, timeout_s, _CHECK_INTERVAL_S if self.streams else math.inf)
+        self._timer = self.loop.call_later(
+            delay_s, self.keep_alive, interval_s, timeout_s, context=self.context
+        )
+
+    def _ping_after(self, silence_s: float) -> bool:
+        """Send a ping if one is needed and allowed. Return whether a ping is unanswered."""
+        now = self.loop.time()
+        if (
+            self.streams
+            and not self._is_pinging
+            and now - self.read_at >= silence_s
+            and now >= self.may_ping_at
+        ):
+            self._is_pinging, self._pinged_at, self.may_ping_at = True, now, now + MIN_PING_INTERVAL_S
+            self.send_ping()
+        return self._is_pinging
+
+    def flush(self) -> None:
+        self.written = self.last_stream
+        super().flush()
+
+    def close(self, reason: str = "the connection was closed") -> None:
+        if not self.closed:
+            super().close(reason)
+            self._linger()
+
+    def _linger(self) -> None:
+        if not self._is_lost:
+            self._timer = self.loop.call_later(_LINGER_S, self.abort, context=self.context)
+
+    async def wait_closed(self) -> None:
+        """Wait until the transport has closed."""
+        while not self._is_lost and hasattr(self, "link"):
+            await self._gone.next_change()
+
+    def buffer_updated(self, nbytes: int) -> None:
+        if not self._has_settings and bytes(self._buffer[: min(nbytes, 6)]) == b"HTTP/1":
+            self.abort("the server only supports HTTP/1; if it is an rpcfw server, start it with --grpc")
+        super().buffer_updated(nbytes)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        super().connection_lost(exc)
+        if self._timer is not None:
+            self._timer.cancel()
+        self._gone.notify()
+
+    def on_settings(self, max_streams: int) -> None:
+        self._has_settings = True
+        self._events.on_settings(max_streams)
+
+    def on_ping_ack(self, data: bytes) -> None:
+        self._is_pinging = False
+
+    def on_goaway(self, code: int, text: str) -> None:
+        self._events.on_goaway(
+            text or (f"HTTP/2 error code {code}" if code else "the server is closing the connection")
+        )
+
+    def on_finished(self) -> None:
+        super().on_finished()
+        self._linger()
+
+    def on_lost(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._events.on_lost()

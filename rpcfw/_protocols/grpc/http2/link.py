@@ -1,0 +1,318 @@
+"""`Http2Link`, one end of an HTTP/2 connection. It wraps ngh2, which is a binding of libnghttp2.
+
+Frames are written once per event loop iteration. Received data uses up the stream's flow control window until its
+consumer calls `consume`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import enum
+from collections.abc import Sequence
+from typing import Any, Final, Protocol
+
+import ngh2
+from ngh2 import DataReceived, NGH2Error, RequestReceived, ResponseReceived, StreamClosed, TrailersReceived
+
+from rpcfw._core.limits import ConnectionLimits
+from rpcfw._core.runtime.notifier import Notifier
+from rpcfw.transport import Link, broken
+
+RawHeaders = Sequence[tuple[bytes, bytes]]
+
+QUEUED_BYTES: Final = 64 * 1024
+"""A sender waits while at least this much of its stream's data has not been written."""
+_WRITE_BYTES: Final = 256 * 1024
+_DEFAULT_WINDOW: Final = 65_535
+_MAX_WINDOW: Final = 2**31 - 1
+_MAX_FRAME_BYTES: Final = 2**24 - 1
+_MIN_HEADER_BYTES: Final = 1024 * 1024
+"""The library closes the whole connection if headers exceed its limit, so that limit is far above rpcfw's own."""
+_RESET_RATE: Final = (50_000, 5_000)
+"""The number of stream resets that a client may send at once, and per second after that."""
+
+
+class ResetCode(enum.IntEnum):
+    """The HTTP/2 error codes that rpcfw sends or interprets (RFC 9113, section 7)."""
+
+    NO_ERROR = 0
+    INTERNAL_ERROR = 2
+    REFUSED_STREAM = 7
+    CANCEL = 8
+    ENHANCE_YOUR_CALM = 11
+    INADEQUATE_SECURITY = 12
+
+
+class Stream(Protocol):
+    """Receives the events of one HTTP/2 stream."""
+
+    def on_headers(self, headers: RawHeaders, is_last: bool, /) -> None:
+        """Handle response headers or trailers."""
+
+    def on_data(self, data: bytes, is_last: bool, /) -> None:
+        """Handle body data. Pass its size to `Http2Link.consume` once it has been processed."""
+
+    def on_closed(self, code: int, /) -> None:
+        """Handle the end of the stream. `code` is 0 unless the stream was reset."""
+
+
+class Http2Link(asyncio.BufferedProtocol):
+    """One end of an HTTP/2 connection. Subclasses implement the ``on_`` methods.
+
+    Sending on a stream or connection that has closed does nothing.
+
+    Attributes:
+        streams: The receiver of each open stream.
+        read_at: The loop time at which data last arrived.
+        closed: Whether the connection has stopped processing frames.
+        reason: Why the connection closed.
+        write_paused: Whether the transport's write buffer is full.
+    """
+
+    def __init__(self, limits: ConnectionLimits, buffer: memoryview, *, is_client: bool) -> None:
+        header_bytes = max(_MIN_HEADER_BYTES, 4 * limits.max_metadata_bytes)
+        configuration = ngh2.Configuration(
+            auto_window_update=False,
+            stream_reset_rate_limit=_RESET_RATE,
+            max_continuations=header_bytes // 16_384 + 1,
+            max_inbound_header_list_size=header_bytes,
+            max_inbound_header_count=4096,
+            max_send_header_block_length=header_bytes,
+        )
+        self._engine = ngh2.Connection(ngh2.Role.CLIENT if is_client else ngh2.Role.SERVER, configuration)
+        own = (
+            {ngh2.Setting.ENABLE_PUSH: 0}
+            if is_client
+            else {ngh2.Setting.MAX_CONCURRENT_STREAMS: limits.max_streams}
+        )
+        self._engine.initiate_connection(
+            {
+                **own,
+                ngh2.Setting.INITIAL_WINDOW_SIZE: max(limits.window_bytes, _DEFAULT_WINDOW),
+                ngh2.Setting.MAX_FRAME_SIZE: min(limits.max_frame_bytes, _MAX_FRAME_BYTES),
+            }
+        )
+        self._engine.set_local_window_size(_MAX_WINDOW)  # so that a slow stream never blocks the others
+        self.limits = limits
+        self.loop = asyncio.get_running_loop()
+        self.context = contextvars.copy_context()
+        self.link: Link
+        self.streams: dict[int, Stream] = {}
+        self.read_at = self.loop.time()
+        self.reason = ""
+        self.closed = self.write_paused = self._is_scheduled = self._is_lost = False
+        self._buffer = buffer
+        self._blocked: dict[int, Notifier] = {}
+
+    def on_request(self, stream: int, headers: RawHeaders, is_last: bool) -> None:
+        """Handle the headers of a new request."""
+
+    def on_settings(self, max_streams: int) -> None:
+        """Handle the peer's settings."""
+
+    def on_ping_ack(self, data: bytes) -> None:
+        """Handle the response to a ping."""
+
+    def on_goaway(self, code: int, text: str) -> None:
+        """Handle the peer's request not to open more streams."""
+
+    def on_finished(self) -> None:
+        """Close the transport, because HTTP/2 has ended after a GOAWAY frame or a protocol error."""
+        self.link.close()
+
+    def on_lost(self) -> None:
+        """Fail the open streams. Called once, when `closed` becomes true."""
+
+    # Sending
+
+    def request(self, headers: RawHeaders, data: bytes, is_last: bool) -> int:
+        """Open a stream and return its ID, or 0 if the connection does not accept new streams."""
+        try:
+            stream = self._engine.send_request(headers)
+            if data or is_last:
+                self._engine.send_data(stream, data, end_stream=is_last)
+        except NGH2Error:
+            return 0
+        if not self._is_scheduled:
+            self.schedule()
+        return stream
+
+    def send(
+        self, stream: int, headers: RawHeaders | None, data: bytes = b"", trailers: RawHeaders | None = None
+    ) -> None:
+        """Send response headers, body data and trailers. Pass empty trailers to end the stream without any."""
+        engine, is_last = self._engine, trailers is not None and not trailers
+        try:
+            if headers is not None:
+                engine.send_response(stream, headers, end_stream=is_last and not data)
+            if data or (is_last and headers is None):
+                engine.send_data(stream, data, end_stream=is_last)
+            if trailers:
+                engine.send_trailers(stream, trailers)
+        except NGH2Error:
+            return
+        if not self._is_scheduled:
+            self.schedule()
+
+    def send_continue(self, stream: int) -> None:
+        """Send a 100 Continue response."""
+        self._control(self._engine.send_informational_response, stream, [(b":status", b"100")])
+
+    def reset(self, stream: int, code: ResetCode) -> None:
+        """Close a stream immediately, and discard its unsent data."""
+        self._control(self._engine.reset_stream, stream, int(code))
+
+    def consume(self, stream: int, size: int) -> None:
+        """Allow the peer to send `size` more bytes on a stream."""
+        try:
+            self._engine.acknowledge_received_data(size, stream)
+        except (NGH2Error, ValueError):  # the stream has closed, which also releases its data
+            return
+        if not self._is_scheduled:
+            self.schedule()
+
+    def send_ping(self, data: bytes = bytes(8)) -> None:
+        """Send a ping with 8 bytes of data."""
+        self._control(self._engine.ping, data)
+
+    def send_goaway(self, *, is_final: bool) -> None:
+        """Ask the peer not to open more streams. After a final GOAWAY, streams that are on their way are refused."""
+        self._control(self._engine.send_goaway if is_final else self._engine.send_shutdown_notice)
+
+    def unsent(self, stream: int) -> int:
+        """Return the number of bytes of a stream that have not been written to the transport."""
+        return 0 if self.closed or stream not in self.streams else self._engine.queued_body_size(stream)
+
+    async def drain(self, stream: int) -> None:
+        """Wait until a stream has less than `QUEUED_BYTES` of unsent data."""
+        while self.unsent(stream) >= QUEUED_BYTES:
+            await self._blocked.setdefault(stream, Notifier()).next_change()
+
+    def schedule(self) -> None:
+        """Write the pending frames in the next event loop iteration."""
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self.loop.call_soon(self.flush, context=self.context)
+
+    def flush(self) -> None:
+        """Write the pending frames, as far as flow control and the transport allow."""
+        self._is_scheduled = False
+        try:
+            while not (self.closed or self.write_paused or self.link.is_closing()):
+                data = self._engine.data_to_send(_WRITE_BYTES)
+                if data:
+                    self.link.write(data)
+                if len(data) < _WRITE_BYTES:
+                    break
+        except NGH2Error as error:
+            self.abort(f"HTTP/2 error: {error}")
+        self._dispatch()
+        if self._blocked:
+            for stream in [stream for stream in self._blocked if self.unsent(stream) < QUEUED_BYTES]:
+                self._blocked.pop(stream).notify()
+
+    def _control(self, send: Any, *arguments: Any) -> None:
+        with contextlib.suppress(NGH2Error):
+            send(*arguments)
+            self.schedule()
+
+    # Closing
+
+    def close(self, reason: str = "the connection was closed") -> None:
+        """Write the pending frames and close the connection."""
+        self.flush()
+        self._stop(reason)
+        if not self._is_lost:
+            self.link.close()
+
+    def abort(self, reason: str = "the connection was closed") -> None:
+        """Close the connection immediately."""
+        self._stop(reason)
+        if not self._is_lost and hasattr(self, "link"):
+            self.link.abort()
+
+    def _stop(self, reason: str) -> None:
+        if not self.closed:
+            self.closed, self.reason = True, reason
+            self.on_lost()
+            self.streams.clear()
+            while self._blocked:
+                self._blocked.popitem()[1].notify()
+
+    # asyncio protocol methods
+
+    def connection_made(self, transport: Any) -> None:
+        self.link = transport
+        transport.set_write_buffer_limits(high=_WRITE_BYTES)
+        self.schedule()
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        if self.closed:
+            return
+        self.read_at = self.loop.time()
+        try:
+            self._engine.receive_data(self._buffer[:nbytes])
+        except NGH2Error as error:
+            self._dispatch()
+            self.abort(f"HTTP/2 error: {error}")
+            return
+        self._is_scheduled, was_scheduled = True, self._is_scheduled  # write after the new handlers have run
+        try:
+            self._dispatch()
+        finally:
+            self._is_scheduled = was_scheduled
+            self.schedule()
+
+    def eof_received(self) -> bool:
+        return False
+
+    def pause_writing(self) -> None:
+        self.write_paused = True
+
+    def resume_writing(self) -> None:
+        self.write_paused = False
+        self.schedule()
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self._is_lost = True
+        self._stop(f"the connection broke: {broken(exc)}" if exc else "the peer closed the connection")
+
+    def _dispatch(self) -> None:
+        streams = self.streams
+        event: Any
+        for event in self._engine.events():
+            kind = type(event)
+            if kind is DataReceived:
+                if (stream := streams.get(event.stream_id)) is not None:
+                    stream.on_data(event.data, event.end_stream)
+                else:
+                    self.consume(event.stream_id, len(event.data))
+            elif kind is StreamClosed:
+                if (stream := streams.pop(event.stream_id, None)) is not None:
+                    stream.on_closed(event.error_code)
+            elif kind is ResponseReceived or kind is TrailersReceived:
+                if (stream := streams.get(event.stream_id)) is not None:
+                    stream.on_headers(event.headers, kind is TrailersReceived or event.end_stream)
+            elif self.closed:
+                return
+            elif kind is RequestReceived:
+                self.on_request(event.stream_id, event.headers, event.end_stream)
+            elif kind is ngh2.SettingsReceived:
+                self.on_settings(
+                    self._engine.remote_settings.get(ngh2.Setting.MAX_CONCURRENT_STREAMS, _MAX_WINDOW)
+                )
+            elif kind is ngh2.PingAcknowledged:
+                self.on_ping_ack(event.opaque_data)
+            elif kind is ngh2.GoAwayReceived:
+                self.on_goaway(event.error_code, event.debug_data[:200].decode(errors="replace"))
+            elif kind is ngh2.ConnectionClosed:
+                self._stop(
+                    f"HTTP/2 error {event.error_code}" if event.error_code else "the connection was drained"
+                )
+                if not self._is_lost:
+                    self.on_finished()

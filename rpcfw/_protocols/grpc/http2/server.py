@@ -1,0 +1,271 @@
+"""The server side of an HTTP/2 connection, which presents each stream as an `Exchange`."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+from collections.abc import Mapping
+from typing import Any, Final
+
+from rpcfw._core.limits import ConnectionLimits
+from rpcfw._core.text.logs import get_logger
+from rpcfw._protocols.grpc.http2.link import Http2Link, RawHeaders, ResetCode
+from rpcfw._protocols.http.connection import MIN_BODY_RATE, HttpSettings
+from rpcfw._protocols.http.errors import HttpError, fail_request, send_error
+from rpcfw._protocols.http.exchange import Exchange, HeaderDecoder, Headers
+from rpcfw.errors import Code, RpcError
+from rpcfw.transport import peer_name
+
+logger = get_logger("rpcfw")
+
+_SHUTDOWN_PING: Final = b"shutdown"
+_LINGER_S: Final = 1.0
+"""How long the server waits for a client to acknowledge a shutdown, or to close its end of a stream or connection."""
+
+
+def encode_headers(headers: Headers) -> list[tuple[bytes, bytes]]:
+    """Encode header names and values as bytes."""
+    return [(name.encode(), value.encode()) for name, value in headers]
+
+
+@functools.lru_cache(maxsize=32)
+def _response_headers(status: int, headers: Headers) -> RawHeaders:
+    return [(b":status", b"%d" % status), *encode_headers(headers), (b"x-content-type-options", b"nosniff")]
+
+
+class Http2Exchange(Exchange):
+    """A request on an HTTP/2 stream, and its response.
+
+    Attributes:
+        raw_headers: The request headers as they were received, including repeated ones.
+        received: Whether the whole request has been received.
+        finished: Whether the response has ended or the stream was reset.
+    """
+
+    received = finished = is_streaming = _has_continued = False
+    _withheld = -1  # the bytes received since the body was paused, or -1 if it is not paused
+    _arrived = 0
+    _progress = (0, math.inf)
+    _read_by = _reset_at = math.inf
+
+    def __init__(
+        self, connection: Http2Connection, stream: int, raw: RawHeaders, headers: dict[str, str]
+    ) -> None:
+        self._connection, self._stream, self.raw_headers, self.headers = connection, stream, raw, headers
+        self.method = headers.pop(":method")
+        self.path, _, self.query = headers.pop(":path", "").partition("?")
+        headers.pop(":scheme", None)
+        if ":authority" in headers:
+            headers["host"] = headers.pop(":authority")
+
+    @property
+    def peer(self) -> str:
+        return self._connection.peer
+
+    @property
+    def certificate(self) -> Mapping[str, Any]:
+        return self._connection.certificate
+
+    @property
+    def is_loopback(self) -> bool:
+        return self._connection.settings.is_loopback
+
+    def send(self, headers: RawHeaders | None, data: bytes, trailers: RawHeaders | None) -> None:
+        """Send encoded parts of the response. It ends unless `trailers` is None. See `Http2Link.send`."""
+        if not self.finished:
+            self.started = True
+            self._connection.send(self._stream, headers, data, trailers)
+            if trailers is not None:
+                self.finished, self.listener = True, None
+                if self._withheld >= 0:
+                    self.resume_body()
+            else:
+                self.is_streaming = True
+
+    def respond(self, status: int, headers: Headers, body: bytes) -> None:
+        head = _response_headers(status, (*headers, *self.extra_headers))
+        if status != 204:
+            head = [*head, (b"content-length", b"%d" % len(body))]
+        self.send(head, b"" if self.method == "HEAD" or status == 204 else body, ())
+
+    def start(self, status: int, headers: Headers) -> None:
+        self.resume_body()
+        self.send(_response_headers(status, (*headers, *self.extra_headers)), b"", None)
+
+    def write(self, data: bytes) -> None:
+        if self.method != "HEAD":
+            self.send(None, data, None)
+
+    def end(self, trailers: Headers = ()) -> None:
+        self.send(None, b"", encode_headers(trailers))
+
+    def abort(self) -> None:
+        if not self.finished or self._connection.unsent(self._stream):
+            self.finished, self.listener = True, None
+            self._connection.reset(self._stream, ResetCode.INTERNAL_ERROR)
+
+    async def drain(self) -> None:
+        await self._connection.drain(self._stream)
+
+    def pause_body(self) -> None:
+        self._withheld = max(self._withheld, 0)
+
+    def resume_body(self) -> None:
+        if not (self._has_continued or self.started or self.received) and "expect" in self.headers:
+            self._has_continued = True
+            self._connection.send_continue(self._stream)
+        withheld, self._withheld = self._withheld, -1
+        if withheld > 0:
+            self._connection.consume(self._stream, withheld)
+
+    def on_headers(self, headers: RawHeaders, is_last: bool) -> None:
+        self.on_data(b"", is_last)  # request trailers are ignored
+
+    def on_data(self, data: bytes, is_last: bool) -> None:
+        self.received = is_last
+        if data:
+            if self.listener is not None:
+                self.listener.on_body(data)
+            self._arrived += len(data)
+            if self._withheld >= 0:
+                self._withheld += len(data)
+            else:
+                self._connection.consume(self._stream, len(data))
+        if is_last and self.listener is not None:
+            self.listener.on_body_end()
+
+    def on_closed(self, code: int) -> None:
+        if self._withheld > 0:
+            self.resume_body()
+        listener, self.listener, self.finished = self.listener, None, True
+        if listener is not None:
+            listener.on_disconnect()
+
+    def check_timeouts(self, now: float) -> None:
+        """Reset the stream if the client has stopped sending its request or reading its response."""
+        connection, limits = self._connection, self._connection.settings.limits
+        if unsent := connection.unsent(self._stream):
+            before, since = self._progress
+            self._progress = (unsent, since if 0 < before <= unsent else now)
+            # A stream may wait indefinitely, as it does natively, because keepalive detects a dead client.
+            if not self.is_streaming and now - self._progress[1] >= limits.stall_s:
+                connection.reset(self._stream, ResetCode.CANCEL)
+        elif self.finished:  # a reset would discard unsent data, so it is only sent now
+            self._reset_at = min(self._reset_at, now + _LINGER_S)
+            if now >= self._reset_at:
+                connection.reset(self._stream, ResetCode.NO_ERROR)
+        elif not (self.received or self.is_upload):
+            self._read_by = min(now + limits.stall_s, self._read_by + self._arrived / MIN_BODY_RATE)
+            self._arrived = 0
+            if now >= self._read_by:
+                fail_request(self, HttpError(408, "timed out while waiting for the request body"))
+
+
+class Http2Connection(Http2Link):
+    """The server side of an HTTP/2 connection."""
+
+    streams: dict[int, Any]
+
+    def __init__(self, settings: HttpSettings, limits: ConnectionLimits) -> None:
+        super().__init__(limits, settings.connections.buffer, is_client=False)
+        self.settings = settings
+        self.peer = ""
+        self.certificate: Mapping[str, Any] = {}
+        self._decode_headers = HeaderDecoder().decode
+        self._opened_at = self._active_at = self.loop.time()
+        self._handshake_by = self._opened_at + settings.limits.handshake_timeout_s
+        self._pinged_at = -math.inf
+        self._final_goaway_at = self._abort_at = math.inf
+        self._is_leaving = False
+
+    def set_handshake_deadline(self, deadline: float) -> None:
+        """Set the time by which the client's settings must arrive."""
+        self._handshake_by = deadline
+
+    def connection_made(self, transport: Any) -> None:
+        super().connection_made(transport)
+        self.peer = peer_name(transport)
+        self.certificate = transport.get_extra_info("peercert") or {}
+        if not self.settings.connections.add(self) or self.settings.free_connections() < 0:
+            self.abort()
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        super().connection_lost(exc)
+        self.settings.connections.discard(self)
+
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        if not self.link.is_closing():
+            self.link.pause_reading()  # otherwise a client that never reads could queue responses without limit
+
+    def resume_writing(self) -> None:
+        super().resume_writing()
+        self.read_at = self.loop.time()
+        if not self.link.is_closing():
+            self.context.copy().run(self.link.resume_reading)
+
+    def on_settings(self, max_streams: int) -> None:
+        self._handshake_by = math.inf
+
+    def on_request(self, stream: int, headers: RawHeaders, is_last: bool) -> None:
+        self.streams[stream] = exchange = Http2Exchange(self, stream, headers, self._decode_headers(headers))
+        self._active_at = self.read_at
+        try:
+            self.settings.application(exchange)
+        except Exception:
+            logger.exception("failed to handle an HTTP/2 request from %s", self.peer)
+            send_error(exchange, RpcError(Code.INTERNAL, "internal server error"))
+        if is_last:
+            exchange.on_data(b"", True)
+
+    def on_ping_ack(self, data: bytes) -> None:
+        if data == _SHUTDOWN_PING and self._final_goaway_at != math.inf:
+            self._final_goaway_at = math.inf
+            self.send_goaway(is_final=True)
+
+    def on_finished(self) -> None:
+        # Closing a socket that has unread data resets the connection, which could destroy the last responses.
+        self._abort_at = self.loop.time() + _LINGER_S
+        link: Any = self.link
+        with contextlib.suppress(OSError, AttributeError, NotImplementedError):
+            if link.can_write_eof():
+                link.write_eof()
+                return
+        link.close()
+
+    def on_lost(self) -> None:
+        for exchange in list(self.streams.values()):
+            exchange.on_closed(ResetCode.CANCEL)
+
+    def shut_down(self) -> None:
+        """Send GOAWAY twice with a round trip in between, so that requests that are on their way are still served."""
+        if not self._is_leaving:
+            self._is_leaving, self._final_goaway_at = True, self.loop.time() + _LINGER_S
+            self.send_goaway(is_final=False)
+            self.send_ping(_SHUTDOWN_PING)
+
+    def check_timeouts(self, now: float) -> None:
+        limits = self.settings.limits
+        if self.closed:
+            if now >= self._abort_at + (limits.stall_s if self.link.get_write_buffer_size() else 0.0):
+                self.abort()
+            return
+        if now >= self._final_goaway_at:
+            self.on_ping_ack(_SHUTDOWN_PING)
+        is_unanswered = self._pinged_at > self.read_at
+        if now >= self._handshake_by or (
+            is_unanswered and now - self._pinged_at >= limits.keepalive_timeout_s
+        ):
+            self.abort()
+            return
+        if limits.keepalive_s is not None and not is_unanswered and now - self.read_at >= limits.keepalive_s:
+            self._pinged_at = now
+            self.send_ping()
+        if self.streams:
+            self._active_at = now
+        is_idle = limits.idle_s is not None and now - self._active_at >= limits.idle_s
+        if is_idle or (limits.max_age_s is not None and now - self._opened_at >= limits.max_age_s):
+            self.shut_down()
+        for exchange in list(self.streams.values()):
+            exchange.check_timeouts(now)

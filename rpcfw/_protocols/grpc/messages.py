@@ -1,0 +1,158 @@
+"""Reads and writes gRPC's length-prefixed messages, with their compression."""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+import zlib
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterator
+from typing import Any, Final
+
+from rpcfw._core.runtime.clock import clock_of
+from rpcfw._protocols.http.encodings import compress
+from rpcfw.errors import Code, RpcError
+
+ENCODINGS: Final = ("identity", "gzip", "deflate")
+"""The message encodings that rpcfw can read."""
+MIN_GZIP_BYTES: Final = 1024
+
+_PREFIX: Final = struct.Struct(">BI")
+pack_prefix = _PREFIX.pack
+"""Encodes the flags and the length of a message."""
+_GZIP_OR_ZLIB: Final = 32 + zlib.MAX_WBITS
+_BATCH_BYTES: Final = 16 * 1024
+_BATCH_S: Final = 0.005
+
+
+def frame(message: bytes, use_gzip: bool = False) -> bytes:
+    """Return a message with its prefix. If `use_gzip` is true, a message of 1 KiB or more is compressed."""
+    if use_gzip and len(message) >= MIN_GZIP_BYTES:
+        message = compress(message)
+        return pack_prefix(1, len(message)) + message
+    return pack_prefix(0, len(message)) + message
+
+
+def too_large(limit: int) -> RpcError:
+    """Return the error for a message that exceeds `max_message_bytes`."""
+    return RpcError(
+        Code.RESOURCE_EXHAUSTED,
+        f"the message exceeds the limit of {limit:,} bytes; use a stream, or increase max_message_bytes",
+    )
+
+
+def decompress(data: bytes, limit: int) -> bytes:
+    """Decompress gzip or zlib data. Raises RpcError if the data is invalid or expands to more than `limit` bytes."""
+    inflater = zlib.decompressobj(_GZIP_OR_ZLIB)
+    try:
+        message = inflater.decompress(data, limit + 1)
+    except zlib.error as error:
+        raise RpcError(Code.INTERNAL, f"failed to decompress the message: {error}") from None
+    if len(message) > limit:
+        raise too_large(limit)
+    if not inflater.eof or inflater.unused_data:
+        raise RpcError(
+            Code.INTERNAL, "failed to decompress the message: it is truncated or has trailing data"
+        )
+    return message
+
+
+class MessageReader:
+    """Splits the body of a call into messages.
+
+    Attributes:
+        pending: The start of a message that has not arrived completely, including its prefix.
+    """
+
+    pending: bytes | bytearray = b""
+
+    def __init__(self, limit: int, encoding: str) -> None:
+        self._limit, self._encoding = limit, encoding
+
+    def feed(self, data: bytes | memoryview) -> Iterator[bytes]:
+        """Yield the messages that `data` completes. Raises RpcError if a message is too large or is invalid."""
+        view: bytes | memoryview = data
+        if pending := self.pending:
+            pending += data
+            if len(pending) < 5 or len(pending) < 5 + self._length(pending, 0):
+                return
+            view, self.pending = memoryview(pending), b""
+        start, size = 0, len(view)
+        while size - start >= 5:
+            flags, length = _PREFIX.unpack_from(view, start)
+            end = start + 5 + length
+            if length > self._limit:
+                raise too_large(self._limit)
+            if end > size:
+                break
+            message, start = bytes(view[start + 5 : end]), end
+            yield self._decompress(message, flags) if flags else message
+        if start < size:
+            self.pending = bytearray(view[start:])
+
+    def finish(self) -> None:
+        """Raise RpcError if the body ended in the middle of a message."""
+        if self.pending:
+            raise RpcError(Code.INTERNAL, "the stream ended in the middle of a message")
+
+    def _length(self, data: bytes | bytearray, start: int) -> int:
+        length: int = _PREFIX.unpack_from(data, start)[1]
+        if length > self._limit:
+            raise too_large(self._limit)
+        return length
+
+    def _decompress(self, message: bytes, flags: int) -> bytes:
+        if flags != 1 or self._encoding not in ENCODINGS[1:]:
+            raise RpcError(
+                Code.INTERNAL, f"invalid message flags {flags} for the encoding {self._encoding!r:.40}"
+            )
+        return decompress(message, self._limit)
+
+
+async def send_items(
+    items: AsyncIterable[Any],
+    encode: Callable[[Any], bytes],
+    write: Callable[[bytes, int], None],
+    drain: Callable[[], Awaitable[None]],
+    use_gzip: bool,
+) -> None:
+    """Send the items of a stream as messages, and then close the stream.
+
+    Items that are produced in quick succession are written together.
+
+    Args:
+        items: The stream.
+        encode: Serializes an item.
+        write: Sends a batch. It receives the data and the number of items.
+        drain: Waits until more data can be sent.
+        use_gzip: Whether to compress large messages.
+    """
+    loop = asyncio.get_running_loop()
+    clock, batch, size, due_at = clock_of(loop), list[bytes](), 0, 0.0
+    scheduled: asyncio.Handle | None = None
+
+    def flush() -> None:
+        nonlocal scheduled
+        if scheduled is not None:
+            scheduled.cancel()
+            scheduled = None
+        if batch:
+            data, count = b"".join(batch), len(batch) // 2
+            batch.clear()
+            write(data, count)
+
+    try:
+        async for item in items:
+            message = encode(item)
+            batch += (b"", frame(message, True)) if use_gzip else (pack_prefix(0, len(message)), message)
+            size += len(message) + 5
+            if size >= _BATCH_BYTES or clock() >= due_at:
+                flush()
+                await asyncio.sleep(0)  # write the data, even if the producer never suspends
+                await drain()
+                size, due_at = 0, clock() + _BATCH_S
+            elif scheduled is None:
+                scheduled = loop.call_soon(flush)
+    finally:
+        flush()
+        if (close := getattr(items, "aclose", None)) is not None:
+            await close()

@@ -1,0 +1,1 @@
+"""Serves RPC methods over gRPC, gRPC-Web and Connect."""

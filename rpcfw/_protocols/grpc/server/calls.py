@@ -1,0 +1,295 @@
+"""`GrpcCall` reads the messages of a request, passes the call to the dispatcher, and writes the response."""
+
+# pyright: reportGeneralTypeIssues=false
+# Pyright puts the base's keyword-only fields before those of GrpcCall, but msgspec puts them last.
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import re
+from collections.abc import Awaitable, Iterable, Iterator
+from typing import Any
+
+from rpcfw._core.codec import MessageError
+from rpcfw._core.metadata import Metadata
+from rpcfw._protocols.dispatcher import ServedMethod
+from rpcfw._protocols.dispatcher.result_error import no_stream_error, result_error
+from rpcfw._protocols.grpc.messages import MessageReader, decompress, send_items, too_large
+from rpcfw._protocols.grpc.server.dialects import Dialect
+from rpcfw._protocols.grpc.status import EXECUTED, status_of
+from rpcfw._protocols.http.calls import LARGE_BYTES, ExchangeContext
+from rpcfw._protocols.http.exchange import Headers
+from rpcfw._protocols.http.headers import headers_of
+from rpcfw._protocols.http.uploads import YIELD_TO_LOOP, Upload
+from rpcfw._protocols.protobuf.expansion import MessageTooLarge
+from rpcfw._protocols.protobuf.method import NO_ITEM, ProtoMethod
+from rpcfw.errors import Code, RpcError
+
+Pairs = Iterable[tuple[str, str | bytes]]
+
+
+class GrpcCall(ExchangeContext, eq=False):
+    """A call that arrived over gRPC, gRPC-Web or Connect.
+
+    Attributes:
+        method: The method to run, or None if the request is being rejected because there is none.
+        encoding: The compression of the request's messages.
+        use_gzip: Whether to compress large messages in the response.
+        body: The part of the request that has arrived before the handler started.
+    """
+
+    dialect: Dialect
+    method: ServedMethod = None  # type: ignore[assignment]  # see the docstring
+    codec: ProtoMethod = None  # type: ignore[assignment]
+    timeout_s: float | None = None
+    encoding: str = "identity"
+    use_gzip: bool = False
+    body: bytes | bytearray = b""
+    upload: Upload | None = None
+    trailers: Headers = ()
+    has_headers: bool = False
+
+    def begin(self) -> None:
+        """Start receiving the request. If it is a stream without other arguments, also start the handler."""
+        self.exchange.listener = self
+        if self.codec.descriptor.client_streaming:
+            self.exchange.is_upload = True
+            if not self.codec.has_header:
+                self._dispatch()
+        elif "expect" in self.exchange.headers:
+            self.exchange.resume_body()
+
+    # The request
+
+    def on_body(self, data: bytes) -> None:
+        """Buffer a part of the request, or pass it to the client stream."""
+        if self.upload is not None:
+            self.upload.feed(data)
+            return
+        if self.body:
+            self.body = self.body if isinstance(self.body, bytearray) else bytearray(self.body)
+            self.body += data
+        else:
+            self.body = data
+        size, limit = len(self.body), self.dispatcher.settings.max_message_bytes
+        if size < LARGE_BYTES <= limit and not self.exchange.is_upload:
+            return
+        is_plain = self.dialect.is_framed and not self.dialect.is_base64 and size >= 5
+        length = int.from_bytes(self.body[1:5], "big") if is_plain else 0
+        try:
+            if length > limit or (size > limit * 4 // 3 + 16 and not self.exchange.is_upload):
+                raise too_large(limit)
+            self._hold(size)
+        except RpcError as error:
+            self.reject(self.method, error)
+            return
+        if self.exchange.is_upload and is_plain and size >= 5 + length:
+            self._dispatch()
+
+    def on_body_end(self) -> None:
+        """Start the handler, or end the client stream."""
+        if self.upload is None:
+            self._dispatch()
+        if self.upload is not None:
+            self.upload.feed_end()
+
+    def on_disconnect(self) -> None:
+        """Cancel the handler, unless the method is one-way."""
+        self.orphaned = True
+        if self.task is False:
+            self.finish()
+        elif not self.method.spec.oneway:
+            self.dispatcher.cancel(self)
+
+    def _hold(self, size: int) -> None:
+        if size >= LARGE_BYTES and size > self.held:
+            self.dispatcher.hold(self, size - self.held)
+
+    def _dispatch(self) -> None:
+        if self.exchange.is_upload:
+            self.upload = MessageUpload(self)
+            if self.body:
+                self.upload.feed(bytes(self.body))
+        else:
+            self.request_bytes = len(self.body)
+        self.dispatcher.dispatch(
+            self, self.method.path, self._read, timeout_s=self.timeout_s, metadata=self.metadata
+        )
+
+    def _read(self, method: ServedMethod) -> tuple[Any, ...]:
+        body, self.body, dialect = self.body, b"", self.dialect
+        if self.upload is not None and not body:  # no other arguments, or the stream ended without a message
+            message = b"{}" if dialect.is_json else b""
+        elif (
+            type(body) is bytes
+            and body[:5] == (len(body) - 5).to_bytes(5, "big", signed=True)
+            and dialect.is_framed
+        ):
+            message = body[5:]  # one uncompressed message
+        else:
+            message = self._first_message(body)
+        if self.upload is None:
+            return self.decode(self.codec.decode_request, message)  # type: ignore[no-any-return]
+        arguments = self.decode(self.codec.decode_request, message) if self.codec.has_header else ()
+        return method.codec.with_stream(arguments, self.upload)
+
+    def _first_message(self, body: bytes | bytearray) -> bytes:
+        limit = self.dispatcher.settings.max_message_bytes
+        if not self.dialect.is_framed:
+            if len(body) > limit:
+                raise too_large(limit)
+            message = (
+                bytes(body) if self.encoding == "identity" or not body else decompress(bytes(body), limit)
+            )
+        else:
+            if self.dialect.is_base64:  # each part of the body has its own padding
+                body = b"".join(map(base64.b64decode, re.findall(rb"[^=]+=*", body)))
+            reader = MessageReader(limit, self.encoding)
+            messages = reader.feed(memoryview(body))
+            first = next(messages, None)
+            if first is None:
+                reader.finish()
+            # Dubbo's Python client follows the request with an empty message.
+            if first is None or (
+                self.upload is None and (next(messages, b"") or next(messages, None) is not None)
+            ):
+                raise RpcError(Code.UNIMPLEMENTED, f"{self.codec.path} requires exactly one request message")
+            message = first
+        self._hold(len(message))
+        return message
+
+    def decode(self, decode: Any, message: bytes) -> Any:
+        """Decode a request message with a function of the codec. Raises RpcError if the message is invalid."""
+        try:
+            return decode(self.codec.request_from_json(message) if self.dialect.is_json else message)
+        except MessageError as error:
+            code = Code.RESOURCE_EXHAUSTED if isinstance(error, MessageTooLarge) else Code.INVALID_ARGUMENT
+            raise RpcError(code, f"{self.method.path}: {error}") from None
+
+    # The response
+
+    def set_reply_metadata(self, metadata: Metadata) -> None:
+        """Add trailers to the response, replacing earlier ones of the same names."""
+        added = self._checked(metadata.items())
+        names = {name for name, _ in added}
+        self.trailers = self._within_limit(
+            [*(pair for pair in self.trailers if pair[0] not in names), *added]
+        )
+
+    def add_trailers(self, pairs: Pairs) -> None:
+        """Add trailers to the response. A name can be repeated."""
+        self.trailers = self._within_limit([*self.trailers, *self._checked(pairs)])
+
+    def send_headers(self, pairs: Pairs = ()) -> None:
+        """Send the response headers. Raises RpcError if they have already been sent."""
+        if self.has_headers:
+            raise RpcError(Code.INTERNAL, f"{self.method.path}: the response headers have already been sent")
+        headers = [*self._within_limit(self._checked(pairs)), *self._encoding_headers()]
+        self.has_headers = True
+        self.dialect.start(self.exchange, headers)
+
+    def _encoding_headers(self) -> Headers:
+        return ((self.dialect.encoding_header, "gzip"),) if self.use_gzip else ()
+
+    @staticmethod
+    def _checked(pairs: Pairs) -> Headers:
+        headers = [header for name, value in pairs for header in headers_of({name: value})]
+        for name, _ in headers:
+            if (name.startswith("grpc-") and name != "grpc-retry-pushback-ms") or name == "content-type":
+                raise RpcError(Code.INTERNAL, f"the reply metadata key {name!r} is reserved by gRPC")
+        return headers
+
+    def _within_limit(self, headers: Headers) -> Headers:
+        if sum(len(name) + len(value) for name, value in headers) > (
+            limit := self.dispatcher.settings.max_metadata_bytes
+        ):
+            raise RpcError(
+                Code.RESOURCE_EXHAUSTED, f"the reply metadata exceeds the limit of {limit:,} bytes"
+            )
+        return headers
+
+    def reply(self, method: ServedMethod, result: Any, /) -> Awaitable[None] | None:
+        """Send the handler's result or stream."""
+        if method.spec.kind.streams_out:
+            return self.send_stream(result)
+        try:
+            message = self.codec.encode_result(result)
+        except Exception as error:
+            raise result_error(method.codec, method.written, error, result) from None
+        if self.dialect.is_json:
+            message = self.codec.result_to_json(message)
+        if len(message) >= LARGE_BYTES:
+            ExchangeContext.finish(self)  # the handler has returned, so the request no longer counts
+            self.dispatcher.hold(self, len(message))
+        if self.observation is not None:
+            self.sent(len(message))
+        headers = self._encoding_headers() if self.use_gzip else ()
+        self.dialect.reply(self.exchange, headers, message, self.trailers, self.use_gzip)
+        return None
+
+    async def send_stream(self, items: Any) -> None:
+        """Send each item of an async iterator as a message, and end the response."""
+        method, codec, exchange = self.method, self.codec, self.exchange
+        if not hasattr(items, "__aiter__"):
+            raise no_stream_error(method.codec, method.written, items)
+
+        def encode(item: Any) -> bytes:
+            try:
+                message = codec.encode_result(item)
+            except Exception as error:
+                raise result_error(method.codec, method.written, error) from None
+            return codec.result_to_json(message) if is_json else message
+
+        def write(data: bytes, count: int) -> None:
+            if not self.has_headers:
+                self.send_headers()
+            self.dialect.write(exchange, data)
+            self.sent(len(data), count)
+
+        async def drain() -> None:
+            if self.cancelled:  # the handler has suppressed its cancellation
+                raise asyncio.CancelledError
+            await exchange.drain()
+
+        is_json = self.dialect.is_json
+        await send_items(items, encode, write, drain, self.use_gzip)
+        self.dialect.end(exchange, None, self.trailers)
+
+    def fail(self, method: ServedMethod | None, error: Exception, /, *, refused: bool) -> None:
+        """End the response with an error status."""
+        trailers = [*self.trailers, (EXECUTED, "false")] if refused else self.trailers
+        self.dialect.end(self.exchange, status_of(error, method, self.codec), trailers)
+
+    def finish(self) -> None:
+        """Release the request, and respond if the call was cancelled before its handler started."""
+        if self.held:
+            ExchangeContext.finish(self)
+        if self.cancelled and self.exchange.listener is self:
+            self.fail_unstarted(self.method)
+        self.body = b""
+        if self.upload is not None:
+            self.upload.discard()
+            self.upload = self.exchange.listener = None
+
+
+class MessageUpload(Upload):
+    """An async iterator over the items in the messages of a client stream."""
+
+    def __init__(self, call: GrpcCall) -> None:
+        super().__init__(call.exchange, call, call.dispatcher, False)
+        self._call = call
+        self._reader = MessageReader(call.dispatcher.settings.max_message_bytes, call.encoding)
+
+    def _split(self, data: bytes, *, final: bool) -> Iterator[Any]:
+        call = self._call
+        for message in self._reader.feed(data):
+            item = call.decode(call.codec.decode_item, message)
+            if item is NO_ITEM:
+                yield YIELD_TO_LOOP
+            else:
+                self._record(len(message))
+                yield item
+        call._hold(len(self._reader.pending))
+        if final:
+            self._reader.finish()

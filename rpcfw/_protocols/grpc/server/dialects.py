@@ -1,0 +1,172 @@
+"""The differences between gRPC, gRPC-Web and Connect: content types, timeouts, and how a response ends."""
+
+from __future__ import annotations
+
+import base64
+import functools
+import json
+from collections.abc import Mapping
+from typing import Any, Final
+
+from rpcfw._core.call import MAX_TIMEOUT_S
+from rpcfw._protocols.grpc.http2.server import encode_headers
+from rpcfw._protocols.grpc.messages import ENCODINGS, MIN_GZIP_BYTES, frame, pack_prefix
+from rpcfw._protocols.grpc.status import Status, encode_base64
+from rpcfw._protocols.http.encodings import JSON, compress, parse_content_type
+from rpcfw._protocols.http.errors import JSON_HEADERS, STATUS_OF
+from rpcfw._protocols.http.exchange import Exchange, Headers
+from rpcfw.errors import Code, RpcError
+
+_UNITS: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
+_OK: Final = (("grpc-status", "0"),)
+_ENCODED_OK: Final = encode_headers(_OK)
+_WEB_TRAILERS: Final = 0x80
+_CONNECT_END: Final = 0x02
+
+
+class Dialect:
+    """gRPC over HTTP/2. The subclasses describe how gRPC-Web and Connect differ from it.
+
+    Attributes:
+        is_json: Whether messages use protobuf's JSON format.
+        is_framed: Whether each message has a length prefix.
+        is_base64: Whether the request and response bodies are encoded as base64.
+        is_for_browsers: Whether a web page can send such requests.
+    """
+
+    encoding_header = "grpc-encoding"
+    accept_header = "grpc-accept-encoding"
+    timeout_header = "grpc-timeout"
+    is_framed, is_base64, is_for_browsers = True, False, False
+
+    def __init__(self, content_type: str) -> None:
+        self.is_json = content_type.endswith("json")
+        self.headers = (("content-type", content_type), (self.accept_header, ",".join(ENCODINGS)))
+        self._head = [(b":status", b"200"), *encode_headers(self.headers)]
+
+    def timeout_s(self, headers: Mapping[str, str]) -> float:
+        """Return the timeout in a request's `timeout_header`. Raises RpcError if it is invalid."""
+        text = headers[self.timeout_header]
+        digits, unit = (text[:-1], text[-1:]) if self.timeout_header == "grpc-timeout" else (text, "m")
+        if not (digits.isascii() and digits.isdigit() and len(digits) <= 20 and unit in _UNITS):
+            raise RpcError(Code.INTERNAL, f"invalid {self.timeout_header} header: {text!r:.40}")
+        return min(int(digits) * _UNITS[unit], 1000 * MAX_TIMEOUT_S)
+
+    def start(self, exchange: Exchange, headers: Headers) -> None:
+        """Send the response headers."""
+        stream: Any = exchange
+        stream.send([*self._head, *encode_headers(headers)], b"", None)
+
+    def write(self, exchange: Exchange, data: bytes) -> None:
+        """Send messages that already have their length prefixes."""
+        exchange.write(base64.b64encode(data) if self.is_base64 else data)
+
+    def reply(
+        self, exchange: Exchange, headers: Headers, message: bytes, trailers: Headers, use_gzip: bool
+    ) -> None:
+        """Send the only message of a successful call, and end the response."""
+        if headers or trailers or exchange.started or self.is_for_browsers:
+            if not exchange.started:
+                self.start(exchange, headers)
+            self.write(exchange, frame(message, use_gzip))
+            self.end(exchange, None, trailers)
+        else:
+            stream: Any = exchange
+            stream.send(self._head, pack_prefix(0, len(message)) + message, _ENCODED_OK)
+
+    def end(self, exchange: Exchange, status: Status | None, trailers: Headers) -> None:
+        """End the response. `status` is None if the call succeeded."""
+        stream: Any = exchange
+        encoded = encode_headers([*(_OK if status is None else status.trailers()), *trailers])
+        if exchange.started:
+            stream.send(None, b"", encoded)
+        else:  # clients retry a call only if its response has no separate headers
+            stream.send([*self._head, *encoded], b"", ())
+
+
+class Web(Dialect):
+    """gRPC-Web, which sends the trailers as the last message."""
+
+    is_for_browsers = True
+
+    def __init__(self, content_type: str) -> None:
+        super().__init__(content_type)
+        self.is_base64 = "-text" in content_type
+
+    def start(self, exchange: Exchange, headers: Headers) -> None:
+        exchange.start(200, [*self.headers, ("x-accel-buffering", "no"), *headers])
+
+    def end(self, exchange: Exchange, status: Status | None, trailers: Headers) -> None:
+        if not exchange.started:
+            self.start(exchange, ())
+        self.write(exchange, self._last_message(status, trailers))
+        exchange.end()
+
+    def _last_message(self, status: Status | None, trailers: Headers) -> bytes:
+        every = (*(_OK if status is None else status.trailers()), *trailers)
+        data = "".join(f"{name}: {value}\r\n" for name, value in every).encode()
+        return pack_prefix(_WEB_TRAILERS, len(data)) + data
+
+
+class ConnectStream(Web):
+    """Connect for streaming methods, which sends the outcome as JSON in the last message."""
+
+    encoding_header = "connect-content-encoding"
+    accept_header = "connect-accept-encoding"
+    timeout_header = "connect-timeout-ms"
+
+    def _last_message(self, status: Status | None, trailers: Headers) -> bytes:
+        outcome: dict[str, Any] = {} if status is None else {"error": _connect_error(status)}
+        for name, value in trailers:
+            outcome.setdefault("metadata", {}).setdefault(name, []).append(value)
+        data = json.dumps(outcome).encode()
+        return pack_prefix(_CONNECT_END, len(data)) + data
+
+
+class ConnectUnary(Dialect):
+    """Connect for unary methods, where the body is the message and errors have an HTTP status."""
+
+    encoding_header = "content-encoding"
+    accept_header = "accept-encoding"
+    timeout_header = "connect-timeout-ms"
+    is_framed, is_for_browsers = False, True
+
+    def start(self, exchange: Exchange, headers: Headers) -> None:
+        exchange.extra_headers = [
+            *exchange.extra_headers,
+            *(h for h in headers if h[0] != self.encoding_header),
+        ]
+
+    def reply(
+        self, exchange: Exchange, headers: Headers, message: bytes, trailers: Headers, use_gzip: bool
+    ) -> None:
+        own = [*self.headers, *((f"trailer-{name}", value) for name, value in trailers)]
+        if use_gzip and len(message) >= MIN_GZIP_BYTES:
+            message, own = compress(message), [*own, (self.encoding_header, "gzip")]
+        exchange.respond(200, own, message)
+
+    def end(self, exchange: Exchange, status: Status | None, trailers: Headers) -> None:
+        assert status is not None
+        headers = [*JSON_HEADERS, *((f"trailer-{name}", value) for name, value in trailers)]
+        exchange.respond(STATUS_OF[status.code], headers, json.dumps(_connect_error(status)).encode())
+
+
+def _connect_error(status: Status) -> dict[str, Any]:
+    details = [{"type": name, "value": encode_base64(data)} for name, data in status.details]
+    code = "canceled" if status.code is Code.CANCELLED else status.code.name.lower()
+    return {"code": code, "message": status.message, "details": details}
+
+
+@functools.lru_cache(maxsize=64)
+def dialect_of(header: str) -> Dialect | None:
+    """Return the dialect for a Content-Type header, or None if it belongs to none of them."""
+    kind, _, codec = header.partition(";")[0].strip().lower().partition("+")
+    suffix = "+json" if codec == "json" else "+proto" if codec == "proto" else ""  # Dubbo sends "+data"
+    if kind == "application/grpc":
+        return Dialect(kind + suffix)
+    if kind in ("application/grpc-web", "application/grpc-web-text"):
+        return Web(kind + (suffix or "+proto"))
+    if kind == "application/connect" and suffix:
+        return ConnectStream(kind + suffix)
+    media_type = parse_content_type(header)[0]
+    return ConnectUnary(media_type) if media_type in (JSON, "application/proto") else None

@@ -1,0 +1,163 @@
+"""`Grpc`, the server protocol that serves RPC methods over gRPC, gRPC-Web and Connect."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._protocols.dispatcher import ServedMethod
+from rpcfw._protocols.dispatcher.host import Host, ProtocolDetector
+from rpcfw._protocols.grpc.http2.server import Http2Connection, Http2Exchange
+from rpcfw._protocols.grpc.messages import ENCODINGS
+from rpcfw._protocols.grpc.server.calls import GrpcCall
+from rpcfw._protocols.grpc.server.dialects import Dialect, dialect_of
+from rpcfw._protocols.grpc.server.standard import Route, standard_routes
+from rpcfw._protocols.http.browsers import BrowserPolicy
+from rpcfw._protocols.http.errors import HttpError, send_error
+from rpcfw._protocols.http.exchange import Exchange
+from rpcfw._protocols.http.headers import metadata_of
+from rpcfw._protocols.http.listening import HttpProtocol
+from rpcfw._protocols.http.protocol import Http
+from rpcfw._protocols.protobuf.method import proto_method
+from rpcfw.errors import Code, RpcError
+
+
+class Grpc(HttpProtocol):
+    """A server protocol that serves every method over gRPC, and over gRPC-Web and Connect for browsers.
+
+    The server's middleware, limits, observers and graceful shutdown apply to gRPC calls too. If the server also has
+    `rpcfw.http.Http` on the same port, its routes are available over HTTP/2 as well.
+
+    Args:
+        listen: A separate address for gRPC, such as ``"127.0.0.1:50051"`` or any endpoint URL. By default, gRPC shares
+            the server's own ports and TLS settings.
+        cors_origins: The origins that may call the server from a browser. Defaults to those of `Http`.
+        allowed_hosts: The names to accept in the Host header of gRPC-Web and Connect requests. See `Http`.
+        gzip: Whether to compress messages of 1 KiB or more for all clients that accept gzip. By default, a response is
+            compressed only if its request was.
+        reflection: Whether to provide gRPC server reflection.
+
+    Raises:
+        InterfaceError: A method uses a type that protobuf cannot carry. Raised when the server is created.
+
+    Example:
+        ```python
+        server = rpcfw.serve(Greeter(), listen="tcp://127.0.0.1:7000", protocols=[rpcfw.grpc.Grpc()])
+        ```
+    """
+
+    alpn = ("h2", "http/1.1")
+    schemes = ("grpc", "grpcs")
+
+    def __init__(
+        self,
+        listen: str | Endpoint | None = None,
+        *,
+        cors_origins: Sequence[str] = (),
+        allowed_hosts: Sequence[str] = (),
+        gzip: bool = False,
+        reflection: bool = True,
+    ) -> None:
+        super().__init__(listen)
+        self._policy = BrowserPolicy(cors_origins, allowed_hosts)
+        self._has_own_policy = bool(cors_origins or allowed_hosts)
+        self._gzip, self.has_reflection = gzip, reflection
+        self._routes: dict[str, Route] = {}
+
+    def attach(self, host: Host) -> None:
+        """Build the protobuf codecs of a server's methods. Raises InterfaceError if a type is not supported."""
+        super().attach(host)
+        services = {spec.name for spec in host.specs}
+        methods = [method for method in host.dispatcher.methods.values() if method.spec.service in services]
+        codecs = [proto_method(method.spec) for method in methods]
+        self._routes = standard_routes(host, codecs, reflection=self.has_reflection)
+        self._routes |= {
+            codec.path: (method, codec, GrpcCall) for method, codec in zip(methods, codecs, strict=True)
+        }
+
+    def accept(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol | None:
+        """Return an HTTP/2 or HTTP/1.1 connection if gRPC shares the server's ports and `first` starts a request."""
+        return self._connection(first, endpoint) if self.listen is None and first[:3].isalpha() else None
+
+    def accept_own(self, endpoint: Endpoint) -> asyncio.BufferedProtocol:
+        """Return the asyncio protocol for a new connection to the protocol's own endpoint."""
+        return ProtocolDetector(self._host, lambda first: self._connection(first, endpoint))
+
+    def _connection(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol:
+        if first.startswith(b"PRI "):
+            return Http2Connection(self.settings(endpoint), self._host.dispatcher.settings)
+        return self.http1(endpoint)
+
+    def handle(self, exchange: Exchange) -> None:
+        """Start the call for a request, pass the request to `Http`, or reject it."""
+        headers = exchange.headers
+        dialect, route = dialect_of(headers.get("content-type", "")), self._routes.get(exchange.path)
+        if dialect is not None and not dialect.is_for_browsers and isinstance(exchange, Http2Exchange):
+            self._call(exchange, dialect, route)
+            return
+        http = self._http()
+        is_json = dialect is not None and dialect.is_json and not dialect.is_framed
+        is_connect = "connect-protocol-version" in headers or (
+            route is not None and exchange.path[1:] != route[0].path
+        )
+        if http is not None and is_json and not is_connect:
+            dialect = None
+        policy = self._policy if self._has_own_policy or http is None else http.policy
+        if (
+            http is not None
+            and dialect is None
+            and not (exchange.method == "OPTIONS" and route and self._has_own_policy)
+        ):
+            http.handle(exchange)
+        elif not policy.allows(exchange):
+            return
+        elif dialect is None or not dialect.is_for_browsers:
+            fix = "use gRPC over HTTP/2, gRPC-Web or Connect, or enable plain HTTP with --http or rpcfw.http.Http()"
+            send_error(exchange, HttpError(415, f"unsupported request; {fix}"))
+        else:
+            self._call(exchange, dialect, route)
+
+    def _http(self) -> Http | None:
+        """Return the HTTP protocol if it is served on the same ports."""
+        others = self._host.protocols if self.listen is None else ()
+        return next((other for other in others if isinstance(other, Http) and other.listen is None), None)
+
+    def _call(self, exchange: Exchange, dialect: Dialect, route: Route | None) -> None:
+        headers, dispatcher, metadata = exchange.headers, self._host.dispatcher, b""
+        try:
+            metadata = metadata_of(headers, dispatcher.settings.max_metadata_bytes)
+            if route is None or exchange.method != "POST":
+                raise RpcError(Code.UNIMPLEMENTED, f"unknown method {exchange.path!r:.200}")
+            method, codec, call_class = route
+            timeout_s = (
+                dialect.timeout_s(headers) if dialect.timeout_header in headers else method.spec.timeout_s
+            )
+            if timeout_s == 0:
+                raise RpcError(
+                    Code.DEADLINE_EXCEEDED, f"{method.path}: the deadline expired before the call arrived"
+                )
+            call = call_class(exchange, dispatcher, metadata, dialect, method, codec, timeout_s)
+            if self._gzip or dialect.is_for_browsers or dialect.encoding_header in headers:
+                self._negotiate(call)
+        except RpcError as error:
+            asked: ServedMethod | str = exchange.path[:200] if route is None else route[0]
+            GrpcCall(exchange, dispatcher, metadata, dialect).reject(asked, error)
+        else:
+            call.begin()
+
+    def _negotiate(self, call: GrpcCall) -> None:
+        """Select the compression of a call, and check that its dialect supports the method. Raises RpcError."""
+        dialect, headers, descriptor = call.dialect, call.exchange.headers, call.codec.descriptor
+        call.encoding = headers.get(dialect.encoding_header, "identity").lower()
+        if call.encoding not in ENCODINGS:
+            raise RpcError(Code.UNIMPLEMENTED, f"unsupported compression {call.encoding!r:.40}; use gzip")
+        call.use_gzip = call.encoding == "gzip" or (
+            self._gzip and "gzip" in headers.get(dialect.accept_header, "")
+        )
+        if (descriptor.client_streaming or descriptor.server_streaming) and not dialect.is_framed:
+            raise RpcError(
+                Code.UNIMPLEMENTED, "this method is a stream; use Content-Type: application/connect+json"
+            )
+        if descriptor.client_streaming and dialect.is_base64:
+            raise RpcError(Code.UNIMPLEMENTED, "gRPC-Web does not support client streams in its text format")

@@ -1,0 +1,156 @@
+"""Converts errors to and from gRPC statuses, including the details of google.rpc.Status."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+import math
+import string
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
+from urllib.parse import quote, unquote
+
+from google.protobuf import any_pb2
+from google.protobuf.message import DecodeError, Message
+from google.rpc import error_details_pb2, status_pb2
+
+from rpcfw._core.codec import MessageError
+from rpcfw._protocols.dispatcher import ServedMethod
+from rpcfw._protocols.dispatcher.outcomes import unreadable_exception, unsendable
+from rpcfw._protocols.protobuf.method import ProtoMethod
+from rpcfw.errors import REDIRECT_TO, Code, Origin, RpcError, error_info
+
+DETAILS: Final = "grpc_details"
+"""The key in `RpcError.details` for protobuf messages, which are stored as pairs of a type name and bytes."""
+EXECUTED: Final = "rpcfw-executed"
+
+_TYPE_PREFIX: Final = "type.googleapis.com/"
+_DOMAIN: Final = "rpcfw"
+_UNESCAPED: Final = string.punctuation.replace("%", "") + " "
+_MAX_MESSAGE_BYTES: Final = 2048
+"""gRPC clients reject more than 8 KiB of trailers by default, and the message is sent twice."""
+
+
+class Status(NamedTuple):
+    """The outcome of a failed call.
+
+    Attributes:
+        details: Protobuf messages, each as its full type name and its serialized form.
+    """
+
+    code: Code
+    message: str
+    details: Sequence[tuple[str, bytes]] = ()
+
+    def trailers(self) -> list[tuple[str, str]]:
+        """Return the gRPC trailers for this status."""
+        message = self.message.encode(errors="backslashreplace")[:_MAX_MESSAGE_BYTES].decode(errors="ignore")
+        while len(quoted := quote(message, _UNESCAPED)) > _MAX_MESSAGE_BYTES:
+            message = message[: len(message) // 2]
+        if quoted[:1] == " " or quoted[-1:] == " ":  # not allowed at the ends of a header
+            quoted = quoted.replace(" ", "%20")
+        trailers = [("grpc-status", str(self.code.value)), ("grpc-message", quoted)]
+        if self.details:
+            status = status_pb2.Status(code=self.code, message=message, details=map(_as_any, self.details))
+            trailers.append(("grpc-status-details-bin", encode_base64(status.SerializeToString())))
+        return trailers
+
+
+def encode_base64(data: bytes) -> str:
+    """Encode bytes as base64 without padding."""
+    return base64.b64encode(data).decode().rstrip("=")
+
+
+def status_of(error: Exception, method: ServedMethod | None, codec: ProtoMethod | None) -> Status:
+    """Return the status for an `RpcError`, or for an error that the method declares."""
+    if not isinstance(error, RpcError):
+        assert method is not None
+        assert codec is not None
+        info, name = error_info(type(error)), type(error).__name__
+        try:
+            reason = error_details_pb2.ErrorInfo(reason=info.reason, domain=method.spec.service)
+            return Status(info.code, f"{name}: {error}", [codec.encode_error(error), _packed(reason)])
+        except MessageError as problem:
+            error = unsendable(method.codec, error, problem)
+        except Exception as problem:
+            error = unreadable_exception(method.codec, error, problem)
+    plain = {name: value for name, value in error.details.items() if name not in (DETAILS, REDIRECT_TO)}
+    if error.remote_traceback:
+        plain["traceback"] = error.remote_traceback[-_MAX_MESSAGE_BYTES:]
+    try:
+        details = [(str(name), bytes(data)) for name, data in error.details.get(DETAILS, ())]
+        if isinstance(wait_s := plain.get("retry_after_s"), int | float) and 0 <= wait_s < math.inf:
+            retry = error_details_pb2.RetryInfo()
+            retry.retry_delay.FromNanoseconds(int(wait_s * 1e9))
+            details.append(_packed(retry))
+        if plain:
+            values = {name: json.dumps(value) for name, value in plain.items()}
+            details.append(
+                _packed(error_details_pb2.ErrorInfo(reason=error.code.name, domain=_DOMAIN, metadata=values))
+            )
+    except (TypeError, ValueError, RecursionError):
+        return Status(error.code, f"{error.message} (the details cannot be serialized)")
+    return Status(error.code, str(error.message), details)
+
+
+def error_from(trailers: Mapping[str, str], codec: ProtoMethod) -> Exception:
+    """Return the declared error or the `RpcError` for the trailers of a failed call."""
+    try:
+        code = Code(int(trailers["grpc-status"]))
+    except ValueError:
+        code = Code.UNKNOWN
+    executed = False if trailers.get(EXECUTED) == "false" else None if code is Code.UNAVAILABLE else True
+    error = RpcError(code, unquote(trailers.get("grpc-message", "")), origin=Origin.REMOTE, executed=executed)
+    with contextlib.suppress(
+        ValueError, DecodeError, RecursionError
+    ):  # invalid details must not hide the status
+        packed = base64.b64decode(trailers.get("grpc-status-details-bin", "") + "==")
+        for detail in status_pb2.Status.FromString(packed).details:
+            name = detail.type_url.rpartition("/")[2]
+            try:
+                if (declared := codec.decode_error(name, detail.value)) is not None:
+                    return declared
+            except MessageError as problem:
+                message = f"{codec.path}: failed to decode the declared error {name}: {problem}"
+                return RpcError(Code.INTERNAL, message, origin=Origin.CONNECTION, executed=True)
+            _add_detail(error.details, name, detail.value)
+    return error
+
+
+def _add_detail(details: dict[str, Any], name: str, data: bytes) -> None:
+    if (
+        name == "google.rpc.ErrorInfo"
+        and (info := error_details_pb2.ErrorInfo.FromString(data)).domain == _DOMAIN
+    ):
+        details.update({key: json.loads(value) for key, value in info.metadata.items() if key != DETAILS})
+        return
+    if name == "google.rpc.RetryInfo":
+        details["retry_after_s"] = (
+            error_details_pb2.RetryInfo.FromString(data).retry_delay.ToNanoseconds() / 1e9
+        )
+    details.setdefault(DETAILS, []).append([name, data])
+
+
+def error_with_details(code: Code, message: str, *details: Message) -> RpcError:
+    """Create an `RpcError` that sends protobuf messages to gRPC callers as its status details.
+
+    Example:
+        ```python
+        raise rpcfw.grpc.error_with_details(rpcfw.Code.NOT_FOUND, "no such order", ResourceInfo(resource_name="7"))
+        ```
+    """
+    return RpcError(code, message, {DETAILS: [list(_packed(detail)) for detail in details]})
+
+
+def details_of(error: RpcError) -> list[any_pb2.Any]:
+    """Return the status details that a gRPC server sent with an error. Use `Unpack` to read each one."""
+    return [_as_any(detail) for detail in error.details.get(DETAILS, ())]
+
+
+def _packed(message: Message) -> tuple[str, bytes]:
+    return message.DESCRIPTOR.full_name, message.SerializeToString(deterministic=True)
+
+
+def _as_any(detail: Sequence[Any]) -> any_pb2.Any:
+    return any_pb2.Any(type_url=_TYPE_PREFIX + detail[0], value=detail[1])
