@@ -379,7 +379,9 @@ async def test_the_errors_of_observed_calls_are_freed_at_once(
 
 
 async def test_only_observers_are_taken() -> None:
-    with pytest.raises(TypeError, match=r"observers\[0\]=<class Diary> is a class: write Diary\(\)"):
+    with pytest.raises(
+        TypeError, match=r"observers\[0\]=<class Diary> is a class, not an instance; use Diary\(\)"
+    ):
         rpcfw.serve(Shopkeeper(), observers=[Diary])  # type: ignore[list-item]  # the mistake
     with pytest.raises(TypeError, match=r"observers=.* is not a list"):
         rpcfw.connect("tcp://127.0.0.1:1", observers=Diary())  # type: ignore[arg-type]  # the mistake

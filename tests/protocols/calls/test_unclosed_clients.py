@@ -37,7 +37,7 @@ def test_a_client_that_is_dropped_warns_and_lets_go_of_its_connections(
         clients = [rpcfw.connect(server.endpoint, transports=place.transports, cluster=cluster)]
         assert await clients[0].stub(Slow).quick() == 7
         assert server.connections == 1
-        with pytest.warns(ResourceWarning, match=r"unclosed <Client of mem://0>: use it as `async with`"):
+        with pytest.warns(ResourceWarning, match=r"unclosed <Client of mem://0>: use an `async with` block"):
             clients.clear()
         await asyncio.sleep(5)
         assert server.connections == 0

@@ -70,7 +70,7 @@ class Listed(Numbers):
 async def test_a_list_in_place_of_a_stream_is_refused_with_the_fix(caplog):
     async with rpcfw.serve(Listed()) as server, rpcfw.connect(server.endpoint) as client:
         with pytest.raises(
-            rpcfw.RpcError, match="must be an async iterator, not list; write `async def`"
+            rpcfw.RpcError, match="must be an async iterator, not list; use `async def`"
         ) as caught:
             await anext(client.stub(Numbers).count())
     assert caught.value.code is rpcfw.Code.INTERNAL

@@ -145,7 +145,7 @@ async def test_a_greeting_that_cannot_be_read_is_told_why() -> None:
 @pytest.mark.parametrize(
     ("said", "code", "reason"),
     [
-        (request(GET, 1, b"\xc1"), Code.INVALID_ARGUMENT, "the bytes are not a valid message"),
+        (request(GET, 1, b"\xc1"), Code.INVALID_ARGUMENT, "failed to decode the message"),
         (request(GET, 1, b"\x80"), Code.INVALID_ARGUMENT, "order_id"),
         (
             request(GET, 1, msgpack.packb({"order_id": None})),
@@ -533,7 +533,7 @@ async def test_an_error_that_is_a_bomb_is_refused_without_its_memory() -> None:
     host.say(frame(REPLY, END | ERROR, 0, 1, 0, bomb))
     error = await outcome(call)
     assert error.code is Code.INTERNAL
-    assert "holds more than 10,000 lists and maps" in error.message
+    assert "exceeds the limit of 10,000 lists and maps" in error.message
 
 
 async def test_a_reset_from_the_server_ends_the_call_with_its_code_and_reason() -> None:
