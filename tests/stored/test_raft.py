@@ -56,5 +56,7 @@ async def test_a_journal_of_format_1_opens(tmp_path: Path) -> None:
 
 def test_sessions_of_a_newer_format_are_refused() -> None:
     state = Sessions(Letters()).save()
-    with pytest.raises(ValueError, match="sessions of format 2 were written by a newer version of rpcfw"):
+    with pytest.raises(
+        ValueError, match="unsupported session format 2: the data was written by a newer version of rpcfw"
+    ):
         Sessions(Letters()).load(state[:1] + b"\2" + state[2:])

@@ -200,7 +200,7 @@ async def test_nobody_is_answered_after_the_disk_has_failed():
 def test_a_server_says_what_is_wrong_with_its_arguments(monkeypatch, tmp_path):
     monkeypatch.setattr(sys, "argv", ["server", "n1", str(tmp_path / "n1"), "n1=127.0.0.1:7000"])
     with pytest.raises(
-        SystemExit, match=r"n1: '127.0.0.1:7000' is not an endpoint: start it with one of tcp://"
+        SystemExit, match=r"n1: invalid endpoint '127.0.0.1:7000': the URL must start with one of tcp://"
     ):
         main()
     assert not (tmp_path / "n1").exists()

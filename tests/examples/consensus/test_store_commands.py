@@ -60,7 +60,7 @@ async def test_the_commands_do_what_they_say(address, capfd, monkeypatch):
         (["get", "tea", "--servers", "here"], "'here' is neither an endpoint nor a registry"),
         (
             ["get", "tea", "--servers", "tcp://127.0.0.1:1", "--timeout", "0.1"],
-            "no server of store.Store can be reached",
+            "no server is reachable for store.Store",
         ),
     ],
 )
@@ -76,7 +76,7 @@ def test_a_command_says_in_a_line_what_is_wrong(words, message, capsys, monkeypa
     [
         ("n4 log n1=tcp://h:1 n2=tcp://h:2", "'n4' is not one of the servers n1, n2"),
         ("tcp://h:3 log tcp://h:1 tcp://h:2", "'tcp://h:3' is not one of the servers tcp://h:1, tcp://h:2"),
-        ("n1 log n1=h:1", "'h:1' is not an endpoint: start it with one of tcp://"),
+        ("n1 log n1=h:1", "invalid endpoint 'h:1': the URL must start with one of tcp://"),
         ("n1 log n1=tcp://h:1,h:2", "for several addresses, use static://HOST:PORT,HOST:PORT"),
         ("n1 log n1=tcp://h:0", "'tcp://h:0' needs a fixed port"),
         (
