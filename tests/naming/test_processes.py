@@ -178,9 +178,9 @@ async def test_a_signal_ends_the_command_although_somebody_watches(number: signa
 @pytest.mark.parametrize(
     ("arguments", "why"),
     [
-        (("--listen", "http://127.0.0.1:7400"), "is not an endpoint"),
+        (("--listen", "http://127.0.0.1:7400"), "invalid endpoint"),
         (("--lease", "0"), "'--lease': '0'"),
-        (("--peers", "127.0.0.1:7400"), "--peers needs --data FOLDER"),
+        (("--peers", "127.0.0.1:7400"), "--peers requires --data FOLDER"),
         (("--data", "x"), "--data requires --peers"),
     ],
 )

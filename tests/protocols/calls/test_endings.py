@@ -159,7 +159,7 @@ async def test_a_client_used_after_a_fork_says_so() -> None:
     first, second = output.splitlines()
     assert first == "0"
     assert second.startswith(
-        "FAILED_PRECONDITION: this client belongs to another event loop, or was created before"
+        "FAILED_PRECONDITION: this client is bound to another event loop, or was created before"
     )
 
 
