@@ -154,8 +154,8 @@ class BlockingClient:
     def close(self) -> None:
         """Close all connections and stop the background thread.
 
-        Calls in progress fail with UNAVAILABLE. It is safe to call this method more than once. A thread that is blocked
-        reading a call's iterable argument is not stopped, and runs until the process exits.
+        Calls in progress fail with UNAVAILABLE. It is safe to call this method more than once. If a thread is blocked
+        while reading from an iterable that was passed to a call, that thread keeps running until the process exits.
         """
         if self._pid not in (None, os.getpid()):
             return  # the client belongs to the parent process
@@ -275,7 +275,11 @@ class BlockingStub:
 def _with_stream(
     method: MethodSpec, arguments: tuple[Any, ...], *, in_thread: bool = False
 ) -> tuple[tuple[Any, ...], Feed | None]:
-    """Convert a sync stream argument to an async iterator. Return the arguments and the `Feed`, if one is needed."""
+    """Convert a synchronous stream argument to an async iterator.
+
+    Returns the new arguments and the `Feed` that supplies the items. The `Feed` is None if no argument had to be
+    converted.
+    """
     for index, parameter in enumerate(method.parameters):
         if parameter.is_stream and not hasattr(arguments[index], "__aiter__"):
             feed = Feed(arguments[index], in_thread=in_thread)

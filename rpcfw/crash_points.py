@@ -17,9 +17,9 @@ HOST: ContextVar[Any] = ContextVar("rpcfw_sim_host", default=None)
 def crash_point(name: str) -> None:
     """Mark a point where a simulation can crash the host, such as ``crash_point("after vote")``.
 
-    Place it between two steps to test recovery from a crash between them. If the test selects this point with
-    `Host.crash_at` or a fault schedule, the host crashes here as in a power failure. Outside a simulation, this
-    function does nothing.
+    Call this function between two steps to test how your code recovers if only the first step completes. If the test
+    selects this point with `Host.crash_at` or a fault schedule, the host crashes here as in a power failure. Outside a
+    simulation, this function does nothing.
     """
     host = HOST.get()
     if host is not None:

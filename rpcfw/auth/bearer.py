@@ -152,9 +152,9 @@ class BearerToken:
             self._source.begin()
 
     async def _replace(self, call: Call, refused: str) -> bool:
-        """Try to get a new bearer token after the server rejected one.
+        """Try to replace a bearer token that the server rejected.
 
-        Return whether a different token is available.
+        Returns True if a new token is available.
         """
         now = asyncio.get_running_loop().time()
         if self._value == refused and now - self._replaced_at >= _REPLACE_INTERVAL_S:
@@ -169,7 +169,7 @@ class BearerToken:
         return self._value != refused
 
     def _stream_ended(self, sent: str, error: BaseException | None) -> None:
-        """If a stream failed because its token was rejected, make the next call fetch a new token."""
+        """Handle the end of a streaming call. If the server rejected the token, the next call fetches a new one."""
         if not _is_refused(error):
             return
         now = asyncio.get_running_loop().time()
@@ -223,7 +223,7 @@ def _parse_token_file(data: bytes) -> str:
 
 
 def _lifetime_s(token: Token, now: float) -> float:
-    """Return how many seconds to use a newly fetched token. Raises ValueError if its lifetime is invalid."""
+    """Return the lifetime of a new token in seconds. Raises ValueError if `expires_in_s` is invalid."""
     try:
         lifetime_s = float(token.expires_in_s)  # some issuers send `expires_in` as a string
     except (TypeError, ValueError):

@@ -21,7 +21,10 @@ _SALT: Final = secrets.token_bytes(32)
 
 
 class Credentials(NamedTuple):
-    """The unverified bearer token in a call's metadata, and the user on whose behalf the call is made, if any."""
+    """The credentials sent with a call, before they are verified.
+
+    They consist of a bearer token and, optionally, the user on whose behalf the call is made.
+    """
 
     token: str | None = None
     on_behalf_of: str | bytes | None = None
@@ -57,7 +60,10 @@ def credentials_of(call: Call) -> Credentials:
 
 
 def unverified_claims(token: str) -> Mapping[str, Any]:
-    """Return the claims of a JSON Web Token without checking its signature. Other kinds of token yield no claims."""
+    """Return the claims of a JSON Web Token without verifying its signature.
+
+    Returns an empty dict if the token is not a JSON Web Token.
+    """
     try:
         _, payload, _ = token.split(".")
         claims = json.loads(base64.urlsafe_b64decode(payload + "=" * (-len(payload) % 4)))
@@ -72,12 +78,12 @@ def is_date(value: Any) -> TypeGuard[float]:
 
 
 def token_hash(token: str) -> bytes:
-    """Return the token's SHA-256 digest, rehashed with a per-process key to prevent timing attacks on lookups."""
+    """Return a keyed hash of the token, which can be used for lookups without risking a timing attack."""
     return _hash(token) if len(token) <= _MAX_CACHED else _hash.__wrapped__(token)
 
 
 def keyed(digest: bytes) -> bytes:
-    """Rehash a token's SHA-256 digest with a secret per-process key, so that lookup timing reveals nothing about it."""
+    """Hash a token's SHA-256 digest with a secret key to prevent timing attacks. Each process has its own key."""
     return hashlib.blake2b(digest, key=_SALT).digest()
 
 

@@ -138,7 +138,10 @@ class JwtTokens(TokenVerifier):
         return token_hash(token) in self._known
 
     def _check_issuer(self, token: str) -> None:
-        """Reject a token from an unaccepted issuer early, without triggering or waiting for a key refresh."""
+        """Raise RpcError if the token's issuer is not allowed.
+
+        This check runs early, so that such a token never triggers or waits for a key refresh.
+        """
         if self._issuers is not None:
             issuer = unverified_claims(token).get("iss")
             if isinstance(issuer, str) and issuer not in self._issuers:
@@ -165,9 +168,10 @@ class JwtTokens(TokenVerifier):
         self._known.clear()  # tokens of a removed key are no longer valid
 
     def _should_fetch(self, age_s: float) -> bool:
-        """Return True if the verification keys are at least `age_s` seconds old and no fetch was started recently.
+        """Return whether the verification keys should be fetched again.
 
-        If this returns True, the caller must start a fetch.
+        They should be if they are at least `age_s` seconds old and no fetch was started recently. If this method
+        returns True, the caller must start the fetch.
         """
         now = asyncio.get_running_loop().time()
         may = now - self._fetched_at >= age_s and now - self._requested_at >= _UNKNOWN_S
@@ -248,7 +252,10 @@ class JwtTokens(TokenVerifier):
 
 
 def _claim(claims: Any, path: str) -> Any:
-    """Return the claim at a dotted path, or None. Names may contain dots themselves; the longest match wins."""
+    """Look up a nested claim by its dotted path, such as `realm_access.roles`. Returns None if it is missing.
+
+    Claim names can also contain dots, so the longest matching name is tried first.
+    """
     if not isinstance(claims, Mapping):
         return None
     found, end = claims.get(path), len(path)
@@ -287,7 +294,7 @@ def _expired() -> RpcError:
 
 
 def _rejection_message(error: jwt.PyJWTError) -> str:
-    """Return the error message for a correctly signed but invalid token, without quoting its claims."""
+    """Convert a PyJWT validation error to a message for the caller. The message never includes claim values."""
     if isinstance(error, jwt.InvalidAudienceError):
         return "invalid token audience: the token was issued for another service"
     if isinstance(error, jwt.InvalidIssuerError):

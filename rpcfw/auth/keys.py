@@ -116,7 +116,7 @@ def read_key_file(data: bytes, algorithms: Sequence[str]) -> list[VerifyingKey]:
 
 
 def _entries(given: Any) -> list[tuple[Any, Any]]:
-    """Split a key set into pairs of key id and key."""
+    """Return the keys in a key set as a list of `(key_id, key)` tuples."""
     if isinstance(given, str | bytes):
         text = _text(given)
         if blocks := [match.group() for match in _PEM.finditer(text)]:
@@ -161,7 +161,10 @@ def _without_issuers(blocks: Sequence[str]) -> list[str]:
 
 
 def _certified_key(given: Any) -> Any:
-    """Return the public key of an X.509 certificate as PEM. Anything else is returned unchanged."""
+    """Extract the public key from an X.509 certificate, in PEM format.
+
+    If the argument is not a certificate, it is returned unchanged.
+    """
     try:
         if isinstance(given, Mapping):
             if "n" in given or "x" in given:
@@ -177,9 +180,10 @@ def _certified_key(given: Any) -> Any:
 
 
 def _bound(name: str | None, given: Any, algorithms: Sequence[str]) -> tuple[VerifyingKey | None, str]:
-    """Load a JWT verification key and work out which of the allowed algorithms it supports.
+    """Load a JWT verification key and determine which of the allowed algorithms it supports.
 
-    Returns the key, or None if it is unusable, along with PyJWT's message if the key is too short.
+    Returns a tuple `(key, error)`. `key` is None if the key is unusable. `error` is PyJWT's error message if the key is
+    too short, and an empty string otherwise.
     """
     loaded: Any = None
     fitting, problem = [], ""

@@ -146,7 +146,10 @@ class Login:
         return principal
 
     def _find_roles(self, method: MethodSpec) -> _Roles | None:
-        """Return the sets of roles that a method requires, or None if it is public. A caller needs one role per set."""
+        """Return the roles required to call a method, or None if the method is public.
+
+        The result is a tuple of sets. The caller must have at least one role from each set.
+        """
         rules = [marker for marker in method.markers if isinstance(marker, AccessRule)]
         rules = rules or self._given_rules(method)
         if any(rule.is_public for rule in rules):
@@ -189,6 +192,6 @@ class Login:
                 raise ValueError
         except (ValueError, TypeError, KeyError, RecursionError):
             raise refused(
-                f"the metadata {ON_BEHALF_OF!r} does not contain a valid user; use OnBehalf() to send it"
+                f"the {ON_BEHALF_OF!r} metadata does not contain a valid user; use OnBehalf() to set it"
             ) from None
         return Principal(name, frozenset(roles), expires_at=caller.expires_at, actor=caller)

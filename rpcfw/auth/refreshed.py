@@ -49,7 +49,10 @@ class Refreshed(Generic[T]):
 
     @property
     def is_fetching_here(self) -> bool:
-        """Whether the current code is running inside the fetch function. Waiting for the fetch there would deadlock."""
+        """Whether the current code was called from the function that fetches the token or keys.
+
+        Such code must not wait for the fetch to finish, because that would deadlock.
+        """
         return _current.get() is self
 
     @property
@@ -61,7 +64,7 @@ class Refreshed(Generic[T]):
     def begin(self) -> asyncio.Task[_Failure | None]:
         """Start fetching the token or keys, unless a fetch is already running.
 
-        Returns the task, whose result is None on success or the last failure otherwise.
+        Returns the task that performs the fetch. The task returns None on success, or its last error on failure.
         """
         if self._task is None or not self.is_fetching:
             with detached():  # the fetch is shared, so it must not inherit this call's deadline

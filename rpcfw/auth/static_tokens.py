@@ -104,7 +104,7 @@ def _parse_token_file(data: bytes) -> Mapping[str, Principal]:
     try:
         written: Any = json_of(text)
     except RepeatedNameError:
-        raise ValueError("a token or a field is listed twice; remove the duplicate") from None
+        raise ValueError("the file contains a duplicate token or field name") from None
     except TextError as error:
         raise ValueError(f"invalid JSON on line {error.line}: {error.reason}") from None
     if not isinstance(written, dict) or not all(map(_is_principal, written.values())):

@@ -35,7 +35,9 @@ class TokenVerifier(abc.ABC):
 
 
 def combine_verifiers(authenticators: Sequence[_Authenticator]) -> Sequence[_Authenticator]:
-    """Merge all token verifiers in a list of authenticators into one, which takes the first verifier's position.
+    """Replace the token verifiers in a list of authenticators with a single authenticator that tries each of them.
+
+    The combined authenticator takes the position of the first verifier.
 
     If every verifier rejects a token, the call fails. The token is not passed to later authenticators, which might
     otherwise accept it.

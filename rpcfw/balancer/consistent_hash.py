@@ -89,9 +89,9 @@ class ConsistentHash:
         return self._best_with_room(table.nodes, scores)
 
     def _best_with_room(self, nodes: Sequence[Node], scores: Sequence[float]) -> Node:
-        """Return the node that ranks highest for a hash key, skipping nodes with too many calls in progress.
+        """Return the highest-scoring node that is not overloaded.
 
-        At least one node is always within the load limit, because `bound >= 1`.
+        There is always such a node, because the load factor `bound` is at least 1.
         """
         weights = [node.weight for node in nodes]
         in_flight = [node.in_flight for node in nodes]
@@ -185,8 +185,9 @@ class _Table:
     """The precomputed address hashes (seeds) of a list of nodes, used to rank the nodes for a key.
 
     Nodes with a registered weight of 0 are excluded, unless all weights are 0. The seeds are packed into one large
-    integer, each in the lower half of a 128-bit lane, so a few operations mix the key into all of them. Each product
-    fits in its lane, and the upper half is masked off. For 100 nodes, this is ten times faster than a loop.
+    integer, each in the lower half of a 128-bit lane, so a few operations mix the key into all of them. The upper half
+    of each lane absorbs overflow from multiplication and is then cleared. For 100 nodes, this is ten times faster than
+    a loop.
     """
 
     __slots__ = ("_inverse", "_mask", "_ones", "_seeds", "_unpack", "nodes", "source")
@@ -224,7 +225,7 @@ class _Table:
 
 
 def _seed(node: Node, seeds: dict[Node, bytes]) -> bytes:
-    """Return a 64-bit hash of the node's address, padded to 16 bytes, and cache it in `seeds`."""
+    """Return a 64-bit hash of the node's address, padded to 16 bytes. The result is cached in `seeds`."""
     hashed = blake2b(node.endpoint.address.encode(), digest_size=8).digest()
     lane = seeds[node] = hashed + bytes(8)
     return lane

@@ -89,9 +89,10 @@ class PowerOfTwo:
         return self._compare(nodes, call, pair[0], pair[1]) if better is None else better
 
     def _pairs_of(self, nodes: Sequence[Node]) -> Sequence[_Pair]:
-        """Build and cache all ordered pairs of `nodes`, so that two nodes can be selected with one random number.
+        """Build and cache a list of all node pairs, so that a random pair can be chosen with a single random number.
 
-        Returns an empty sequence if the node list is too long or has not been used often enough to be worth caching.
+        Returns an empty sequence if there are too many nodes, or if `nodes` has not been used often enough to be worth
+        caching.
         """
         self._misses += 1
         if nodes is not self._other:
@@ -107,7 +108,7 @@ class PowerOfTwo:
         return ()
 
     def _draw(self, nodes: Sequence[Node]) -> _Pair:
-        """Pick two random nodes to compare. This is the fallback when no list of node pairs has been cached."""
+        """Pick two different nodes at random. This method is used when there is no cached list of node pairs."""
         count, drawn = len(nodes), self._bits(2 * _BITS)
         first = (drawn >> _BITS) * count >> _BITS
         # Pick one of the remaining nodes. A negative index counts from the end.

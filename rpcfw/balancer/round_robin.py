@@ -114,7 +114,7 @@ class _Rotation:
         return picked
 
     def _settle(self) -> None:
-        """Update the number of times each node has been picked, and discard the cached rotation order."""
+        """Update the number of times each node has been picked, and clear the cached order of the nodes."""
         if self.order:
             full = max(self._counts.values()) + self.rounds
             for index, node in enumerate(self.order):

@@ -18,7 +18,7 @@ _MAX_SERVICES = 1024
 
 
 class SmoothWeighted:
-    """A weighted round-robin load balancer that spreads each node's turns evenly.
+    """A weighted round-robin load balancer that avoids sending bursts of calls to the same node.
 
     For example, nodes a, b and c with weights 5, 1 and 1 are picked in the order a, a, b, a, c, a, a. Each service has
     its own rotation, and weight changes take effect immediately. A node keeps its place while a router or a retry

@@ -116,7 +116,7 @@ class Statistics(NodeLoad):
         self._begin(0, -math.inf)
 
     def _present(self) -> tuple[int, int, int, float]:
-        """Return the current time bucket's index, success count, failure count and total latency."""
+        """Return the statistics for the current time bucket as `(index, successes, failures, total_latency_s)`."""
         good, bad = self.successes - self._successes_before, self.failures - self._failures_before
         return self._bucket, good, bad, self.total_s - self._total_before_s
 

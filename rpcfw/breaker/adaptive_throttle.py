@@ -106,7 +106,7 @@ class AdaptiveThrottle:
     def on_change(self, listener: Listener | None) -> None:
         """Set the listener to call when throttling starts or stops.
 
-        The listener is called at most once per tenth of the window, and only when a call is made.
+        The state is only checked when a call is made. Notifications are at least `window_s / 10` seconds apart.
         """
         self._listener = listener
 

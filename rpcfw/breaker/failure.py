@@ -1,4 +1,7 @@
-"""Classifies which errors count as node failures for circuit breakers, balancers and outlier ejection."""
+"""Functions that decide whether an error counts as a node failure.
+
+They are used by circuit breakers, load balancers and outlier detection.
+"""
 
 from __future__ import annotations
 

@@ -37,7 +37,10 @@ class Breaker(Protocol):
         ...
 
     def permits(self, now: float) -> bool:
-        """Return whether the circuit breaker might currently allow a call, without changing its state."""
+        """Return whether the circuit breaker may allow a call at this time.
+
+        Unlike `enter()`, this method does not change the breaker's state.
+        """
         ...
 
     def enter(self, now: float) -> int:
@@ -48,7 +51,7 @@ class Breaker(Protocol):
         ...
 
     def leave(self, now: float, ticket: int, failed: bool | None) -> None:
-        """Record the outcome of a call. `failed` is `None` if the call is neither a failure nor a success.
+        """Record the outcome of a call. Pass `failed=None` if the call counts as neither a failure nor a success.
 
         For a streaming reply, call this when the first item arrives.
         """

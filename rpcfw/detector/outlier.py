@@ -114,9 +114,9 @@ Judgement = EjectionDecision  # alias for backwards compatibility
 
 
 class NodeRecord:
-    """A node's outlier detection counters: calls in the current interval, consecutive failures and ejections.
+    """The call, failure and ejection counts that the outlier detector keeps for a node.
 
-    Calls to an ejected node are not counted, so the node is excluded from comparisons.
+    Calls are not counted while the node is ejected from load balancing, so it is not compared with the other nodes.
     """
 
     __slots__ = ("bad", "good", "streak", "times", "total_s")
@@ -183,8 +183,8 @@ class Outlier:
     def succeeded(self, node_id: str, now: float, latency_s: float, calls: int = 1) -> None:
         """Record a successful call. Errors that the node did not cause, such as invalid arguments, count as successes.
 
-        You can report several calls at once with their total latency, provided you do so before the next `failed()` or
-        `sweep()`.
+        To record several calls at once, pass their number and their total latency. Do this before the next call to
+        `failed()` or `sweep()`.
         """
         record = self._records.get(node_id)
         if record is None or (self.out and self.is_ejected(node_id, now)):
@@ -315,6 +315,6 @@ class Outlier:
         )
 
     def _max_ejected_nodes(self) -> int:
-        """Return the maximum number of nodes that may be ejected."""
+        """Return the maximum number of nodes that can be removed from load balancing at the same time."""
         total = len(self._records)
         return min(max(1, int(total * self._rules.max_ejected)), total - 1) if total else 0

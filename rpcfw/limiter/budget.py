@@ -75,7 +75,10 @@ class RetryBudget(PendingDeposits):
         return state_of(self, plain.PendingDeposits)
 
     def deposit(self, now: float, calls: int = 1) -> None:
-        """Add `ratio` retry tokens to the budget for each new call. Do not include retries in the count."""
+        """Record new calls, adding `ratio` tokens to the retry budget for each call.
+
+        Do not call this method for retries.
+        """
         if now >= self._next:
             self._turn(now)
         self.untold += calls
@@ -112,7 +115,7 @@ class RetryBudget(PendingDeposits):
         return self._tokens
 
     def _settle(self) -> None:
-        """Add tokens to the retry budget for all calls that have been counted but not yet credited."""
+        """Add tokens to the retry budget for the calls made since the last update."""
         calls, self.untold = self.untold, 0
         self._current += calls
         self._tokens = min(self._tokens + calls * self.ratio, self.capacity)

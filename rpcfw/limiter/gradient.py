@@ -212,7 +212,7 @@ class Gradient:
     def _update_floor(self, known: _Latency, now: float) -> None:
         """Update the baseline (no-load) latency estimate from the mean latency of recent calls.
 
-        The estimate is only raised if there were no concurrent calls, because concurrency inflates latency.
+        Concurrent calls slow each other down, so the estimate only increases if the calls ran one at a time.
         """
         known.batch += known.count
         known.batch_s += known.total_s
@@ -247,7 +247,8 @@ class Gradient:
     def _begin_probe(self, now: float, needed: float, rtt_s: float) -> None:
         """Start measuring the baseline latency, which is how long calls take when the server is not loaded.
 
-        The limit is temporarily lowered to about half of the concurrency that the current throughput requires.
+        To reduce the load during the measurement, the concurrency limit is lowered to about half of what the current
+        traffic needs.
         """
         self._probing = True
         self._limit_before = self._limit

@@ -79,7 +79,7 @@ class LagMeter:
             self._arm(loop)
 
     def overdue_s(self, now: float) -> float:
-        """Return how many seconds late the lag-measuring timer currently is, or 0 if it is not due yet."""
+        """Return the number of seconds by which the timer is overdue, or 0 if it is not due yet."""
         return max(0.0, now - self.due_at)
 
     def _arm(self, loop: asyncio.AbstractEventLoop) -> None:

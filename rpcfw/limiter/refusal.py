@@ -24,7 +24,7 @@ def refusal(call: Call, why: str, retry_after_s: float = math.nan) -> RpcError:
 
 
 def has_run_out(call: Call, began_at: float, now: float) -> bool:
-    """Return whether a call that started at `began_at` has reached or nearly reached its deadline.
+    """Return whether a call's deadline has expired or is about to expire. `began_at` is the call's start time.
 
     Because of network latency, the deadline expires slightly earlier on the client than on the server. The client may
     therefore cancel the call with a RESET frame just before the server's deadline.

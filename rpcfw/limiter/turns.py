@@ -22,7 +22,7 @@ _LEAST_CALLS = 2
 
 
 class Turns:
-    """An overload detector that measures the length of event loop iterations (turns) in which calls start.
+    """Detects overload by measuring how long each event loop iteration takes while calls are being started.
 
     Args:
         target_s: During overload, calls must start within this many seconds of the start of an iteration.
@@ -85,7 +85,10 @@ class Turns:
         self._loop.call_soon(self._turn, context=self._context)
 
     def _turn(self) -> None:
-        """Measure how long the previous event loop iteration took, and clear the overload state if it was short."""
+        """Measure the duration of the previous event loop iteration.
+
+        A short iteration means that the loop is no longer overloaded.
+        """
         loop = self._loop
         assert loop is not None
         now = loop.time()

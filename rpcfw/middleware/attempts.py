@@ -146,7 +146,10 @@ class Attempts:
         return self._call
 
     def _why_not(self, error: RpcError) -> str:
-        """Return why the error is not retryable, or an empty string if it is. Time limits are not checked."""
+        """Return the reason why the call cannot be retried, or an empty string if it can be.
+
+        This method does not check time limits.
+        """
         method = self._call.method
         if error.code not in _RETRIED:
             return f"{error.code.name} is not retryable"
@@ -180,7 +183,7 @@ class Attempts:
     def _retries_until_deadline(self, error: RpcError) -> bool:
         """Return whether the call should be retried until its deadline, regardless of the attempt limit.
 
-        This applies to non-idempotent calls that may already have run on a server that deduplicates retries.
+        This is the case if the call is not idempotent and may already have run, but the server can detect duplicates.
         """
         call = self._call
         if self._last == 1 or call.deadline == math.inf or call.method.idempotent:
@@ -213,7 +216,7 @@ class Attempts:
     # Node selection
 
     def _follow(self, error: Redirect, to: str, now: float) -> bool:
-        """Route the next attempt to the redirect target if possible, and return whether the redirect is followed."""
+        """Try to follow a redirect by sending the next attempt to the given address. Return `True` on success."""
         route = self._call.route
         redirects = 0 if route is None else route.redirects
         is_bound = self._memory or (route is not None and route.pinned is not None and not redirects)
@@ -268,7 +271,10 @@ class Attempts:
 
 
 def _explain(error: RpcError, why: str, *, unless: str) -> None:
-    """Append the reason why the call was not retried to the error message, unless the message already has it."""
+    """Add a note to the error message that explains why the call was not retried.
+
+    Does nothing if the message already contains the string `unless`.
+    """
     if unless not in error.message:
         error.message += f" ({_NOT_RETRIED}: {why})"
 

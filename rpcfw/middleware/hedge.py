@@ -159,7 +159,7 @@ class Hedge:
 
 
 class _HedgedCall(Race):
-    """The concurrent attempts of one call made by `Hedge`. Each extra attempt counts against the retry budget."""
+    """Manages the concurrent attempts of a hedged call. Each additional attempt counts against the retry budget."""
 
     __slots__ = ("_delay_s", "_hedge", "_is_explained", "_left")
 
@@ -206,7 +206,7 @@ class _HedgedCall(Race):
 
 
 class _HedgeTimer:
-    """A single timer that starts the additional attempts of all slow calls for the `Hedge` middleware."""
+    """A timer that sends an additional attempt when a call is slow. It is shared by all calls of a `Hedge`."""
 
     __slots__ = ("_dues", "_is_reading", "_loop", "_next")
 
@@ -227,7 +227,7 @@ class _HedgeTimer:
             self._schedule(due)
 
     def discard(self, race: _HedgedCall) -> bool:
-        """Cancel the next scheduled attempt of a hedged call, and return whether an attempt was scheduled."""
+        """Cancel the next scheduled attempt of a hedged call. Return `False` if no attempt was scheduled."""
         return self._dues.pop(race, None) is not None
 
     def _schedule(self, at: float) -> None:

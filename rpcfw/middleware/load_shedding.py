@@ -22,7 +22,9 @@ _TIMEOUT_FACTOR = 1.25
 
 
 class LoadShedding:
-    """Middleware that rejects a call if its remaining time is less than its method's median duration.
+    """Middleware that rejects calls that are unlikely to finish before their deadline.
+
+    A call is rejected if it has less time left than the median duration of calls to the same method.
 
     The duration includes all middleware after this one, such as the queue of a `ConcurrencyLimit`. Calls that time out
     are measured too. Shedding starts once 20 recent calls have been measured, and the measurements expire after a

@@ -101,7 +101,10 @@ class Race:
         """Handle a failed attempt while other attempts may still succeed. The default implementation does nothing."""
 
     async def _wait_for_others(self, error: Exception) -> bool:
-        """Wait for the remaining attempts after the first has failed. Return whether any of them completed the call."""
+        """Wait for the remaining attempts after the first attempt has failed.
+
+        Returns `True` if one of them produced a result or a non-retryable error.
+        """
         if not self.running and self._answer is None:
             return False
         if isinstance(error, RpcError):
@@ -134,7 +137,7 @@ class Race:
 
 
 def with_route(call: Call) -> Call | None:
-    """Return the call with a shared `CallRoute`, so that its concurrent attempts go to different nodes.
+    """Add a `CallRoute` to the call if it has none, so that concurrent attempts are sent to different nodes.
 
     Returns `None` if the call is a broadcast or is pinned to a node.
     """

@@ -71,7 +71,7 @@ class RepeatedReply:
 
 
 class RepeatableSource:
-    """A wrapper that records whether a request stream has been read, to determine if the call can be retried."""
+    """Wraps a request stream and records whether it has been read. A call cannot be retried after that."""
 
     def __init__(self, items: AsyncIterable[Any]) -> None:
         self._items = items
@@ -79,7 +79,7 @@ class RepeatableSource:
 
     @property
     def begun(self) -> bool:
-        """Whether reading of the request stream has started, after which the call cannot be retried."""
+        """Whether the request stream has been read from. If so, the call cannot be retried."""
         return self._iterator is not None
 
     def __aiter__(self) -> AsyncIterator[Any]:

@@ -57,7 +57,10 @@ class _Scoped:
         self._chosen = chosen
 
     def handles_at(self, method: MethodSpec) -> Sequence[type[Marker]]:
-        """Return the marker classes (method annotations) that the wrapped middleware handles for the given method."""
+        """Return the `Marker` classes that the wrapped middleware handles.
+
+        The result is empty if the middleware does not apply to `method`.
+        """
         return [kind for wrap in self.scoped if self._chosen(method) for kind in getattr(wrap, "handles", ())]
 
     def __call__(self, handler: Handler) -> Handler:

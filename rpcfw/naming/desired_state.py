@@ -123,7 +123,7 @@ class DesiredState:
         return was_wanted
 
     def lose(self, what: tuple[bool, str], message: str) -> None:
-        """Remove a name binding that this process no longer owns, and store `message` as the reason."""
+        """Remove a name binding that this process no longer owns. `message` explains why the name was lost."""
         if what in self._shard_of:
             for entry in self._remove_key(what):
                 entry.lost = message
@@ -134,7 +134,10 @@ class DesiredState:
             self._remove_key(what)
 
     def changed_since(self, number: int) -> list[Shard]:
-        """Return the groups of registrations, one per lease, that changed after the given sequence number."""
+        """Return the shards that changed after the given sequence number.
+
+        A shard is a group of registrations that share a lease.
+        """
         return [*itertools.takewhile(lambda shard: shard.number > number, reversed(self.shards))]
 
     def _add_key(self, what: tuple[bool, str]) -> Shard:

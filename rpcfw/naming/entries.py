@@ -23,7 +23,7 @@ class Lease:
     """Names taken by other processes, with the claim number and the reason."""
 
     def refusals(self) -> list[Refusal]:
-        """Return an error for each name under this lease that was removed or taken over by another process."""
+        """Return one error for each of this lease's names that another process has removed or taken over."""
         return [lost_name(name, message) for name, (_, message) in self.lost.items()]
 
 
@@ -39,7 +39,7 @@ class ServiceEntries:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class NameEntry:
-    """A name binding stored in the registry, with the server's registration, the bind time and the owning lease."""
+    """A registry entry that binds a name to a server. It records when the name was bound and which lease owns it."""
 
     registration: str
     bound_at: float

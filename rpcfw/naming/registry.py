@@ -327,16 +327,16 @@ class NamingRegistry:
         settled_at: float,
         is_alone: bool,
     ) -> None:
-        """Merge the list of servers that one registry sent for a service. Called by `RegistryReplica`."""
+        """Handle an updated list of servers from one of the registries. Called by `RegistryReplica`."""
         alone_until = asyncio.get_running_loop().time() + replica.lease_s if is_alone else None
         self._services.update(replica.address, service, entries, settled_at, alone_until)
 
     def registry_restarted(self, replica: RegistryReplica) -> None:
-        """Record that one registry has restarted. Called by `RegistryReplica`."""
+        """Handle a restart of one of the registries. Called by `RegistryReplica`."""
         self._services.restarted(replica.address)
 
     def status_changed(self, replica: RegistryReplica) -> None:
-        """Update `problem` after the status of one registry has changed. Called by `RegistryReplica`."""
+        """Update the `problem` attribute when a registry's status changes. Called by `RegistryReplica`."""
         self._problems.report(replica.address, replica.problem or replica.fault)
         if all(replica.is_unavailable for replica in self._replicas):
             self.problem = "; ".join(replica.problem or replica.fault for replica in self._replicas)

@@ -117,7 +117,10 @@ class RegistryReplica:
 
     @property
     def fault(self) -> str:
-        """The error message if requests to this registry are failing while it is connected, or an empty string."""
+        """The current error message if the registry is connected but requests to it are failing.
+
+        This is an empty string if there is no such error.
+        """
         return next(iter(self._faults.values()), "")
 
     @property
@@ -379,5 +382,5 @@ async def _for_each(shards: Collection[Shard], send: Callable[[Shard], Coroutine
 
 
 def _plausible(time_s: float, *, at_least_s: float, default_s: float) -> float:
-    """Return a duration received from a registry, or the default if it is out of range."""
+    """Return `time_s`, a duration received from a registry, or `default_s` if the duration is out of range."""
     return time_s if at_least_s <= time_s <= _MAX_TIME_S else default_s

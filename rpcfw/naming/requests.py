@@ -1,4 +1,4 @@
-"""Stateless request handling that all registries share: identifying the client and validating its input."""
+"""Helpers that identify the calling client and validate its requests. They are shared by all registry servers."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def check_lease(lease_s: float) -> None:
 def checked(
     lease: str, registrations: Sequence[str], names: Sequence[Claim]
 ) -> list[tuple[str, Registration]]:
-    """Validate a register request, and return each registration as a pair of JSON text and parsed object.
+    """Validate a registration request, and return a list of `(json_text, registration)` tuples.
 
     Raises `RpcError` if the request is invalid.
     """

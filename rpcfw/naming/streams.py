@@ -1,4 +1,6 @@
-"""The open sessions and watches of a registry. A watch sends the latest state of a service in a `LeaseTable`.
+"""Manages the open `session` and `watch` streams of a registry.
+
+A `watch` stream sends a client the current servers of a service, which are read from a `LeaseTable`.
 
 This module only reads the table, and works the same for single and replicated registries.
 """

@@ -305,7 +305,7 @@ class LeaseTable:
             del self._names[name]
 
     def _drop_counters(self, client: str) -> None:
-        """Delete the quota usage counters of a client that no longer has anything registered."""
+        """Delete a client's quota counters once the client has nothing left in the registry."""
         for counter in (self._leases_of, self._declared_of, self._names_of):
             if not counter[client]:
                 del counter[client]

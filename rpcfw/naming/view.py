@@ -62,7 +62,8 @@ class View:
     def disconnected(self, source: str, trusted_until: float) -> None:
         """Mark a registry as unreachable.
 
-        Its entries remain valid until `trusted_until`, or longer if no reachable registry has complete data.
+        The servers that it reported are still listed until the time `trusted_until`. After that, they are dropped as
+        soon as another registry has a complete list.
         """
         state = self._sources.setdefault(source, _Source())
         if state.is_up:
@@ -75,9 +76,10 @@ class View:
         state.entries = {}
 
     def merged(self, now: float) -> frozenset[Registration] | None:
-        """Return all registrations, or None if there are none and no registry has complete data.
+        """Return the combined registrations from all registries.
 
-        If two registries disagree about an address, the newer registration is used.
+        If two registries list the same address, the newer registration is used. Returns None instead of an empty set if
+        no registry has a complete list yet.
         """
         for state in self._sources.values():
             if state.is_up and now >= state.settled_at:
@@ -96,7 +98,7 @@ class View:
         return frozenset(registration for registration, _ in found.values())
 
     def next_change(self, now: float) -> float:
-        """Return the next time at which the server list can change because old data expires, or `math.inf`."""
+        """Return the time at which cached registry data next expires, or `math.inf` if nothing is due to expire."""
         times = [state.settled_at for state in self._sources.values() if state.is_up]
         times += [state.trusted_until for state in self._sources.values() if not state.is_up]
         return min((time for time in times if time > now), default=math.inf)

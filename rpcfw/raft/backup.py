@@ -1,4 +1,4 @@
-"""Creates a new cluster from a backup, or from a surviving member's data if most members were lost."""
+"""Functions for creating a new cluster from a backup or from the data of a surviving member."""
 
 from __future__ import annotations
 

@@ -111,10 +111,10 @@ class Driver:
         self._timer = self._loop.call_at(due, self._tick, context=self._context)
 
     def _catch_up(self) -> None:
-        """Advance the Raft node's clock to the current time before it handles input, in case the process was paused.
+        """Advance the Raft node's clock to the current time. Call this before passing input to the node.
 
-        Otherwise a leader could serve reads under an expired lease, and a follower could time out right after
-        receiving a heartbeat.
+        If the process was paused, an outdated clock could make a leader serve reads after its lease has expired, or
+        make a follower time out right after receiving a heartbeat.
         """
         now = self._loop.time()
         ticks = int((now - self._now) / TICK_S + _EARLY)
@@ -247,9 +247,9 @@ class Driver:
             self._guard(self._take, reply)
 
     def _is_plausible_term(self, term: int) -> bool:
-        """Return whether a peer's election term is close enough to this node's term to be accepted.
+        """Return False if a peer's election term is implausibly far ahead of this node's term.
 
-        A term near the maximum integer value would prevent further elections.
+        Accepting a term close to the maximum integer value would prevent further elections.
         """
         return term <= self.node.term + _MAX_TERM_GAP
 
@@ -259,7 +259,11 @@ class Driver:
         self.schedule()
 
     def removed_at(self, member: str) -> int:
-        """Return the log index of the latest membership change if it is committed and excludes `member`, or else 0."""
+        """Check whether `member` has been removed from the cluster.
+
+        Returns the log index of the latest membership change, or 0 if that change is not committed yet or still
+        includes the member.
+        """
         log = self.node.log
         if log.configuration_index > self.node.commit or member in log.configuration.members:
             return 0

@@ -80,7 +80,10 @@ class Proposals:
             waiter.set_result(result)
 
     def give_up(self, why: str, last_index: float = math.inf, last_term: float = math.inf) -> None:
-        """Fail the proposals up to the given index and term with an error saying that their outcome is unknown."""
+        """Stop waiting for the proposed commands up to the given log index and term.
+
+        Their callers receive an `RpcError` saying that the command may or may not take effect.
+        """
         for index, (term, size, waiter) in [*self.waiting.items()]:
             if index <= last_index and term <= last_term:
                 del self.waiting[index]

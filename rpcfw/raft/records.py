@@ -86,7 +86,10 @@ def decode(segment: bytes, name: str) -> tuple[list[Record], int]:
 
 
 def _find(segment: bytes, at: int) -> tuple[int, bytes, int] | None:
-    """Return the kind, payload and synced offset of the record at `at`, or None if it is incomplete or corrupt."""
+    """Read the journal record at offset `at`, and return a tuple `(kind, payload, synced_offset)`.
+
+    Returns None if the record is incomplete or corrupt.
+    """
     if len(segment) < at + _HEAD.size:
         return None
     marker, checksum, length, synced, kind = _HEAD.unpack_from(segment, at)

@@ -47,7 +47,10 @@ class LeaseStore(Protocol):
 
 
 class _Block:
-    """The state of one `async with register()` block. The `known` future completes once the registration is stored."""
+    """The state of an `async with register()` block.
+
+    `known` is a future that completes once the registration has been stored.
+    """
 
     __slots__ = ("known", "registration")
 
@@ -156,7 +159,7 @@ class LeaseKeeper:
         return stack[-1] if stack else None
 
     def _drop(self, block: _Block) -> bool:
-        """Stop tracking a `register()` block, and return whether its registration must be removed or replaced."""
+        """Handle the exit of a `register()` block, and return whether the store needs to be updated."""
         key = block.registration.key
         stack = self._held.get(key, [])
         if block not in stack:

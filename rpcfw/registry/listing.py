@@ -67,7 +67,7 @@ class Listing:
 
     @property
     def names_all(self) -> bool:
-        """Whether `services()` lists every service. This is `False` if a `"*"` entry matches arbitrary names."""
+        """Whether the result of `services()` is complete. It is incomplete if there is a `"*"` wildcard entry."""
         return ANY not in self._of
 
 

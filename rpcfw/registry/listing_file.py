@@ -90,7 +90,10 @@ def _toml_of(text: str) -> Any:
 
 
 def _unquoted(line: str) -> str:
-    """Return a hint with the corrected line if a key such as `*` needs quotes, otherwise an empty string."""
+    """Return a hint that shows how to quote the key in a line of TOML.
+
+    Returns an empty string if the key does not need quotes.
+    """
     found = re.match(r"""\s*([^\s"'=\[\]#]+)\s*=\s*(.*)""", line)
     if found is None or re.fullmatch(r"[\w.-]+", found[1], re.ASCII):
         return ""
@@ -122,9 +125,10 @@ def _refuse_unquoted(path: str, text: str, name: str, value: Any) -> None:
 
 
 def _line(text: str, *words: str) -> int:
-    """Search the text for each word in order, and return the line number of the last match.
+    """Find the line number to show in an error message.
 
-    Words that are not found are skipped. The result is used in error messages.
+    The words are searched for in order, each starting from the previous match, and the line of the last match is
+    returned. Words that are not found are skipped.
     """
     at = 0
     for word in words:

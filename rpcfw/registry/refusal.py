@@ -1,4 +1,4 @@
-"""The `register()` implementation of read-only registries."""
+"""A context manager that read-only registries return from `register()` to reject the registration."""
 
 from __future__ import annotations
 

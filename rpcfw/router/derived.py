@@ -28,8 +28,8 @@ class Derived(Generic[T]):
 
     The results of `make(nodes)` are kept for the last `MAX_SEQUENCES` lists, keyed by object identity.
 
-    After every `GENERATION` lookups, all entries except the current one are evicted, so that removed nodes can be
-    garbage collected.
+    The cache is cleared periodically (every `GENERATION` lookups, keeping only the current entry), so that removed
+    nodes can be garbage collected.
     """
 
     __slots__ = ("_known", "_left", "_make")

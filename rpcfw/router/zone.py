@@ -57,7 +57,10 @@ class PreferZone:
         return near
 
     def _choose(self, nodes: Sequence[Node]) -> tuple[Sequence[Node], str]:
-        """Return the eligible nodes, with an explanation if the client's zone has too few nodes."""
+        """Return a tuple of the eligible nodes and a diagnostic message.
+
+        The message is empty unless the client's zone has too few nodes.
+        """
         serving = weighted(nodes)
         zones = {zone for node in serving if (zone := node.labels.get(self._label))}
         near = [node for node in serving if node.labels.get(self._label) == self._zone]

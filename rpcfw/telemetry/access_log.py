@@ -83,18 +83,19 @@ class AccessLog(Observer):
 
     @property
     def sampled(self) -> Observer | None:
-        """An observer that makes the sampling decision when a call starts, so the server can skip unsampled calls.
+        """An observer that decides whether to log each call when it starts, or `None` if all calls must be observed.
 
-        This is `None` if every call must be observed: when `slow_s` is set, `sample_ratio` is 1, or a subclass
-        overrides `begin()` or `end()`.
+        Deciding early lets the server skip calls that will not be logged. All calls must be observed if `slow_s` is
+        set, `sample_ratio` is 1, or a subclass overrides `begin()` or `end()`.
         """
         is_own = type(self).begin is AccessLog.begin and type(self).end is AccessLog.end
         return _Sampled(self) if is_own and self._sample_ratio < 1 and self._slow_s == math.inf else None
 
     def skips(self) -> bool:
-        """Make the sampling decision for the current incoming call, and return `True` if it is not sampled.
+        """Decide at random whether to leave the current incoming call out of the access log.
 
-        A call that is not sampled is only logged if it fails. This method must be called in the handler's context.
+        Returns `True` if the call should be skipped. Skipped calls are still logged if they fail. This method must be
+        called in the handler's context.
         """
         _access_log.set(self)
         return self._random() >= self._sample_ratio
@@ -115,7 +116,7 @@ class AccessLog(Observer):
         return self.call_id(seen.call)
 
     def end(self, seen: ObservedCall, token: Any) -> None:
-        """Log a finished call if it failed, was slow, or is sampled."""
+        """Log a finished call if it failed, was slow, or was selected by sampling."""
         took_s = seen.ended_at - seen.began_at
         if seen.code is None and took_s < self._slow_s and self._random() >= self._sample_ratio:
             return
@@ -195,11 +196,18 @@ class _Sampled(Observer):
         self.sides = log.sides
 
     def skip(self, call: Call) -> Call | None:
-        """Return the call if it is not sampled and should only be logged on failure. Otherwise, return `None`."""
+        """Decide at random whether to leave a call out of the access log.
+
+        Returns the call if it should be skipped, or `None` if it should be logged. Skipped calls are still logged if
+        they fail.
+        """
         return call if self._log.skips() else None
 
     def skips_served(self, metadata: bytes) -> bool:
-        """Return `True` if an incoming call is not sampled and should only be logged on failure."""
+        """Decide at random whether to leave an incoming call out of the access log.
+
+        Returns `True` if the call should be skipped. Skipped calls are still logged if they fail.
+        """
         return self._log.skips()
 
     def begin(self, seen: ObservedCall) -> Any:

@@ -108,7 +108,10 @@ class MethodCounts(CallCounter):
         return max(0, self.begun - self.quick - self.successes.count - ended)
 
     def traffic(self) -> tuple[int, int, int, int]:
-        """Return request bytes, reply bytes, items sent and items received, including streams in progress."""
+        """Return a tuple `(request_bytes, reply_bytes, items_sent, items_received)`.
+
+        The totals include streams that are still in progress.
+        """
         with self._moving:
             seen = (self, *(self.streaming or ()))
             return (
@@ -120,7 +123,7 @@ class MethodCounts(CallCounter):
 
 
 class CallMetrics(Observer):
-    """An observer that collects metrics for a server's incoming calls or for outgoing calls to one server.
+    """An observer that collects call metrics, either for a server or for the clients of a particular server.
 
     Args:
         side: Whether to observe a server or clients.

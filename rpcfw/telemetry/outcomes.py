@@ -28,7 +28,10 @@ FAULTS = frozenset(
 
 
 def declared_name(method: MethodSpec | None, error: BaseException | None) -> str:
-    """Return the exception's class name if the method declares it in `raises`, otherwise an empty string."""
+    """Return the name of the exception class in `method.raises` that matches the error.
+
+    Returns an empty string if there is no match.
+    """
     if error is None or method is None or isinstance(error, RpcError):
         return ""
     return next((declared.__name__ for declared in method.raises if isinstance(error, declared)), "")

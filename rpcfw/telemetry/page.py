@@ -84,7 +84,10 @@ class MetricsPage:
 
 
 def _only(metric: Metric, names: frozenset[str]) -> Metric | None:
-    """Return a copy of a Prometheus metric with only the samples selected by `names`, or `None` if none match."""
+    """Return a copy of a Prometheus metric that contains only the samples matching `names`.
+
+    Returns `None` if no sample matches.
+    """
     samples = [sample for sample in metric.samples if metric.name in names or sample.name in names]
     if not samples:
         return None

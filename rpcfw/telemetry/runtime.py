@@ -36,7 +36,7 @@ class LoopLag:
         self.loop.call_at(self._due_at, _on_timer, known)
 
     def measure(self) -> None:
-        """Record how late the timer fired as the event loop lag, and schedule the next measurement."""
+        """Measure the event loop lag (how late the timer fired), and schedule the next measurement."""
         self._lags.add(max(0.0, self.loop.time() - self._due_at))
         self._arm()
 
@@ -92,7 +92,7 @@ class Runtime:
         self._pauses = PauseMeter()
 
     def watch_loop(self) -> None:
-        """Start measuring the lag of the running event loop, and garbage collection pauses."""
+        """Start measuring event loop lag and garbage collection pauses."""
         loop = asyncio.get_running_loop()
         if id(loop) not in self._loops:
             self._loops = {key: lag for key, lag in self._loops.items() if not lag.loop.is_closed()}

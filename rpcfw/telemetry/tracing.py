@@ -174,7 +174,10 @@ class Tracing(Observer):
         return span
 
     def _drops_trace(self, context: Context) -> bool:
-        """Return `True` if the call would start a new trace and is not selected by random sampling."""
+        """Decide at random, based on `sample_ratio`, whether to drop a new trace.
+
+        Always returns `False` if the call is part of an existing trace.
+        """
         return (
             self._sample_ratio is not None
             and not trace.get_current_span(context).get_span_context().is_valid

@@ -349,7 +349,7 @@ class Host:
 
 
 def _forget(task: asyncio.Task[Any]) -> Callable[[], object]:
-    """Unregister a task from asyncio, and return the function that closes its coroutine."""
+    """Remove a task from asyncio's set of tasks, and return a function that closes the task's coroutine."""
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # the task is dropped on purpose
     asyncio.tasks._unregister_task(task)
     return task.get_coro().close

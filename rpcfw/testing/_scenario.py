@@ -120,9 +120,10 @@ def play(scenario: Scenario, seed: int) -> Played:
 
 @contextlib.contextmanager
 def many_runs() -> Iterator[Callable[[], object]]:
-    """Yield a function that runs the garbage collector, to be called between consecutive simulations.
+    """Speed up garbage collection while running many simulations.
 
-    Existing objects are excluded with `gc.freeze`, so collection stays fast in a process with many modules.
+    This context manager yields a function that you should call between simulations to collect garbage. Existing objects
+    are excluded with `gc.freeze`, so collection stays fast even if many modules are loaded.
     """
     gc.freeze()
     try:
@@ -150,7 +151,7 @@ def in_words(error: BaseException) -> str:
 
 
 def _fits(value: Any, module: ModuleType) -> bool:
-    """Return whether an object looks like a scenario function and is defined in the given module."""
+    """Return whether `value` is an async function that takes one argument and is defined in `module`."""
     if not inspect.iscoroutinefunction(value) or value.__module__ != module.__name__:
         return False
     return len(signature_of(value).parameters) == 1

@@ -185,7 +185,7 @@ def _difference(target: str, seed: int) -> str:
 
 
 class _Worker:
-    """The parent's handle for a worker process that runs seeds."""
+    """Controls a worker process that runs simulations. This object lives in the parent process."""
 
     def __init__(self, target: str, hash_seed: str | None = None, trace: str | None = None) -> None:
         """Start the worker. If `trace` is set, the worker writes each run's trace to that file."""
@@ -205,11 +205,14 @@ class _Worker:
 
     @property
     def is_fit(self) -> bool:
-        """Whether the worker process is alive and has not reached its limit of runs."""
+        """Whether the worker process is alive and can run another simulation before it has to be replaced."""
         return self._process.is_alive() and self._played < SEEDS_PER_PROCESS
 
     def begin(self, seed: int) -> None:
-        """Send a seed to the worker process, which runs the scenario with it once the process has started."""
+        """Ask the worker process to run the scenario with the given seed.
+
+        If the process is still starting, it runs the scenario as soon as it is ready.
+        """
         self.seed = seed
         self._began_s = time.monotonic()
         with contextlib.suppress(BrokenPipeError):  # `take` reports that the worker died
@@ -220,7 +223,10 @@ class _Worker:
         return time.monotonic() - self._began_s
 
     def take(self) -> SeedOutcome | None:
-        """Read one message from the worker process and return its outcome, or None for the startup message."""
+        """Read the next message from the worker process.
+
+        Returns the outcome of the simulation, or None if the message only reports that the worker has started.
+        """
         try:
             message: dict[str, Any] = json.loads(self.connection.recv_bytes())
         except (EOFError, ConnectionResetError):
@@ -258,7 +264,9 @@ class _Worker:
 
 @contextlib.contextmanager
 def _starting(hash_seed: str | None) -> Iterator[None]:
-    """Set PYTHONHASHSEED, if given, and hide the parent's main script while a worker starts.
+    """Prepare the environment for starting a worker process.
+
+    This context manager sets PYTHONHASHSEED if `hash_seed` is given, and hides the `__main__` module.
 
     A spawned process normally imports the main script, which would run it again if it has no `__main__` guard.
     """
@@ -277,7 +285,10 @@ def _starting(hash_seed: str | None) -> Iterator[None]:
 
 
 def _serve(connection: Connection, target: str, trace: str | None) -> None:
-    """The main loop of a worker process: run the scenario with each seed received until the pipe closes."""
+    """Run the main loop of a worker process.
+
+    The worker reads seeds from the pipe and runs the scenario with each seed, until the pipe is closed.
+    """
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the parent, which kills this process
     try:
         scenario = find(target)

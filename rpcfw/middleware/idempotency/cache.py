@@ -107,7 +107,7 @@ class IdempotencyCache:
         return run_once
 
     def _earliest(self, call: Call, metadata: Mapping[str, str | bytes]) -> float | None:
-        """Estimate the earliest possible arrival time of the first attempt of a retried call.
+        """Estimate the earliest time at which the original request for a retried call could have arrived.
 
         Returns `None` if the call is not a retry.
 

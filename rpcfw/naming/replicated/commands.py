@@ -62,7 +62,10 @@ class Expire(msgspec.Struct, frozen=True, tag="expire"):
 
 
 class Unbind(msgspec.Struct, frozen=True, tag="unbind"):
-    """A Raft log command that removes a name, unless it has been bound again since the removal was requested."""
+    """A Raft log command that removes a name binding.
+
+    The command has no effect if the name was bound again in the meantime.
+    """
 
     name: str
     lease: str

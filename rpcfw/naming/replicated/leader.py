@@ -104,7 +104,10 @@ class Leader(RegistryLeader):
         return Position(self._machine.count, self._clock.now())
 
     async def _share(self, key: tuple[Any, ...], command: Command) -> Any:
-        """Add a lease command to the Raft log, or wait for the result of an identical command in progress."""
+        """Append a command to the Raft log and return its result.
+
+        If an identical command is already in progress, wait for that command instead of appending a duplicate.
+        """
         task = self._in_progress.get(key)
         if task is None:
             with detached():  # other callers may wait for it after this one is cancelled
@@ -147,7 +150,7 @@ class Leader(RegistryLeader):
         self._term = term
 
     def granted(self, lease: str) -> None:
-        """Reset the expiry time of a lease after a log command has granted or renewed it."""
+        """Reset the expiry time of a lease that has just been granted or renewed through the Raft log."""
         if self._term != _NO_TERM:
             self._grant(lease)
 

@@ -1,4 +1,7 @@
-"""The in-memory table of a replicated registry. It supports Raft snapshots, and only log commands remove leases."""
+"""The in-memory table of leases, registrations and names in a replicated registry.
+
+The table can be saved in a Raft snapshot. Leases are only removed by commands in the Raft log.
+"""
 
 from __future__ import annotations
 
@@ -96,7 +99,7 @@ class ReplicatedTable(LeaseTable):
     def is_kept(
         self, lease_id: str, number: int, registrations: Sequence[str], names: Sequence[Claim]
     ) -> bool:
-        """Return whether a lease already holds exactly these registrations and names, so no update is needed."""
+        """Return whether the table already contains exactly these registrations and names for the lease."""
         lease = self._leases.get(lease_id)
         return (
             lease is not None
@@ -116,7 +119,10 @@ class ReplicatedTable(LeaseTable):
         )
 
     def taken_from(self, lease_id: str, number: int) -> list[Refusal] | None:
-        """Return the names that a lease no longer owns, or None if the lease or sequence number is unknown."""
+        """Return an error for each of a lease's names that has been removed or taken over.
+
+        Returns None if the lease or sequence number is unknown.
+        """
         lease = self._leases.get(lease_id)
         return lease.refusals() if lease is not None and lease.number == number else None
 

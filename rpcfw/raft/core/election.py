@@ -72,7 +72,10 @@ class Election:
 
     @property
     def recovering(self) -> Mapping[str, int]:
-        """The recovery IDs of the voters that may have lost data. Empty if their votes were not needed to win."""
+        """A mapping from each voter that may have lost data to its recovery ID.
+
+        The mapping is empty if the other voters already form a majority.
+        """
         return {} if self._has_majority else self._recovering
 
     @property

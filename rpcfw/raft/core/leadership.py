@@ -74,7 +74,8 @@ class Leadership:
     def skip(self, ticks: int) -> None:
         """Advance the clock by the ticks that were missed while the process was suspended.
 
-        The missed time counts against the leader's read lease, but not against the followers' response timeouts.
+        The leader's read lease may expire as a result, but followers are not considered unresponsive because of the
+        pause.
         """
         self._now += ticks
         self._successor_until += ticks
@@ -108,7 +109,7 @@ class Leadership:
         replica.send(peer, Heartbeat(replica.term, replica.id, commit, self._round, recovered))
 
     def _end_rounds(self) -> None:
-        """Record which heartbeats a majority has acknowledged, and release the reads that were waiting for them."""
+        """Find the latest heartbeat that a majority has acknowledged, and allow the reads waiting for it to proceed."""
         confirmed = self._reached({peer: progress.round for peer, progress in self.progress.items()})
         if confirmed in self._round_began:
             self._lease_from = self._round_began[confirmed]
@@ -128,7 +129,10 @@ class Leadership:
 
     @property
     def takes_commands(self) -> bool:
-        """Whether the leader accepts commands. In a new cluster, this is false until its first entry is committed."""
+        """Whether the leader accepts commands.
+
+        The leader of a new cluster only accepts commands once its first log entry has been committed.
+        """
         self._is_founding = self._is_founding and not self._knows_commit
         return not self._is_founding
 
@@ -139,7 +143,7 @@ class Leadership:
         return entry
 
     def flush(self) -> None:
-        """Send each follower the log entries it is missing, up to the limit on unacknowledged messages."""
+        """Send each follower the log entries it is missing, unless too many messages are still unacknowledged."""
         if self._reads.needs_round and self._knows_commit:
             self._begin_round()
         replica, last = self._replica, self._replica.log.last_index
@@ -208,7 +212,10 @@ class Leadership:
         return self._replica.log.configuration.reached(values)
 
     def match(self, member: str) -> int:
-        """Return the last log index that a member has stored, or 0 if the member is unknown or may have lost data."""
+        """Return the index of the last log entry that a member has stored.
+
+        Returns 0 if the member is unknown or may have lost its data.
+        """
         progress = self.progress.get(member)
         return 0 if progress is None or member in self._recoveries.pending else progress.match
 
@@ -285,7 +292,10 @@ class Leadership:
         return self._change(Configuration(new_voters, outgoing, new_learners))
 
     def _check_voters(self, voters: tuple[str, ...], current: Configuration) -> None:
-        """Raise `NotYet` unless all new voters, and a majority of the proposed voters, have a copy of the log."""
+        """Check that the proposed voters have a copy of the log.
+
+        Raises `NotYet` if a newly added voter has no copy, or if the voters with a copy are not a majority.
+        """
         lacking = [voter for voter in voters if not self.match(voter)]
         new = [voter for voter in lacking if voter not in current.voters]
         if new:
@@ -325,7 +335,10 @@ class Leadership:
 
     @property
     def is_over(self) -> bool:
-        """Whether this leader must step down because a committed configuration removed it from the voters."""
+        """Whether this leader must step down because it is no longer a voting member of the cluster.
+
+        This only becomes true once the membership change is committed.
+        """
         log = self._replica.log
         return (
             not log.configuration.has_voter(self._replica.id)

@@ -63,7 +63,9 @@ class Log:
         return self._configurations[-1][0]
 
     def may_lead(self, node: str, commit: int) -> bool:
-        """Return whether the node is a voter in the last committed configuration or a later one.
+        """Return whether a node is eligible to become the leader.
+
+        A node is eligible if it is a voter in the last committed configuration or in a later one.
 
         A leader that removes itself from the cluster may hold the only copy of that change. It must remain eligible
         until the change is committed, because no other node could win an election (section 4.2.2 of Ongaro's thesis).
@@ -107,7 +109,7 @@ class Log:
         return tuple(entries[start:end])
 
     def may_agree(self, index: int, term: int) -> tuple[int, int]:
-        """Return the index and term of the last entry that could match another node's log.
+        """Return the index and term of the last log entry that this node and a peer may have in common.
 
         This is the last entry up to `index` whose term is at most `term`. The leader and the follower both use this
         method to skip a whole term of conflicting entries at a time (section 5.3 of the Raft paper).
@@ -142,7 +144,10 @@ class Log:
             self.append(entry)
 
     def first_new(self, entries: Sequence[Entry]) -> int | None:
-        """Return the position in `entries` of the first new or conflicting entry, or None if there is none."""
+        """Return the position of the first item in `entries` that is missing from the log or conflicts with it.
+
+        Returns None if the log already contains all of the entries.
+        """
         if not entries or entries[0].index > self.last_index:
             return 0 if entries else None
         for position, entry in enumerate(entries):

@@ -37,7 +37,10 @@ class HardState:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The position in the Raft log that a snapshot covers. The application state is stored separately."""
+    """The metadata of a snapshot, such as the index of the last log entry that it covers.
+
+    The application state is stored separately.
+    """
 
     index: int = 0
     term: int = 0

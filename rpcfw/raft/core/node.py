@@ -115,7 +115,7 @@ class Node:
 
     @property
     def asked_successor(self) -> str | None:
-        """The target of the current leadership transfer, or None if it has not been sent `TimeoutNow` yet."""
+        """The member that this leader has asked to take over by sending `TimeoutNow`, or None."""
         leadership = self._leadership
         return leadership.asked if leadership is not None and leadership.successor else None
 
@@ -127,7 +127,7 @@ class Node:
 
     @property
     def obstacle(self) -> str:
-        """A human-readable reason why the last election failed, or an empty string if the cause is transient."""
+        """A message that explains why the last election failed. It is empty if the failure was only temporary."""
         return self._obstacle
 
     @property
@@ -226,9 +226,9 @@ class Node:
 
     @property
     def quiet_ticks(self) -> int:
-        """The number of clock ticks until this node's next timeout. The caller may sleep until then.
+        """The number of clock ticks until this node's next timeout.
 
-        The driver must deliver all elapsed ticks before it calls any other method.
+        The caller may sleep until then, but must report all elapsed ticks before calling any other method.
         """
         if self._leadership is not None:
             return self._leadership.ticks_to_heartbeat

@@ -46,10 +46,11 @@ class Options:
 
     @property
     def lease_ticks(self) -> int:
-        """How many ticks the leader may serve reads locally after a heartbeat. Negative if lease reads are disabled.
+        """The duration of the leader's read lease in clock ticks, or a negative number if lease reads are disabled.
 
-        A follower rejects votes for `election_ticks` after a heartbeat. The lease is shortened by one tick for the
-        leader and one for the follower, because messages arrive between ticks.
+        After a heartbeat, followers refuse to vote for `election_ticks`, so the leader can safely serve reads on its
+        own. Messages can arrive between ticks, so the lease allows a margin of one tick for the leader and one for the
+        follower.
         """
         return -1 if self.lease_drift is None else int((self.election_ticks - 1) / self.lease_drift) - 1
 

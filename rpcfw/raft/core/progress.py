@@ -50,7 +50,7 @@ class Progress:
     # ------------------------------------------------------------------------------------------------- sending
 
     def send(self, peer: str, replica: Replica, now: int, current_round: int) -> None:
-        """Send the follower the log entries it is missing, up to the limit on unacknowledged messages."""
+        """Send the follower the log entries it is missing, unless too many messages are still unacknowledged."""
         log = replica.log
         while self._may_send(log, replica.options.max_in_flight, now):
             self._sent_in_round = current_round
@@ -91,7 +91,11 @@ class Progress:
     # ------------------------------------------------------------------------------------------------- replies
 
     def confirmed(self, match: int, received: int) -> None:
-        """Record that the follower has received entries up to `received` and synced them up to `match`."""
+        """Record a follower's acknowledgement of log entries.
+
+        `received` is the last index that the follower has received, and `match` is the last index that it has synced to
+        disk.
+        """
         self.match = max(self.match, match)
         while self._in_flight and self._in_flight[0] <= self.match:
             self._in_flight.popleft()
@@ -102,10 +106,10 @@ class Progress:
             self.next = max(received, *self._in_flight, 0) + 1
 
     def refused(self, reply: AppendReply, log: Log) -> None:
-        """Handle a follower's rejection of log entries by retrying from the last index at which the logs could match.
+        """Handle a follower's rejection of log entries by going back to the last index at which the logs could match.
 
-        Only the reply to the latest probe counts. While pipelining, a rejection of entries that were already
-        acknowledged is ignored.
+        Outdated rejections are ignored. These are replies to an earlier probe, or rejections of entries that the
+        follower has since acknowledged.
         """
         if self.flow is Flow.PROBE:
             if reply.prev_index != self.next - 1:

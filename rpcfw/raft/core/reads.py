@@ -28,13 +28,16 @@ class ReadQueue:
         return bool(self._waiting) and not self._asked
 
     def begin_round(self, number: int, commit: int) -> None:
-        """Hold all queued reads until a majority acknowledges the heartbeats with the given sequence number."""
+        """Assign the queued reads to a new round of heartbeats.
+
+        The reads can be served once a majority has acknowledged that round.
+        """
         if self._waiting:
             self._asked.append((number, commit, self._waiting))
             self._waiting = []
 
     def end_round(self, number: int) -> list[ReadIndex]:
-        """Return the reads that are confirmed now that a majority has acknowledged the given heartbeat round."""
+        """Return the reads that were waiting for a majority to acknowledge the given round of heartbeats."""
         done: list[ReadIndex] = []
         while self._asked and self._asked[0][0] <= number:
             _, index, tickets = self._asked.popleft()

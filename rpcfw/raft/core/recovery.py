@@ -60,7 +60,7 @@ class Recoveries:
         self._over: dict[str, Recovery] = {}
 
     def is_new(self, member: str, number: int) -> bool:
-        """Return whether a member's reply reports possible data loss that the leader has not recorded yet."""
+        """Return whether a member is reporting possible data loss that the leader did not already know about."""
         known = self.pending.get(member) or self._over.get(member)
         return number != 0 and (known is None or known.number != number)
 
@@ -76,15 +76,13 @@ class Recoveries:
                 del known[gone]
 
     def hear(self, member: str, number: int, to_round: int = 0) -> bool:
-        """Update a member's recovery record from the recovery number in its reply.
+        """Update a member's recovery status after a reply from that member.
 
-        The number is 0 if the member is not recovering from data loss.
+        `number` is the recovery number in the reply, or 0 if the member is not recovering from data loss. If the member
+        sends 0 in reply to a heartbeat sent after its recovery was recorded, the record is outdated because the disk
+        has been replaced again.
 
-        If the member reports 0 in a heartbeat round that started after its recovery was recorded, the record is
-        outdated. It refers to a disk that has since been replaced too.
-
-        Returns:
-            False if the reply was sent before the member lost its data.
+        Returns False if the reply was sent before the member lost its data.
         """
         recovery = self.pending.get(member)
         if number:

@@ -54,7 +54,11 @@ class Replica:
         self.term, self.vote, self.leader = term, None, None
 
     def send(self, to: str, message: Message, vouches_for: int = 0) -> None:
-        """Queue a message to be sent once the term, the vote and the log up to index `vouches_for` are on disk."""
+        """Queue a message for another node.
+
+        The message is not sent until the current term, the vote and all log entries up to index `vouches_for` have been
+        synced to disk.
+        """
         if vouches_for <= self.log.synced and self.is_durable:
             self.messages.append((to, message))
         else:
@@ -71,7 +75,10 @@ class Replica:
         self._restored = snapshot
 
     def take_restored(self) -> Snapshot | None:
-        """Return the leader's snapshot if it still has to be written to disk. Each snapshot is returned only once."""
+        """Return the snapshot received from the leader, so that it can be written to disk.
+
+        Returns None if there is no snapshot or it has already been returned.
+        """
         restored, self._restored = self._restored, None
         return restored
 

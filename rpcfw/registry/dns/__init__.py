@@ -133,9 +133,9 @@ class DnsRegistry:
     def resolve_now(self, service: str) -> None:
         """Request a new DNS lookup for a watched service without waiting for the TTL to expire.
 
-        Clients call this method when they cannot reach a server. Lookups are at least one second apart, or
-        `DnsOptions.min_ttl_s` if that is shorter. If the result does not change, the interval gradually increases to
-        `DnsOptions.min_ttl_s`.
+        Clients call this method when they cannot reach a server. Lookups are rate-limited. The minimum interval starts
+        at one second (or `DnsOptions.min_ttl_s`, if that is shorter), and grows to `DnsOptions.min_ttl_s` while the
+        result stays the same.
         """
         followed = self._followed.get(self._name_for(service))
         if followed is not None:

@@ -85,7 +85,7 @@ class Found:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Host:
-    """The addresses of a host, how long they are valid, and whether the host's name exists."""
+    """The result of resolving a host name: its addresses, their TTL, and whether the name exists."""
 
     addresses: tuple[str, ...] = ()
     ttl_s: float = 0.0

@@ -78,7 +78,10 @@ class _RangeInTxn(msgspec.Struct, frozen=True):
 
 
 class TxnResponse(msgspec.Struct, frozen=True):
-    """etcd's response to a transaction. Also used to decode other responses when only the header is needed."""
+    """etcd's response to a transaction.
+
+    This class is also used to decode other responses if only their header is needed.
+    """
 
     header: ResponseHeader = ResponseHeader()
     responses: list[_RangeInTxn] = []
@@ -223,7 +226,10 @@ class Gateway:
             raise
 
     def leave(self, url: str = "") -> None:
-        """Switch to the next etcd member. If `url` is given, switch only if that URL is still in use."""
+        """Switch to the next server in the etcd cluster.
+
+        If `url` is given, this method does nothing unless `url` is the current server.
+        """
         if not url or self._urls[self._current] == url:
             self._current = (self._current + 1) % len(self._urls)
 

@@ -158,7 +158,10 @@ class EtcdFollower:
         return self._head.revision if self._head is not None else 0
 
     def _is_other_history(self, head: ResponseHeader) -> bool:
-        """Return whether the etcd cluster was replaced or has lost its data, making saved revision numbers invalid."""
+        """Return whether the etcd cluster has been replaced or has lost its data.
+
+        In either case, previously saved revision numbers are no longer valid.
+        """
         known = self._head
         return known is not None and (
             head.cluster_id != known.cluster_id

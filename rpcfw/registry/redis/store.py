@@ -184,7 +184,7 @@ class Changes:
         self._name = name
 
     async def next(self) -> str:
-        """Return the next message, or an empty string when the subscription begins.
+        """Wait for the next pub/sub message and return it. An empty string means that the subscription has started.
 
         Raises `StoreUnavailable` if the connection fails.
         """
@@ -208,7 +208,8 @@ class Changes:
 class RedisLeaseStore:
     """The `LeaseStore` for Redis. Each registration has its own lease.
 
-    `report` is called with an error message if changes cannot be published, and with an empty string otherwise.
+    The `report` callback receives an error message if a change notification cannot be published, or an empty string on
+    success.
     """
 
     def __init__(
@@ -251,9 +252,10 @@ class RedisLeaseStore:
         self._report_publishing(await self._server.run(PUT, keys, *arguments))
 
     def _report_publishing(self, result: bytes | None) -> None:
-        """Report an error if a Lua script failed to publish its change notification, or clear the error on success.
+        """Report whether a Lua script was able to publish its change notification.
 
-        Does nothing if `result` is `None`, which means that the script made no changes.
+        A failure is reported as an error, and a success clears that error. If `result` is `None`, the script made no
+        changes and nothing is reported.
         """
         if result is not None:
             self._report("" if result == _PUBLISHED else self._server.refusal(result))

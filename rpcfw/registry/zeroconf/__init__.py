@@ -197,7 +197,7 @@ class ZeroconfRegistry:
             self._announcer.listen()
 
     def _overrun(self) -> None:
-        """Pause the expiry of registrations after the rate limit has dropped packets.
+        """Temporarily stop expiring registrations, because the rate limiter has dropped packets.
 
         The dropped packets may have been announcements from healthy servers.
         """

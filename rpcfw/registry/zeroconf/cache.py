@@ -56,7 +56,10 @@ class RegistrationCache:
     # Queries
 
     def of(self, service: str) -> frozenset[Registration]:
-        """Return a service's registrations. If several have the same key, the most recently started server wins."""
+        """Return the registrations of a service.
+
+        If there are duplicates, only the registration of the most recently started server is included.
+        """
         chosen: dict[str, _Entry] = {}
         for label in self._labels.get(service, ()):
             entry = self._entries[label]

@@ -246,7 +246,10 @@ def announcements_in(message: DNSIncoming) -> dict[str, Announcement]:
 
 
 def networks_of(interface: str) -> tuple[IpNetwork, ...]:
-    """Return the networks to accept packets from: the network of one local address, or all local networks."""
+    """Return the IP networks from which packets are accepted.
+
+    This is the network of the given interface, or every local network if the interface is `all`.
+    """
     import ifaddr
 
     networks: list[IpNetwork] = []
@@ -270,7 +273,9 @@ def checked(interface: str) -> str:
             "use zeroconf:// (loopback only), zeroconf://all or zeroconf://10.0.0.5"
         ) from None
     if address.is_unspecified:
-        raise ValueError(f"{interface} is not an interface address; use zeroconf://all for all interfaces")
+        raise ValueError(
+            f"{interface} is not the address of a network interface; to use all interfaces, use zeroconf://all"
+        )
     return str(address)
 
 

@@ -151,6 +151,9 @@ class Announcement:
 
 
 def label_in(name: str, suffix: str) -> str:
-    """Return the single DNS label before `suffix` in a domain name, or an empty string if there is none."""
+    """Remove `suffix` from a domain name and return the remaining DNS label.
+
+    Returns an empty string if the name is not a single label followed by `suffix`.
+    """
     label = name.removesuffix(suffix)
     return label if label != name and len(label) <= 63 and "." not in label else ""

@@ -54,7 +54,9 @@ class Graph:
         self.after[first][second] = self.after[first].get(second, 0) | kind
 
     def cycles(self) -> Iterator[Cycle]:
-        """Yield a short dependency cycle of each `CycleKind` found in each strongly connected component.
+        """Find the dependency cycles in the graph.
+
+        For each strongly connected component, this yields one short cycle of each `CycleKind` that occurs in it.
 
         A G2 (write skew) cycle is only reported if the component has no cycle of another type.
         """
@@ -82,7 +84,10 @@ class Graph:
     def _edges(
         self, nodes: Iterable[int], within: set[int], needed: int, unless: int
     ) -> list[tuple[int, int]]:
-        """Return the edges of type `needed`, excluding node pairs that also have an edge of a type in `unless`."""
+        """Return the graph edges whose type is `needed`.
+
+        An edge is excluded if the same two nodes are also connected by one of the types in `unless`.
+        """
         return [
             (first, second)
             for first in nodes
@@ -91,7 +96,7 @@ class Graph:
         ]
 
     def _closing(self, scc: list[int], mask: int, needed: int, unless: int) -> list[tuple[int, int]]:
-        """Return the edges that close a cycle through edges of the types in `mask`.
+        """Return the edges that are part of a cycle whose other edges all have one of the types in `mask`.
 
         Edges are checked in batches, using a bit set to track reachability between strongly connected components.
         """
@@ -116,9 +121,10 @@ class Graph:
     def _shortest(
         self, kind: CycleKind, edges: list[tuple[int, int]], within: set[int], mask: int
     ) -> Cycle | None:
-        """Return the shortest cycle that starts with one of `edges` and continues along edges of the types in `mask`.
+        """Return the shortest cycle that starts with one of the given edges, or None if no cycle is found.
 
-        To limit the running time on large graphs, only the first few entries of `edges` may be tried.
+        The rest of the cycle may only use the edge types in `mask`. In a large graph, only the first few edges are
+        tried, to limit the running time.
         """
         best: list[int] | None = None
         for first, second in edges[: max(1, _NODES_WALKED // len(within))]:

@@ -179,9 +179,9 @@ def _explain(key: Hashable, part: list[Operation], model: Model, max_steps: int)
 def _prefix(
     part: list[Operation], by_return: list[Operation], count: int
 ) -> tuple[list[Operation], list[Operation]]:
-    """Return the completed and the pending operations at the moment when `count` operations have returned.
+    """Cut off the history after the first `count` operations have returned.
 
-    The completed operations are sorted by return time.
+    Returns two lists: the completed operations, sorted by return time, and the operations that were still pending.
     """
     end = return_time(by_return[count - 1])
     known = by_return[:count]

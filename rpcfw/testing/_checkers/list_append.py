@@ -113,7 +113,10 @@ def check_list_append(history: Iterable[Operation], *, strict: bool = False) -> 
 
 @dataclass(slots=True)
 class _Read:
-    """A list that a transaction read. `whole` includes the transaction's own appends, and `version` excludes them."""
+    """The contents of a list, as read by a transaction.
+
+    `whole` includes the elements that the transaction appended itself, and `version` excludes them.
+    """
 
     reader: int
     version: tuple[Hashable, ...]
@@ -207,7 +210,10 @@ class _Check:
                     self.committed[pending.pop(element)] = True
 
     def _find_order(self, key: Key, record: _KeyRecord) -> bool:
-        """Infer the order of a list's elements from its longest read, and return False if that read has duplicates."""
+        """Determine the order of a list's elements from the longest value that any transaction read.
+
+        Returns False if that value contains duplicate elements.
+        """
         failed = {e for e, n in record.writer.items() if self.operations[n].status == "fail"}
         clean: list[_Read] = []
         for read in record.reads:
@@ -281,7 +287,7 @@ class _Check:
                 )
 
     def _check_parts(self, key: Key, record: _KeyRecord, place: dict[Hashable, int]) -> None:
-        """Check that reads show each transaction's appends to a key in order and without gaps."""
+        """Check that the elements a transaction appended to a list are read in the same order, with none missing."""
         for number, elements in record.appends.items():
             places = [place.get(element, len(place)) for element in elements]
             if places != sorted(places):
@@ -349,9 +355,10 @@ _UNREAD_LINKED = 64
 
 
 def _following(record: _KeyRecord) -> list[int]:
-    """Return, for each position in a key's list, the index of the next element that a known transaction appended.
+    """Build a lookup table for skipping list elements that no known transaction appended.
 
-    If there is no such element, the entry is the length of the list.
+    Entry `i` is the first index, starting at `i`, of an element whose transaction is known. If there is no such
+    element, the entry is the length of the list.
     """
     following = [len(record.order)] * (len(record.order) + 1)
     for at in range(len(record.order) - 1, -1, -1):

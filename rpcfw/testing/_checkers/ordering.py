@@ -32,10 +32,10 @@ class Model(Protocol):
         ...
 
     def only_reads(self, operation: Operation) -> bool:
-        """Return whether the operation leaves every state unchanged, given its result.
+        """Return whether the operation is read-only, taking its result into account.
 
-        False is always correct; True speeds up the search. This is called for every operation before any `step`, so
-        raise `ValueError` here for unsupported operations.
+        It is always safe to return False, but returning True speeds up the search. This method is called for every
+        operation before the search starts, so it should raise `ValueError` if the operation is not supported.
         """
         ...
 
@@ -65,7 +65,7 @@ class Search:
 
     Three optimizations reduce the search space:
 
-    - A search state is skipped if it was already visited using only some of the same unknown-outcome operations.
+    - A state is skipped if it was already reached with a subset of its operations that have an unknown outcome.
     - A read-only operation is placed as early as possible.
     - An operation with an unknown outcome is omitted if the next operation overwrites its effect.
     """
@@ -129,9 +129,10 @@ class Search:
         return not self.known
 
     def _candidates(self, base: int, window: int) -> tuple[list[int], float]:
-        """Return the indexes of the successful operations that can be ordered next, and their earliest return time.
+        """Find the successful operations that could come next in the sequential order.
 
-        An operation with an unknown outcome can only come next if it was called by that time.
+        Returns their indexes and the earliest time at which one of them returned. An operation with an unknown outcome
+        can only come next if it started by that time.
         """
         found: list[int] = []
         first_return = math.inf
@@ -178,7 +179,10 @@ class Search:
         return self.model.step(state, operation)
 
     def _needless(self, at: _Configuration, operation: Operation, after: Hashable) -> bool:
-        """Return whether this operation overwrites the effect of the preceding operation, whose outcome is unknown."""
+        """Return whether the previous operation can be left out of the search.
+
+        This is the case if its outcome is unknown and the given operation overwrites its effect.
+        """
         return at.last and self._step(at.before, operation) == after
 
 
@@ -196,9 +200,9 @@ def return_time(operation: Operation) -> float:
 
 
 def _twins(operations: list[Operation]) -> list[int]:
-    """Return, for each operation, the index of the previous identical operation, or -1 if there is none.
+    """Return a list that maps each operation to the index of the previous identical operation, or to -1.
 
-    The search uses these indexes to try identical operations in one order only.
+    This lets the search avoid trying identical operations in different orders.
     """
     last: dict[Hashable, int] = {}
     twins: list[int] = []

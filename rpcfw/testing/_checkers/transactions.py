@@ -13,7 +13,10 @@ Step = tuple[str, Key, Any]
 
 
 def read_steps(operation: Operation) -> list[Step]:
-    """Return a transaction's reads and appends, or only its appends if it did not succeed."""
+    """Return the steps (reads and appends) of a transaction.
+
+    If the transaction did not succeed, its reads are omitted.
+    """
     if operation.op == "append" and len(operation.args) == 1:
         return [("append", freeze(operation.key), freeze(operation.args[0]))]
     if operation.op == "read" and not operation.args:

@@ -117,7 +117,10 @@ class Inode:
 
 
 def _cut(write: Write, rng: random.Random) -> int:
-    """Choose how many bytes of a write survive when a crash interrupts it: at least one, but not all."""
+    """Choose how many bytes of an interrupted write reach the disk.
+
+    The result is at least 1 and less than the size of the write.
+    """
     end = write.offset + len(write.data)
     sectors = range(write.offset // SECTOR_BYTES + 1, (end - 1) // SECTOR_BYTES + 1)
     if sectors and rng.random() < 0.5:

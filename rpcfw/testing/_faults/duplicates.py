@@ -137,9 +137,9 @@ class _DuplicatingHandler(RetryableHandler):
 
 
 class _SentCall:
-    """A traffic observer that sends a duplicate of an outgoing call to the same server as the original.
+    """Observes an outgoing call, and sends a duplicate of it to the same server.
 
-    It forwards all events to the call's original traffic observer.
+    All events are forwarded to the call's original observer.
     """
 
     def __init__(self, traffic: Traffic | None, duplicate: Callable[[str], None]) -> None:

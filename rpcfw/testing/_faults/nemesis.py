@@ -82,7 +82,7 @@ Cluster = FaultTarget
 
 
 class FaultTargetWithPoints(FaultTarget, Protocol):
-    """A cluster whose hosts can be made to crash when their code calls `crash_point` with a given name."""
+    """A cluster that can crash a host when the host reaches a given `crash_point`."""
 
     def crash_at(self, host: str, point: str) -> None:
         """Crash a host the next time its code calls `crash_point(point)`.
@@ -131,7 +131,10 @@ class Nemesis:
 
 
 def _edges(schedule: Schedule) -> list[tuple[float, bool, Fault]]:
-    """Return the starts and ends of all faults in time order. At equal times, ends come first."""
+    """Return the start and end events of all faults, sorted by time.
+
+    If two events have the same time, an end event comes before a start event.
+    """
     begins = [(fault.at_s, True, fault) for fault in schedule]
     ends = [(fault.ends_s, False, fault) for fault in schedule]
     return sorted(begins + ends, key=lambda edge: edge[:2])

@@ -137,7 +137,10 @@ class Fault:
         return frozenset(self.hosts)
 
     def columns(self) -> tuple[str, str, str, str]:
-        """Return the text columns that describe the fault: start time, kind, hosts, and duration plus any value."""
+        """Format the fault as four columns of text: start time, kind, hosts and duration.
+
+        The last column also includes the fault's value or crash point, if it has one.
+        """
         if self.kind in _BETWEEN:
             whom = _BETWEEN[self.kind].join(",".join(group) for group in self.groups)
         else:
@@ -188,9 +191,9 @@ class Schedule:
         return cls(tuple(faults))
 
     def at_points(self, rng: random.Random, points: Sequence[str]) -> Schedule:
-        """Return a copy in which about half of the crashes wait until the host's code calls `crash_point`.
+        """Return a copy of the schedule in which about half of the crashes happen at a `crash_point`.
 
-        Each crash point is chosen at random from the given ones.
+        The crash point for each of these crashes is chosen at random from `points`.
         """
         return Schedule(
             tuple(
@@ -239,7 +242,7 @@ def random_schedule(
     """
     unknown = sorted(set(kinds) - set(_ALL_KINDS))
     if unknown:
-        raise ValueError(f"unknown fault kinds {unknown}; expected any of {', '.join(_ALL_KINDS)}")
+        raise ValueError(f"unknown fault kinds {unknown}; valid kinds: {', '.join(_ALL_KINDS)}")
     drawn: list[Kind] = [
         kind for kind in _ALL_KINDS if kind in kinds and (len(hosts) > 1 or kind not in _BETWEEN)
     ]

@@ -1,4 +1,4 @@
-"""Minimizes a failing fault schedule to a short one with round numbers that still fails.
+"""Simplifies a fault schedule that causes a test failure, while making sure that the test still fails.
 
 The caller provides the function that runs the system. Faults are removed by delta debugging (the ddmin algorithm in
 Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", IEEE TSE 2002).
@@ -110,7 +110,10 @@ def _with_fewer_hosts(faults: Faults, index: int, oracle: _Oracle) -> Faults:
 
 
 def _without(fault: Fault, host: str) -> Iterator[Targets]:
-    """Yield the fault's targets without the given host, unless that leaves a group empty."""
+    """Yield the fault's targets with the given host removed.
+
+    Yields nothing if removing the host would leave a group of targets empty.
+    """
     if fault.kind in ("partition", "one_way"):
         one, other = (tuple(name for name in group if name != host) for group in fault.groups)
         if one and other:
@@ -138,7 +141,7 @@ def _shorter(faults: Faults, index: int, oracle: _Oracle) -> Faults:
 
 
 def _rounder_together(faults: Faults, oracle: _Oracle) -> Faults:
-    """Round the start times of all faults to the fewest decimal places that still reproduce the failure."""
+    """Round the start times of all faults as coarsely as possible while still reproducing the failure."""
     for digits in _DIGITS:
         simpler = tuple(dataclasses.replace(fault, at_s=_floor(fault.at_s, digits)) for fault in faults)
         if oracle.ask(simpler):
@@ -147,7 +150,7 @@ def _rounder_together(faults: Faults, oracle: _Oracle) -> Faults:
 
 
 def _rounder(faults: Faults, index: int, oracle: _Oracle) -> Faults:
-    """Round one fault's start time and duration down to the fewest digits that still reproduce the failure."""
+    """Round a fault's start time and duration down as coarsely as possible while still reproducing the failure."""
     for digits in _DIGITS:
         fault = dataclasses.replace(faults[index], at_s=_floor(faults[index].at_s, digits))
         if oracle.ask(_replaced(faults, index, fault)):

@@ -65,7 +65,7 @@ def context_on(host: SimHost | None) -> contextvars.Context:
 
 
 def settle(context: contextvars.Context) -> None:
-    """Store the current simulated host in a `contextvars.Context`, unless the context already has a host."""
+    """Associate a `contextvars.Context` with the current simulated host, unless it already belongs to a host."""
     host = current_host()
     if host is not None and _HOST not in context:
         context.run(_HOST.set, host)

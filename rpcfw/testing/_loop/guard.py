@@ -39,7 +39,10 @@ _NEAR_FRAMES = 8
 
 
 class _Call(NamedTuple):
-    """A blocking standard library function to reject in simulations, with a predicate for allowed calls."""
+    """Describes a blocking standard library function that simulated code must not call.
+
+    A predicate identifies the calls that are allowed anyway.
+    """
 
     owner: Any
     name: str

@@ -105,7 +105,7 @@ class SimLoop(SimSockets, VirtualLoop):
         return SimTask(coro, loop=self, name=name, context=context, eager_start=True)
 
     def own_context(self) -> contextvars.Context:
-        """Return a new `contextvars.Context` in which only the current simulated host is set.
+        """Return a new `contextvars.Context` that belongs to the current simulated host and is otherwise empty.
 
         Use it for objects that outlive the calling code.
         """
@@ -114,7 +114,7 @@ class SimLoop(SimSockets, VirtualLoop):
         return context
 
     def runs(self, context: contextvars.Context) -> bool:
-        """Return False if the `contextvars.Context` belongs to a simulated host that has since crashed."""
+        """Return whether code may run in the given context. This is False if its simulated host has crashed."""
         host = host_of(context)
         return host is None or not host.dead
 

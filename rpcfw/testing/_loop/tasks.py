@@ -62,7 +62,7 @@ class SimTask(asyncio.Task[T]):
 
 
 class SimHandlerTask(HandlerTask[T], SimTask[T]):
-    """A task that runs a server's request handler in a simulation, without starting eagerly."""
+    """A task that runs a request handler in a simulation. Unlike an eager task, it does not start immediately."""
 
     def _context_to_wait_in(self) -> contextvars.Context:
         return context_on(self.host)  # so that the task does not start while its host is paused
@@ -92,9 +92,10 @@ class GeneratorsInOrder:
         self._kept.pop(id(generator), None)
 
     def take(self, generator: AsyncGenerator[Any, Any]) -> tuple[bool, SimHost | None]:
-        """Stop tracking a generator that is being finalized.
+        """Stop tracking an async generator that is being finalized.
 
-        Returns whether the generator's code may still run, and the host that it belongs to.
+        Returns a tuple `(may_run, host)`. `may_run` is False if the generator's simulated host has crashed or no longer
+        exists.
         """
         _, host = self._kept.pop(id(generator), (None, None))
         return _may_run(host), None if host is None else host()
@@ -112,7 +113,10 @@ class GeneratorsInOrder:
 
 
 def _may_run(host: weakref.ref[SimHost] | None) -> bool:
-    """Return True if `host` is None or refers to a simulated host that still exists and has not crashed."""
+    """Return whether a simulated host still exists and has not crashed.
+
+    `host` is a weak reference. Returns True if `host` is None.
+    """
     if host is None:
         return True
     known = host()

@@ -304,7 +304,10 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self._now, self._rested_at = due, self.turns
 
     def _handle_busy_loop(self, turns: int) -> None:
-        """Advance the clock or raise `DeadlockError` when the loop has run `turns` iterations without idling."""
+        """Handle an event loop that has run for many iterations without becoming idle.
+
+        The virtual clock is advanced slightly. If the loop has been busy for too long, `DeadlockError` is raised.
+        """
         if turns >= _MAX_BUSY_TURNS:
             raise self._deadlock(f"the loop ran {turns} iterations without waiting; a task is in a busy wait")
         self._now += _BUSY_S

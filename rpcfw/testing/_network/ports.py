@@ -61,7 +61,10 @@ class Ports(Generic[T]):
         return exact or [owner for bound, owner, _ in entries if bound == ANY_ADDRESS]
 
     def clear(self) -> list[T]:
-        """Release all ports and return their owners. This does not reset the counter for allocating free ports."""
+        """Release all ports and return their owners.
+
+        The counter that is used to choose free ports is not reset.
+        """
         owners = [owner for entries in self._owners.values() for _, owner, _ in entries]
         self._owners.clear()
         return owners

@@ -225,7 +225,7 @@ class TcpSocket:
             self.changed()
 
     def _append(self, segment: Segment) -> None:
-        """Add the data of an in-order TCP segment to the receive buffer, and note any FIN."""
+        """Add the data of an in-order TCP segment to the receive buffer, and record whether its FIN flag is set."""
         data = segment.data
         self._expected = segment.number + len(data) + segment.syn + segment.fin
         if data:
@@ -316,7 +316,7 @@ class TcpSocket:
         self._arm()
 
     def _send_again(self) -> None:
-        """Retransmit the oldest segment, unless it is still waiting for bandwidth."""
+        """Retransmit the oldest unacknowledged segment, unless it is still queued for sending."""
         sent = self._sent[0]
         if sent.departs <= self._medium.now():
             sent.again = True
@@ -349,7 +349,7 @@ class TcpSocket:
         return self._round_trips.timeout_s(self._attempts, longest_s)
 
     def _arm(self) -> None:
-        """Schedule the socket's timer for its current deadline, unless it is already set to fire by then."""
+        """Set the socket's timer for the next timeout, unless the timer is already set to fire no later than that."""
         if self._timer is not None:
             if self._timer_at <= self._due:
                 return

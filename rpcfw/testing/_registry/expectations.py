@@ -29,7 +29,10 @@ def ensure(truth: bool, otherwise: str) -> None:
 
 
 class Watch:
-    """A test helper that reads updates from `Registry.watch` and asserts that each is valid and reports a change."""
+    """A test helper that reads updates from `Registry.watch`.
+
+    It asserts that each update is valid and differs from the previous one.
+    """
 
     def __init__(self, place: Place, registry: Registry, service: str = ORDERS) -> None:
         self._place = place

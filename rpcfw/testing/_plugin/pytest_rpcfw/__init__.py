@@ -205,14 +205,14 @@ def _take_over(item: pytest.Function) -> None:
 
 
 def _runs_per_seed(item: pytest.Function) -> bool:
-    """Return whether this plugin runs the test and creates a simulation for each seed."""
+    """Return whether the test is run once per seed, with a new simulation each time."""
     if not _takes(item, _SIMULATION):
         return False
     return inspect.iscoroutinefunction(_test_of(item)) or item.get_closest_marker(_MARK) is not None
 
 
 def _takes(item: pytest.Function, name: str) -> bool:
-    """Return whether the test requests the named fixture and that fixture is provided by this plugin."""
+    """Return whether the test uses this plugin's fixture with the given name."""
     fixtures = item._fixtureinfo
     if name not in fixtures.argnames or not _is_ours(fixtures.name2fixturedefs.get(name)):
         return False
@@ -232,7 +232,10 @@ def _test_of(item: pytest.Function) -> Callable[..., Any]:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Fail a test that has the `seeds` marker and uses rpcfw's fixtures, but not the `simulation` fixture."""
+    """Fail a test that has the `seeds` marker but does not use the `simulation` fixture.
+
+    Tests that use none of rpcfw's fixtures are not checked.
+    """
     marked = any(mark.name == _MARK for mark in item.own_markers)
     if not marked or not isinstance(item, pytest.Function) or _runs_per_seed(item):
         return
