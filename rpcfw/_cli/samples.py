@@ -53,7 +53,10 @@ def _typed(value: Any) -> str:
 
 
 class _Sampler:
-    """Generates an example value for a schema type, limiting its size in case the schema is recursive or hostile."""
+    """Generates example values from a schema.
+
+    The size of each value is limited, because the schema may be recursive or malicious.
+    """
 
     def __init__(self, definitions: Mapping[str, Schema]) -> None:
         self._definitions = definitions
@@ -100,7 +103,10 @@ class _Sampler:
 
 
 def _within(value: float, constraints: Mapping[str, Any], step: float) -> float:
-    """Clamp a number to a field's minimum and maximum. Exclusive bounds are first moved inward by `step`."""
+    """Clamp a number to the range that a field's constraints allow.
+
+    If a bound is exclusive, the result stays at least `step` away from it.
+    """
     least = max(constraints.get("ge", -math.inf), constraints.get("gt", -math.inf) + step)
     most = min(constraints.get("le", math.inf), constraints.get("lt", math.inf) - step)
     return float(min(max(value, least), most))

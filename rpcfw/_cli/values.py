@@ -152,7 +152,10 @@ class ValueReader:
         return _untyped(value, path)
 
     def _in_order(self, read: Mapping[str, Any], definition: Schema, path: str) -> list[Any]:
-        """Return the field values of a class that is serialized as an array, using defaults for skipped fields."""
+        """Convert a dict of field values to a list, for a class that is serialized as an array.
+
+        Missing fields are filled in with their defaults. Missing optional fields at the end are omitted.
+        """
         fields = [*definition["fields"]]
         while fields and fields[-1]["name"] not in read and not fields[-1]["required"]:
             fields.pop()
@@ -202,7 +205,7 @@ class ValueReader:
         return members[0] if members else None
 
     def _is_selected(self, member: Schema, value: Any, discriminator: str) -> bool:
-        """Return whether a value's tag field selects this type in a tagged union. Types without a tag always match."""
+        """Return whether a value's tag matches a member of a tagged union. A member without a tag matches any value."""
         tags = self._values_of(member, discriminator) if member["kind"] == "ref" else []
         if not tags:
             return True

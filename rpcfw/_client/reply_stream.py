@@ -90,10 +90,10 @@ class _Reply:
     # Cleanup of abandoned streams
 
     def interrupted(self) -> None:
-        """Handle the cancellation of a task that was waiting for the next item of the stream.
+        """Handle the cancellation of a task that was waiting for the next item.
 
-        The reader may read again. However, if the cancellation ends the task that created the stream, the call is
-        closed. Otherwise, a reference to the finished task could keep the stream open.
+        The stream remains readable. If the task that created the stream then exits, the call is closed, so that a
+        leftover reference to that task cannot keep the stream open.
         """
         self._interrupted = True
         maker = self._maker()

@@ -89,9 +89,9 @@ class EarlyMemory:
         self.taken -= size
 
     def earn(self, size: int) -> bool:
-        """Record that a complete message of `size` bytes was received.
+        """Increase the connection's preallocation allowance after a message of `size` bytes has been received.
 
-        Return True if the message was large and the connection may now preallocate bodies of the maximum size.
+        Returns True if the message was large and the allowance has reached its maximum.
         """
         self._earned += size
         return size >= LARGE_BYTES and self._earned >= _MAX_PREALLOCATED_BYTES

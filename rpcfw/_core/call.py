@@ -267,9 +267,9 @@ def chain(middleware: Sequence[Middleware], handler: Handler) -> Handler:
 
 
 def _with_result_check(wrap: Middleware, handler: Handler, name: str) -> Handler:
-    """Wrap a middleware that never returns a value, and raise TypeError if it discards a call's result.
+    """Apply a middleware whose handler has no return value, and check that it does not discard results.
 
-    Calls whose result is None are not affected.
+    The returned handler raises TypeError if the inner handler produced a result other than None.
     """
     results: ContextVar[list[Any]] = ContextVar("rpcfw_results")
 

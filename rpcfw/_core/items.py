@@ -89,7 +89,7 @@ class Items(AsyncGenerator[Any, None]):
         await self._batches.aclose()
 
     async def asend(self, value: None) -> Any:
-        """Return the next item. This method exists because streams may be declared as async generators."""
+        """Return the next item. Provided for compatibility with async generators."""
         return await self.__anext__()
 
     async def athrow(self, typ: Any, val: Any = None, tb: Any = None) -> NoReturn:

@@ -71,7 +71,10 @@ class MethodCodec:
 
     @property
     def observed(self) -> Self:
-        """A copy of this codec without the reply fast path, so that metrics and tracing observers see every reply."""
+        """A copy of this codec for use with observers, such as metrics or tracing.
+
+        The copy disables the fast path for replies, so that the observers are notified of every reply.
+        """
         if self._observed is None:
             self._observed = copy.copy(self)
             self._observed.is_plain = False
@@ -101,7 +104,7 @@ class MethodCodec:
         return self.arguments.encode(self._without_stream(arguments))
 
     def with_stream(self, arguments: tuple[Any, ...], stream: Any) -> tuple[Any, ...]:
-        """Insert the stream into the arguments, at its position in the signature."""
+        """Return the argument tuple with `stream` inserted at the position of the stream parameter."""
         index = self.stream_index
         return arguments if index is None else (*arguments[:index], stream, *arguments[index:])
 

@@ -39,16 +39,18 @@ def check_lifespan(source: object) -> None:
 
 
 def failed_in(error: BaseException) -> str:
-    """Return the exception note that indicates whether an error occurred during lifespan startup or shutdown.
+    """Return the note that was added to an exception raised during lifespan startup or shutdown.
 
-    Returns an empty string if the error was raised elsewhere.
+    Returns an empty string if the exception has no such note.
     """
     return next((note for note in getattr(error, "__notes__", ()) if note in _NOTES), "")
 
 
 @contextlib.asynccontextmanager
 async def entered(source: LifespanSource, patience_s: Callable[[], float]) -> AsyncIterator[Any]:
-    """Enter the server's lifespan context manager and yield its value. Exiting is limited to `patience_s()` seconds.
+    """Enter the server's lifespan context manager and yield its value.
+
+    When the block ends, the context manager has `patience_s()` seconds to exit.
 
     Raises:
         TimeoutError: exiting took too long and was cancelled.

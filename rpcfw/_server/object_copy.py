@@ -93,8 +93,8 @@ class ObjectCopy(NamedTuple):
     ) -> tuple[dict[str, Any], set[str]]:
         """Compare the captured state with a default instance of the class.
 
-        Returns the values to set on that instance, and the names of the uncopied attributes whose default value cannot
-        be used.
+        Returns a tuple of two items: the attribute values to set on the default instance, and the names of the
+        attributes that could not be copied and have no usable default.
         """
         own, pickled = _attributes(default), _pickled_attributes(default)
         changed = {
@@ -145,7 +145,7 @@ class _Buffer(io.BytesIO):
 
 class _Pickler(pickle.Pickler):
     def reducer_override(self, value: Any, /) -> Any:
-        """Pickle a lock as a new, unlocked lock."""
+        """Override pickling for locks, so that each one is restored as a new, unlocked lock."""
         return (_new_lock, (_REENTRANT[type(value)],)) if type(value) in _REENTRANT else NotImplemented
 
 

@@ -73,10 +73,10 @@ def serve_methods(
 
 
 def services_of(implementations: Sequence[Any]) -> list[tuple[Any, ServiceSpec]]:
-    """Return an (implementation, service definition) pair for each service that the server should expose.
+    """Return an `(implementation, spec)` pair for each service that the server should expose.
 
-    An object can implement several services. Its first service is always included. Any other service is skipped if it
-    is the first service of another object.
+    An object can implement several services. Its primary service, as returned by `spec_of`, is always exposed. Its
+    other services are exposed unless another object provides them as its primary service.
     """
     firsts = [spec_of(implementation) for implementation in implementations]
     names = {spec.name for spec in firsts}

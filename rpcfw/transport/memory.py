@@ -172,7 +172,7 @@ class MemoryLink(asyncio.Transport):
             self._notify(self._receiver.pause_writing)
 
     def _drained(self) -> None:
-        """Resume paused writes, or complete a pending close, now that the other end has read some buffered data."""
+        """Called after the peer has read buffered data. Resumes writing or finishes closing the link, if possible."""
         if self._writing_paused and self._peer._inbox_bytes <= self._low and not self._closing:
             self._writing_paused = False
             if self._receiver is not None:

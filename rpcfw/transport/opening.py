@@ -31,7 +31,10 @@ async def open_link(endpoint: Endpoint, timeout_s: float, receiver: ReceiverFact
 
 
 class _FirstConnection(asyncio.BufferedProtocol):
-    """An asyncio protocol shared by parallel connection attempts. It keeps the first to succeed and aborts the rest."""
+    """An asyncio protocol shared by parallel connection attempts.
+
+    The first connection to succeed is kept, and the others are aborted.
+    """
 
     def __init__(self, receiver: asyncio.BufferedProtocol) -> None:
         self._receiver = receiver

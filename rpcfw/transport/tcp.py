@@ -165,7 +165,10 @@ def tcp_socket(family: int, *, reuse_port: bool) -> socket.socket:
 
 
 def without_overlap(endpoints: Sequence[Endpoint]) -> list[Endpoint]:
-    """Return the endpoints with ``[::]`` restricted to IPv6 if an IPv4 endpoint uses the same port."""
+    """Resolve port conflicts between IPv4 and dual-stack endpoints, and return the updated list.
+
+    An endpoint on ``[::]`` is restricted to IPv6 if an IPv4 endpoint uses the same port.
+    """
     ipv4 = {(endpoint.scheme, endpoint.port) for endpoint in endpoints if _is_ipv4(endpoint.host)}
     return [
         dataclasses.replace(endpoint, labels=MappingProxyType({**endpoint.labels, IPV6_ONLY: "1"}))

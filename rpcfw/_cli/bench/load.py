@@ -76,7 +76,7 @@ class WallClock:
     now = staticmethod(time.perf_counter)
 
     async def wait(self, seconds: float) -> None:
-        """Sleep until 2 ms before the delay ends. For shorter delays, only yield to the event loop."""
+        """Sleep for 2 ms less than `seconds`. If `seconds` is 2 ms or less, just yield to the event loop."""
         await asyncio.sleep(seconds - _COARSE_S if seconds > _COARSE_S else 0)
 
 

@@ -139,9 +139,10 @@ async def _print_reply(stub: GenericStub, method: Schema, arguments: dict[str, A
 
 
 def _input_of(stream: Schema, pairs: Sequence[str], *, raw: bool) -> tuple[ItemInput | None, list[str]]:
-    """Extract the ``name=@FILE`` argument that names the file to stream to the server.
+    """Find the ``name=@FILE`` argument that specifies a file to stream to the server.
 
-    Returns a reader for that file, or None if the stream comes from stdin, along with the remaining arguments.
+    Returns a tuple of a reader for the file and the remaining arguments. The reader is None if no file is specified, in
+    which case the stream is read from stdin.
     """
     given = [pair for pair in pairs if pair.partition("=")[0].strip() == stream["name"]]
     if len(given) != 1 or not given[0].partition("=")[2].startswith("@"):

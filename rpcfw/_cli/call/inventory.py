@@ -307,7 +307,7 @@ def in_order(registrations: Any) -> list[Registration]:
 
 
 def entry_of(registration: Registration, state: ServerState | None) -> Entry:
-    """Combine a registry record with its server's status, which is None until the server has responded."""
+    """Combine a server's registry entry with its live status. The status is None until the server responds."""
     if state is None:
         return Entry(registration, reason="not asked yet")
     if state.reason:

@@ -222,7 +222,7 @@ def _end_after(delay_s: float) -> None:
 
 
 def _join_threads_within(timeout_s: float, code: int) -> None:
-    """Set a timeout for joining other threads at interpreter exit. Must be called from the main thread."""
+    """Limit how long the interpreter waits for other threads at exit. Must be called from the main thread."""
 
     def joined() -> None:
         if _running_hooks.acquire() and threading.current_thread() is threading.main_thread():

@@ -24,10 +24,10 @@ SAME_REQUEST_S = 1.0
 
 
 def is_force_request(number: signal.Signals, since_first_s: float) -> bool:
-    """Return whether a repeated SIGTERM or SIGINT should force the process to exit.
+    """Return whether a second SIGTERM or SIGINT should force the process to exit.
 
-    systemd signals every process of a service, and wrappers such as `uv run` forward signals, so one request may arrive
-    twice. A second Ctrl-C always counts as a new request.
+    A second SIGINT always does. A SIGTERM shortly after the first signal is treated as a duplicate, because systemd
+    signals every process of a service and wrappers such as `uv run` also forward signals.
     """
     return number == signal.SIGINT or since_first_s >= SAME_REQUEST_S
 

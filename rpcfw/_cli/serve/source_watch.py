@@ -21,7 +21,10 @@ QUIET_S = 0.1
 
 
 def own_files(error: BaseException | None = None) -> list[str]:
-    """Return the user's source files that were imported or that appear in a failed import's traceback."""
+    """Return the application's source files.
+
+    These are the files that have been imported, plus those in the traceback of a failed import.
+    """
     files = {getattr(module, "__file__", None) for module in list(sys.modules.values())}
     while error is not None:
         if isinstance(error, SyntaxError):
@@ -80,7 +83,7 @@ class SourceWatch:
                 waiting.cancel()
 
     async def changed(self) -> list[str]:
-        """Wait until source files have been modified and the edits have stopped, then return the file names."""
+        """Wait for source files to change, and return their names once no further changes are detected."""
         while True:
             await asyncio.sleep(POLL_S)
             found = dict(_found_in(self.folders))

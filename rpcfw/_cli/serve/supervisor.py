@@ -209,7 +209,10 @@ class Supervisor:
             worker.order(Order(drain_s=min(self._grace_s, RENEWAL_S)))
 
     async def _is_ending(self, code: int) -> bool:
-        """Return whether a worker exited because the whole service is being stopped."""
+        """Return whether the supervisor is shutting down. Called after a worker exits with `code`.
+
+        If the worker was stopped externally, this waits briefly in case the supervisor is about to be signalled too.
+        """
         # the worker was stopped externally, and the supervisor may be signalled next
         if code in (0, -signal.SIGTERM):
             with contextlib.suppress(TimeoutError):

@@ -26,7 +26,7 @@ class _Message:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PortRequest(_Message):
-    """A worker's request that the supervisor reserve ports for it to listen on. Sent if ``--listen`` is not given.
+    """A message in which a worker asks the supervisor to reserve ports. Sent only if ``--listen`` is omitted.
 
     The supervisor replies with an `Order` that contains the reserved ports.
     """

@@ -57,7 +57,10 @@ class Handover:
 
 
 def moved(call: Call, error: Abandoned, now: float) -> Call:
-    """Record in the call's `CallRoute` that its server stopped responding, and return the call to resend."""
+    """Prepare a call to be resent after its server stopped responding.
+
+    The failover is recorded in the `CallRoute` of the returned call.
+    """
     route = call.route
     if route is None:
         route = CallRoute()

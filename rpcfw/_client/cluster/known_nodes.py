@@ -189,10 +189,10 @@ class KnownNodes:
             self._refresh()
 
     def _refresh(self, at: float = -math.inf) -> None:
-        """Recompute which nodes can receive calls, and set a timer for the next update.
+        """Recompute which nodes can receive calls, and schedule the next update.
 
-        A timer may fire slightly before its scheduled time `at`. In that case `at` is used as the current time, so that
-        the same timer is not set again.
+        `at` is the time for which this update was scheduled. If the timer fires slightly early, `at` is used as the
+        current time to avoid scheduling the same update twice.
         """
         now, options, self._stale = max(self._loop.time(), at), self._options, False
         for node in list(self.nodes.values()):
@@ -231,9 +231,9 @@ class KnownNodes:
         self._waiting.notify()
 
     def _without_stalled(self, nodes: Sequence[Node], now: float) -> tuple[Node, ...]:
-        """Return the nodes that are still responding, and fail over the calls that are waiting on the others.
+        """Filter out unresponsive nodes, and move their pending calls to other nodes.
 
-        If every node is unresponsive or supports only one-way calls, leave the calls in place and return all nodes.
+        If no responsive node supports two-way calls, nothing is moved and all nodes are returned.
         """
         stalled = [node for node in nodes if node.peer.stalled]
         if not stalled or all(node.peer.stalled or node.peer.one_way for node in nodes):

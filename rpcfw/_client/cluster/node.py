@@ -248,10 +248,11 @@ class Node:
                 breaker.leave(now, ticket, False)
 
     def counted_from(self, begun: float, now: float) -> float:
-        """Return the start time from which to measure a call's latency.
+        """Return the start time to use when calculating a call's latency.
 
-        This is normally `begun`. If this is the node's first call, or the client was suspended during the call, the
-        measurement would be misleading. The time is then adjusted so that the latency estimate does not change.
+        This is normally `begun`. The latency would be misleading for the first call to a node, or if the client was
+        suspended during the call. In those cases, the start time is adjusted so that the call does not affect the
+        latency estimate.
         """
         if begun >= self._timed_from:
             self.is_untimed = now - self._timed_from < _PAUSE_WINDOW_S

@@ -237,9 +237,10 @@ class Peer:
         return max(self._options.heartbeat_s, self.reported.get("ping_s", 0.0) * SLOWER)
 
     async def _until(self, at: float, connection: ClientConnection) -> float:
-        """Sleep until the event loop time `at`, or until the connection becomes unusable. Return the current time.
+        """Sleep until the loop time `at` or until the connection becomes unusable, and return the current time.
 
-        A timer that fires slightly early counts as on time. Otherwise a second timer would be set for the same instant.
+        If the timer fires slightly early, it is treated as on time, to avoid setting a second timer for the same
+        instant.
         """
         loop = asyncio.get_running_loop()
         while connection.usable and loop.time() < at:

@@ -54,14 +54,16 @@ class Silence:
     def may_ping(self, now: float, least_s: float) -> bool:
         """Return whether another ping may be sent now.
 
-        A ping may be sent sooner than the minimum interval `least_s`, but not twice in a row.
+        Pings should be at least `least_s` seconds apart. One early ping is allowed, but two consecutive early pings are
+        not.
         """
         return not self._is_early or now - self._pinged_at >= least_s
 
     def heard(self, at: float) -> float:
-        """Record when data was last received from the server, and return the start time of its idle period.
+        """Record that data was last received at time `at`, and return the time since which the server has been silent.
 
-        The result is `at` plus any time that the client process has since spent paused, when it could not read data.
+        If this process has been suspended since `at`, the result is later by the length of the suspension, because no
+        data could be read during that time.
         """
         if at != self._heard_at:
             self._heard_at, self._excused = at, 0.0

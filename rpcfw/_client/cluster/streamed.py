@@ -52,7 +52,10 @@ class StreamedCall:
         self._latency_s = -1.0  # time to the first item
 
     def began(self, failed: bool | None = False) -> None:
-        """Report the call's outcome to the circuit breakers, when the first item arrives or the stream ends empty."""
+        """Report the call's outcome to the circuit breakers.
+
+        This is called when the first item arrives, or when the stream ends without any items.
+        """
         now = self._node.now()
         if failed is False:
             self._latency_s = now - self._node.counted_from(self._begun, now)

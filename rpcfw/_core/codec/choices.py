@@ -26,7 +26,10 @@ def choices_at(declared: Any, path: Sequence[str | int]) -> str:
 
 
 def class_at(declared: Any, path: Sequence[str | int]) -> str:
-    """Return the name of the class declared at a field path, or an empty string if there is not exactly one."""
+    """Return the name of the class that a nested field is annotated with.
+
+    Returns an empty string if the annotation has no class or more than one.
+    """
     names = {part.__name__ for part in types_at(bare(declared), path) if _is_class_of_user(part)}
     return names.pop() if len(names) == 1 else ""
 
@@ -46,7 +49,7 @@ def _choices(declared: Any) -> Sequence[Any]:
 
 
 def types_at(declared: Any, path: Sequence[str | int]) -> Iterator[Any]:
-    """Yield the types declared at a field path. Each member of a union is yielded separately."""
+    """Yield the annotated type of the nested field at a path. If the type is a union, yield each of its members."""
     if is_union(declared):
         for member in get_args(declared):
             yield from types_at(bare(member), path)

@@ -52,9 +52,10 @@ def adapted(declared: Any) -> Any:
 
 
 def expanded(declared: Any, around: tuple[Any, ...] = ()) -> Any:
-    """Return a type with its aliases expanded and its pydantic-only types replaced by placeholders.
+    """Expand the type aliases in an annotation so that msgspec can decode it.
 
-    `around` lists the aliases that are currently being expanded.
+    Types that only pydantic supports are replaced with placeholder classes. `around` holds the aliases that are
+    currently being expanded.
     """
     if is_foreign(declared):
         return adapted(declared)
@@ -108,7 +109,7 @@ class _DeeperError(ValueError):
 
 
 def read_deeper(stand_in: type[Deeper], value: Any, hook: Hook) -> Any:
-    """Validate deeply nested data against a recursive type alias, by expanding the alias further.
+    """Validate deeply nested data against a recursive type alias.
 
     Raises ValueError if the data is invalid.
     """
@@ -121,7 +122,10 @@ def read_deeper(stand_in: type[Deeper], value: Any, hook: Hook) -> Any:
 
 @functools.lru_cache(maxsize=4096)
 def _holder(declared: Any, hook: Hook) -> type[msgspec.Struct]:
-    """Wrap a type in a one-field `msgspec.Struct`, because msgspec only caches its type analysis for classes."""
+    """Wrap a type in a `msgspec.Struct` with a single field.
+
+    This improves performance, because msgspec caches type information only for classes.
+    """
     holder = msgspec.defstruct("Holder", [("value", expanded(declared))], array_like=True)
     decoder_of(holder, hook)
     return holder

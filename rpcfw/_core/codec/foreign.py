@@ -39,7 +39,7 @@ _TEXT_LIKE = (
 
 
 def _pydantic_names(cls: Any) -> set[str]:
-    """Return the names of the pydantic classes in a class's MRO."""
+    """Return the names of all classes in `cls.__mro__` that are defined by pydantic."""
     bases = cls.__mro__ if isinstance(cls, type) else ()
     return {base.__name__ for base in bases if base.__module__.startswith("pydantic.")}
 
@@ -99,7 +99,10 @@ def is_encoded(declared: Any) -> bool:
 
 
 def is_foreign(declared: Any) -> bool:
-    """Return whether only pydantic can decode a type. Union members are checked, but items and fields are not."""
+    """Return whether a type requires pydantic for decoding.
+
+    For a union, each member is checked. The items of collections and the fields of classes are not checked.
+    """
     alternatives = _alternatives(declared)
     if _is_encoding(declared) or any(map(is_foreign, alternatives)):
         return True
@@ -161,5 +164,8 @@ def adapter_of(declared: Any) -> Any:
 
 @functools.lru_cache(maxsize=4096)
 def writer_of(cls: type) -> Callable[[Any], Any] | None:
-    """Return `str` for classes that are sent as strings, such as URLs, paths and IP addresses, or None otherwise."""
+    """Return the function that serializes instances of a class, or None if there is none.
+
+    The function is `str` for URLs, paths, IP addresses and other classes that are sent as strings.
+    """
     return str if _pydantic_names(cls) & _WRITTEN_AS_TEXT or issubclass(cls, _TEXT_LIKE) else None

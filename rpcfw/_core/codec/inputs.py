@@ -39,7 +39,10 @@ def nested_schemas(schema: Any) -> Iterator[Schema]:
 
 
 class _Walker:
-    """Copies a decoded value by walking a pydantic core schema. Subclasses define how fields are handled."""
+    """Base class for transforming decoded data according to a pydantic core schema.
+
+    It makes a recursive copy of the data. Subclasses define how the fields of each model are handled.
+    """
 
     def __init__(self, schema: Schema) -> None:
         self._schema = schema
@@ -70,7 +73,10 @@ class _Walker:
         return self._other(value)
 
     def _resolve(self, schema: Schema) -> tuple[Schema, Schema]:
-        """Unwrap a pydantic core schema, and return the innermost schema and the schema of its enclosing class."""
+        """Unwrap a pydantic core schema.
+
+        Returns a tuple of the innermost schema and the schema of the class that it belongs to.
+        """
         if id(schema) not in self._resolved:
             self._resolved[id(schema)] = self._unwrap(schema)
         return self._resolved[id(schema)]
@@ -263,7 +269,7 @@ class Aliases(_Walker):
 
 @functools.lru_cache(maxsize=4096)
 def _parameters_of(cls: Any) -> frozenset[str]:
-    """Return the named parameters of a model's own `__init__`."""
+    """Return the named parameters of a pydantic model's custom `__init__` method."""
     code = getattr(cls.__init__, "__code__", None)
     return frozenset(code.co_varnames[1 : code.co_argcount + code.co_kwonlyargcount] if code else ())
 
@@ -290,9 +296,10 @@ def _put(container: Any, path: list[Any], value: Any) -> Any:
 
 
 def needs_aliases(schema: Schema) -> bool:
-    """Return whether pydantic would ignore `by_name=True` for an aliased field.
+    """Return whether a model's input must use field aliases instead of field names.
 
-    This happens inside a model with a custom `__init__` and, in some pydantic versions, inside a wrap validator.
+    pydantic ignores `by_name=True` in models that have a custom `__init__`. Some versions also ignore it in wrap
+    validators.
     """
     parts = list(nested_schemas(schema))
     return any("validation_alias" in part for part in parts) and any(

@@ -129,7 +129,10 @@ def packer_of(model: Any) -> Callable[[Any], Any]:
 
 
 def written_fields(model: Any) -> dict[str, str]:
-    """Map each model field that needs pydantic's serializer to the mode to use, "json" or "python"."""
+    """Return the fields of a model that must be serialized by pydantic.
+
+    The result maps each field name to its serialization mode, either "json" or "python".
+    """
     return {name: mode for name in model.model_fields if (mode := _written(model, name))}
 
 

@@ -254,7 +254,10 @@ class ArgumentsPlan(Plan):
     decode_record: Callable[[Buffer], Any] = dataclasses.field(kw_only=True)
 
     def decode_parts(self, head: bytes, binary: memoryview) -> Any:
-        """Decode call arguments whose trailing binary value was received in a separate buffer."""
+        """Decode the arguments of a call from two buffers.
+
+        `binary` holds the content of the last argument, and `head` holds the rest of the message.
+        """
         before = head[:-_BINARY_HEAD_BYTES]
         for name, place in self.binaries:
             if before.endswith(name):
@@ -322,7 +325,10 @@ def _with_unset_fields(
 
 
 def _has_other_maps(declared: Any) -> bool:
-    """Return whether a type accepts a msgpack map, such as a dict or dataclass, outside any pydantic model."""
+    """Return whether a type contains a dict, a dataclass or any other type that is serialized as a map.
+
+    pydantic models and their fields are ignored.
+    """
     targets = [get_origin(part) or part for part in parts_of(declared)]
     is_open = any(part in (*LISTS, tuple) for part in parts_of(declared))  # it has no item type
     return is_open or any(cls in (Any, object, *MAPS) or sort_of(cls) not in ("", "model") for cls in targets)
@@ -346,7 +352,7 @@ def _msgspec_decoder(declared: Any, hook: Hook) -> Callable[[Buffer], Any]:
 
 
 def _model_decoder(declared: Any) -> Callable[[Buffer], Any] | None:
-    """Return a decoder for a top-level model that calls its validator directly, bypassing msgspec's hook."""
+    """Return a fast decoder for a pydantic model, which calls the model's validator directly."""
     # msgspec reads dataclasses itself
     is_model = isinstance(declared, type) and not dataclasses.is_dataclass(declared)
     validate = validator_of(declared) if is_model else None

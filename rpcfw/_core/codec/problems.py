@@ -175,7 +175,10 @@ def _path_of(message: str) -> str:
 
 
 def _steps(path: str) -> list[tuple[str, str]]:
-    """Split a field path into (name, index) pairs. Each pair has either a name or an index."""
+    """Split a field path such as ``.items[3]`` into steps.
+
+    Each step is a `(name, index)` pair in which only one of the two is set.
+    """
     return _STEP.findall("." + path if path and not path.startswith("[") else path)
 
 
@@ -199,7 +202,7 @@ def _locate(path: str, data: Buffer, decode: Callable[[Buffer], Any]) -> tuple[s
 
 
 def _culprit(entries: dict[Any, Any], message: Any, path: str, decode: Callable[[Buffer], Any]) -> Any:
-    """Find the key of the invalid dict entry by bisection, decoding half of the entries each time."""
+    """Use a binary search to find the key of the dict entry that fails to decode."""
     suspects = list(entries.items())
     while True:
         half = suspects[: (len(suspects) + 1) // 2]

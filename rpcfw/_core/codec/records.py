@@ -151,7 +151,10 @@ class _ModelReader:
             raise _UnsupportedError from error
 
     def _shape_in(self, schema: Any, within: tuple[str, ...]) -> Shape:
-        """Convert a pydantic core schema to a `Shape` for the C decoder. `within` lists the enclosing definitions."""
+        """Convert a pydantic core schema to a `Shape` for the C decoder.
+
+        `within` holds the names of the enclosing schema definitions, and is used to detect recursion.
+        """
         kind = _checked(schema)["type"]
         if next(self._places, None) is None:
             raise _UnsupportedError
@@ -200,7 +203,10 @@ class _ModelReader:
 
 
 def _checked(schema: Any) -> Any:
-    """Return a pydantic core schema, or raise _UnsupportedError if it has options that the C decoder cannot honor."""
+    """Check that the C decoder supports every option in a pydantic core schema, and return the schema.
+
+    Raises `_UnsupportedError` if an option is not supported.
+    """
     if not schema.keys() <= _HARMLESS.get(schema.get("type"), frozenset()):
         raise _UnsupportedError
     return schema

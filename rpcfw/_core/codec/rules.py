@@ -48,9 +48,10 @@ def rules_of(declared: Any) -> Check | None:
 
 
 def _classes_in(declared: Any, known: list[tuple[Any, Fields]]) -> Classes:
-    """Return the top-level dataclasses and Structs in a type annotation, each mapped to its fields.
+    """Find the dataclasses and Structs in a type annotation.
 
-    `known` accumulates all classes, including the nested ones.
+    Returns a mapping from each outermost class to its fields. Every class found, at any depth, is also added to
+    `known`.
     """
     found: dict[type, Fields] = {}
     for part in parts_of(declared, inside=("typed dict", "named tuple")):
@@ -73,9 +74,9 @@ def _fields_in(declared: Any, known: list[tuple[Any, Fields]]) -> Fields:
 
 
 def _drop_fields_without_rules(known: list[tuple[Any, Fields]]) -> bool:
-    """Remove the fields that have no constraints or validators, so that validation can skip their values.
+    """Remove the fields that have no constraints or validators, since they do not need to be validated.
 
-    Return whether any fields remain.
+    Returns True if any fields are left.
     """
     ruled: set[int] = set()
 
@@ -123,9 +124,9 @@ def _has_rules(declared: Any) -> bool:
 
 
 def _notes(declared: Any, around: tuple[Any, ...] = ()) -> Iterator[Any]:
-    """Yield the `Annotated` metadata in a type, including that of TypedDict and NamedTuple fields.
+    """Yield the `Annotated` metadata of a type and of any TypedDict or NamedTuple fields in it.
 
-    `around` lists the enclosing aliases and classes.
+    `around` holds the aliases and classes that are currently being visited.
     """
     if is_foreign(declared):  # pydantic already checked the constraints during decoding
         return

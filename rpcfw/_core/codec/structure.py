@@ -44,7 +44,7 @@ Sort = Literal["", "dataclass", "struct", "model", "typed dict", "named tuple"]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Field:
-    """A field of a class: its attribute, its name on the wire, and its type."""
+    """The attribute name, serialized name and type of a field."""
 
     attribute: str
     name: str
@@ -161,7 +161,7 @@ def is_union(declared: Any) -> bool:
 
 
 def is_native(declared: Any) -> bool:
-    """Return whether a type consists only of scalars, enums, collections and classes such as dataclasses."""
+    """Return whether a type is built only from scalars, enums, collections and structured classes like dataclasses."""
     return all(map(_is_native, parts_of(declared)))
 
 

@@ -50,7 +50,10 @@ def marked_name(name: str) -> Any:
 
 
 def with_marks(model: Any, fields: Any) -> Any:
-    """Return a pydantic model's serialized fields, with special keys for those not in `model_fields_set`."""
+    """Flag the unset fields in a serialized pydantic model.
+
+    The key of each field that is not in `model_fields_set` is replaced with a special key that the receiver recognizes.
+    """
     given = getattr(model, "__pydantic_fields_set__", None)  # an ORM may create instances without it
     declared = type(model).__pydantic_fields__
     if given is None or not isinstance(fields, dict) or declared.keys() <= given:
@@ -62,7 +65,7 @@ def with_marks(model: Any, fields: Any) -> Any:
 
 
 def with_text_keys(value: Any) -> Any:
-    """Replace the enum keys that stand for unset pydantic fields with plain strings, so that keys can be sorted."""
+    """Recursively convert the special keys of unset pydantic fields to strings, so that the keys can be sorted."""
     if type(value) is list:
         return list(map(with_text_keys, value))
     if type(value) is not dict:
@@ -74,9 +77,10 @@ def with_text_keys(value: Any) -> Any:
 
 
 def _layout(head: int) -> tuple[int, int, int]:
-    """Return the layout of a msgpack value.
+    """Return the size information for a msgpack value, given its first byte.
 
-    The layout is the size of the length field, the fixed size, and the number of nested values per unit of length.
+    The result is a tuple of three numbers: the size of the length field in bytes, the fixed part of the length, and the
+    number of nested values per element (1 for arrays, 2 for maps and 0 otherwise).
     """
     if 0xA0 <= head <= 0xBF:
         return 0, head & 0x1F, 0
@@ -95,9 +99,9 @@ _LAYOUTS = tuple(map(_layout, range(256)))
 
 
 def expose_marks(data: bytes) -> bytes | None:
-    """Rewrite a msgpack message, adding `PREFIX` to the names of pydantic fields that the sender flagged as unset.
+    """Add `PREFIX` to the name of each unset pydantic field in a msgpack message, and return the new message.
 
-    Return None if the message has no marked names or is incomplete.
+    Returns None if the message has no unset fields or is incomplete.
     """
     pieces: list[bytes] = []
     outer: list[tuple[int, bool]] = []
@@ -129,12 +133,15 @@ def expose_marks(data: bytes) -> bytes | None:
 
 
 def is_marked(key: Any) -> bool:
-    """Return whether a dict key starts with `PREFIX`, which means that the sender never set that pydantic field."""
+    """Return whether a dict key refers to a pydantic field that the sender left unset."""
     return type(key) is str and key.startswith(PREFIX)
 
 
 def without_marks(value: Any, types: Sequence[Any] = ()) -> Any:
-    """Strip `PREFIX`, which flags unset pydantic fields, from the keys of decoded data outside pydantic models."""
+    """Recursively remove the prefix that flags unset fields from the dict keys in decoded data.
+
+    Data that will be validated as a pydantic model keeps the prefix.
+    """
     if type(value) not in (dict, list) or any(map(_is_validated, types)):
         return value
 

@@ -43,7 +43,7 @@ def unpack_foreign(declared: Any, value: Any) -> Any:
 
 
 def unpack_marked(declared: Any, value: Any) -> Any:
-    """Validate decoded data with pydantic. Keys that start with `PREFIX` are excluded from `model_fields_set`."""
+    """Validate decoded data with pydantic, leaving the fields that the sender did not set out of `model_fields_set`."""
     if isinstance(declared, type) and issubclass(declared, Deeper):
         return read_deeper(declared, value, unpack_marked)
     validate = _marked_validator_of(declared)

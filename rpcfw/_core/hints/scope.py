@@ -24,7 +24,10 @@ class UnresolvedAnnotation(Exception):
 
 
 class Scope:
-    """The names available to a declaration's annotations. Locals are included only for declarations in a function."""
+    """The namespace in which the annotations of a class or function are evaluated.
+
+    If the class or function is defined inside another function, that function's local variables are included.
+    """
 
     def __init__(self, declared: Any, names: Mapping[str, Any], namespace: Namespace) -> None:
         self._module: str = declared.__module__

@@ -46,10 +46,10 @@ def substitute(hint: Any, bindings: Bindings) -> Any:
 
 
 def completed(hint: Any, left_open: Container[Any] = ()) -> Any:
-    """Replace each unresolved `TypeVar` in a type with its default, its constraints or its upper bound.
+    """Replace each remaining `TypeVar` in a type with its default, constraints or upper bound.
 
-    A bare generic class is parameterized in the same way. Variables that have none of the three, and those in
-    `left_open`, are left unchanged.
+    The missing arguments of a generic class are filled in the same way. A `TypeVar` is left unchanged if it is in
+    `left_open`, or if it has no default, constraints or bound.
     """
     if isinstance(hint, TypeVar):
         return hint if hint in left_open else _fallback_type(hint)
@@ -65,14 +65,20 @@ def completed(hint: Any, left_open: Container[Any] = ()) -> Any:
 
 
 def is_settled(hint: Any) -> bool:
-    """Return True if a type definitely contains no forward reference, type variable or bare generic class."""
+    """Return True if a type is known to be fully resolved.
+
+    A fully resolved type has no forward references, type variables or unparameterized generic classes.
+    """
     if isinstance(hint, type) and not isinstance(hint, types.GenericAlias):
         return not _parameters_of(hint)
     return hint in (Any, Ellipsis) if get_origin(hint) is None else _is_settled(_ByIdentity(hint))
 
 
 class _ByIdentity:
-    """A cache key that compares types by identity, because `==` ignores the order of a union's members."""
+    """A cache key that compares types by identity.
+
+    Equality is not enough, because unions with the same members in a different order compare equal.
+    """
 
     __slots__ = ("hint",)
 

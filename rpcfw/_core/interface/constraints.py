@@ -107,7 +107,7 @@ def _comparable(schema: Schema) -> dict[str, Any]:
 
 
 def _unmet(wanted: Mapping[str, Any], given: Mapping[str, Any]) -> bool:
-    """Return whether a value that satisfies `given` can violate a constraint in `wanted`."""
+    """Return whether the `given` constraints allow a value that the `wanted` constraints reject."""
     return any(not _is_met(name, value, given) for name, value in wanted.items())
 
 

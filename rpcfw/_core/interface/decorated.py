@@ -47,7 +47,10 @@ def mark_blocking(method: Any, function: Callable[..., Any], offload: Offload) -
 
 
 def blocking_of(method: Any) -> tuple[Callable[..., Any], Offload] | None:
-    """Return the bound sync function and the offload mode recorded by `mark_blocking`, or None if there are none."""
+    """Return the sync function behind an async wrapper, together with its `offload` mode.
+
+    Returns None if the method was not marked with `mark_blocking`.
+    """
     noted: tuple[Any, Any, Offload] | None = getattr(method, _BLOCKING, None)
     if noted is None:
         return None

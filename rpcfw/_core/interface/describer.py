@@ -195,7 +195,7 @@ class Describer:
         return self._expand(declared, value, path)
 
     def _expand(self, declared: Any, value: Any, path: str) -> Schema:
-        """Return an inline schema for the underlying type of an alias or wrapper.
+        """Return the schema of the type that an alias or wrapper stands for.
 
         A recursive reference, such as the inner `Json` in ``Json = int | list[Json]``, is described as `Any`. Such
         values are still validated when they are decoded.

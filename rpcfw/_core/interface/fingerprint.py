@@ -22,7 +22,10 @@ _MAX_FRAGMENTS: Final = 4
 
 
 class _Seen(NamedTuple):
-    """A reference to a class that has already been serialized. It is replaced with the class's index before hashing."""
+    """A placeholder for a class that appears earlier in the JSON being hashed.
+
+    It is replaced with the index of that class before the hash is computed.
+    """
 
     name: str
 
@@ -165,7 +168,7 @@ def _list(items: Iterable[_Parts]) -> _Parts:
 
 
 def _joined(parts: _Parts) -> _Parts:
-    """Merge adjacent strings."""
+    """Concatenate each run of consecutive strings in a list, leaving the other items unchanged."""
     joined: _Parts = []
     texts: list[str] = []
     for part in parts:

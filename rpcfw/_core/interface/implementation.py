@@ -33,9 +33,10 @@ def offload_of(method: MethodSpec, implementation: Any) -> Offload:
 
 
 def _written(implementation: Any, attribute: str) -> Any:
-    """Return a method as it is stored on the class, or on the instance if the instance overrides it.
+    """Look up a method of a service instance without binding it.
 
-    The class is checked first, because reading an object's `__dict__` makes attribute access slower from then on.
+    An instance attribute overrides the method on the class. The instance's `__dict__` is only read if necessary,
+    because doing so slows down later attribute access.
     """
     function = inspect.getattr_static(type(implementation), attribute, None)
     if function is not None and getattr(getattr(implementation, attribute), "__func__", None) is function:
@@ -81,9 +82,10 @@ _remembered = functools.lru_cache(maxsize=1024)(_implemented)
 
 
 def _markers(spec: ServiceSpec, method: MethodSpec, implementation: type) -> tuple[Marker, ...]:
-    """Return the `Marker` decorators of a method, from both the implementation and the interface.
+    """Return the `Marker` decorators applied to a method in the implementation class and in the interface.
 
-    The interface's original decorators are included even if its method has since been replaced, for example by a mock.
+    If the interface method was replaced, for example by a mock, the decorators of the original method are still
+    included.
     """
     is_replaced = markers_of(method.attribute, spec.interface) != method.markers
     replaced = method.markers if is_replaced else ()

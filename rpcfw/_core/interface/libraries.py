@@ -44,14 +44,17 @@ _HAS_OFFSET = {"AwareDatetime": True, "NaiveDatetime": False}
 
 
 def kind_in_model(declared: type) -> str | None:
-    """Return the name that schemas use for a type inside a pydantic model, or None if the usual rules apply."""
+    """Return the schema type name, such as "str", for a field type that pydantic handles specially.
+
+    Returns None for all other types.
+    """
     if issubclass(declared, TEXT_LIKE):
         return "str"
     return kind_of_pydantic(declared)
 
 
 def kind_of_pydantic(declared: type) -> str | None:
-    """Return the name that schemas use for a type that pydantic defines, or None for any other type."""
+    """Return the schema type name for one of pydantic's own types, or None for any other type."""
     names = [base.__name__ for base in declared.__mro__ if base.__module__.startswith("pydantic.")]
     return next((_KINDS[name] for name in names if name in _KINDS), None)
 

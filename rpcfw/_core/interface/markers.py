@@ -198,13 +198,16 @@ def is_marked(cls: type, attribute: str) -> bool:
 
 
 def schema_of_markers(markers: Sequence[Marker]) -> dict[str, Any]:
-    """Return the markers entry of a method's schema, or an empty dict if no marker has a `schema_name`."""
+    """Serialize a method's `Marker` decorators for its schema, as ``{"markers": [...]}``.
+
+    Only markers that have a `schema_name` are included. If there are none, the result is an empty dict.
+    """
     shown = [marker.described() for marker in markers if marker.schema_name]
     return {"markers": shown} if shown else {}
 
 
 def _own(marked: Any) -> tuple[Marker, ...]:
-    """Return the markers set directly on a function or class, including those copied by `functools.wraps`."""
+    """Return the `Marker` decorators stored on a function or class, including any copied by `functools.wraps`."""
     holder = vars(marked) if isinstance(marked, type) else getattr(marked, "__dict__", {})
     found: tuple[Marker, ...] = holder.get(_ATTRIBUTE, ())
     return found
@@ -248,7 +251,7 @@ def _def_name(cls: type, function: Any) -> str:
 
 
 def _attribute_of(cls: type, marked: Any) -> str:
-    """Return the name of the method that a marked object wraps, or an empty string if the class has none."""
+    """Return the name of the method of `cls` that a decorated object wraps, or an empty string if there is none."""
     for layers in wrapped_by(marked):
         name = _def_name(cls, layers[-1])
         # The object may also refer to another method, as in `preview = public(cached(count))`.
@@ -262,7 +265,7 @@ def _wraps(method: Any, function: Any) -> bool:
 
 
 def _class_body(frame: FrameType | None) -> dict[str, Any] | None:
-    """Return the namespace of the class body that applies a marker, directly or through a decorator."""
+    """Search the call stack for the class body that is being executed, and return its namespace or None."""
     while frame is not None and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
         frame = frame.f_back
     return frame.f_locals if frame is not None and "__qualname__" in frame.f_locals else None

@@ -52,7 +52,10 @@ def label(declared: Any) -> str:
 
 
 def full_label(declared: Any) -> str:
-    """Format a type like `label`, prefixed with its public module unless it is a built-in."""
+    """Return the name of a type, prefixed with its module name.
+
+    Private submodules are omitted from the prefix, and built-in types have no prefix.
+    """
     module = str(getattr(declared, "__module__", "builtins"))
     if not isinstance(declared, type) or module == "builtins":
         return label(declared)

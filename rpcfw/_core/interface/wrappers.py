@@ -25,9 +25,9 @@ _GETTERS = ("__dict__", "__wrapped__", "cell_contents")
 
 
 def wrapped_by(outermost: Any, *, not_through: Any = None) -> Iterator[tuple[Any, ...]]:
-    """Yield the chain of wrappers that leads to each callable or descriptor reachable from an object.
+    """Find the callables and descriptors that an object wraps, using a breadth-first search.
 
-    Shorter chains are yielded first.
+    For each one, yield a tuple of the wrappers that lead to it, ending with the callable or descriptor itself.
     """
     seen = {id(outermost), id(not_through)}
     waiting: deque[tuple[Any, tuple[Any, ...]]] = deque([(outermost, ())])
@@ -43,7 +43,10 @@ def wrapped_by(outermost: Any, *, not_through: Any = None) -> Iterator[tuple[Any
 
 
 def _held_by(holder: Any) -> list[Any]:
-    """Return the variables of a function, the items of a container, or the attributes of an object."""
+    """Return the objects that `holder` refers to.
+
+    These are the variables that a function uses, the items of a container, or the attributes of any other object.
+    """
     kind: Any = type(holder)
     if kind is MethodType:
         return [holder.__func__]

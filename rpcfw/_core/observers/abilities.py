@@ -18,12 +18,12 @@ def skips(observer: Observer) -> bool:
 
 
 def counts(observer: Observer) -> bool:
-    """Return whether an observer overrides `Observer.counter` in order to count calls instead of seeing each one."""
+    """Return whether an observer provides call counters by overriding `Observer.counter`."""
     return type(observer).counter is not Observer.counter
 
 
 def skips_served_of(observer: Observer) -> Callable[[bytes], bool] | None:
-    """Return the observer's `skips_served` method, which the C extension uses to decide whether to ignore a call.
+    """Return the observer's `skips_served` method, a fast alternative to `skip` for the C extension.
 
     Returns None if there is none, or if a subclass overrides `skip`, because the C extension would bypass the override.
     """

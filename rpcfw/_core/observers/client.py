@@ -82,7 +82,10 @@ class ClientObservers:
 
 
 def _unless_skipped(unobserved: Handler, observed: Handler, skip: Callable[[Call], Call | None]) -> Handler:
-    """Return a handler that bypasses the observers for skipped calls, without the overhead of an extra coroutine."""
+    """Return a handler that sends skipped calls directly, without notifying the observers.
+
+    The handler avoids the overhead of an extra coroutine.
+    """
 
     def choose(call: Call) -> Awaitable[Any]:
         try:
@@ -129,7 +132,7 @@ class CountedCalls:
         self._observers = observers
 
     async def outcome_of(self, retry: Awaitable[Any], began: float) -> Any:
-        """Await the retries of a call that started at `began`, and count the outcome."""
+        """Wait for a retried call to finish, then record its outcome and the time elapsed since `began`."""
         try:
             result = await retry
         except BaseException as error:
@@ -195,7 +198,7 @@ class _Counting:
         return count
 
     def _find(self, method: MethodSpec) -> CountedCalls | None:
-        """Look up or create the counter for a method that is not in `unary`. Return None if it is not counted."""
+        """Return the call counter for a method, creating it if necessary, or None if the method has no counter."""
         if method.path not in self._known:
             if len(self._known) >= _MAX_COUNTERS:
                 self._known.clear()

@@ -72,7 +72,7 @@ class ServerObservers(Observers):
         )  # fmt: skip
 
     def succeeded(self, counter: CallCounter, took_s: float) -> None:
-        """Record a successful call that took longer than `quick_limit_s` in its method's `CallCounter`."""
+        """Record a slow but successful call in `counter`. A call is slow if it takes longer than `quick_limit_s`."""
         try:
             counter.succeeded(took_s)
         except Exception as problem:
@@ -103,13 +103,16 @@ class CountedCall(Observation):
             Observation.begin(self, only)
 
     def replied(self) -> None:
-        """Record the call as finished when its reply is queued, so that the duration excludes the time to send it."""
+        """Mark the call as finished as soon as its reply is queued.
+
+        The recorded duration therefore does not include the time spent sending the reply.
+        """
         begun, self.begun = self.begun, ()
         self.end()
         self.begun, self.counter = begun, None
 
     def fail(self, error: BaseException, code: Code, *, refused: bool) -> None:
-        """Record a failure. Some observers are notified of failures even if they skipped the call."""
+        """Record that the call failed, and notify any observers that report failures of skipped calls."""
         if self.server.reports_failures and not self.begun:
             Observation.begin(self)
         Observation.fail(self, error, code, refused=refused)

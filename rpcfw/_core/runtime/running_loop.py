@@ -41,9 +41,9 @@ def mark_of_thread() -> ThreadMark:
 
 
 def _forget_threads() -> None:
-    """Reset the locks that identify threads after a fork.
+    """Reset the locks that are used to identify threads. Called in the child process after a fork.
 
-    This is needed because the child process inherits its parent's thread IDs, but not its event loops.
+    The child inherits thread IDs from its parent but does not inherit its event loops.
     """
     for mark in list(_marks):
         mark._at_fork_reinit()
@@ -54,7 +54,7 @@ if hasattr(os, "register_at_fork"):
 
 
 class AskedLoop:
-    """An event loop wrapper whose `is_running` method returns True only if called from that loop.
+    """An event loop wrapper for checking whether the calling code is running on that loop.
 
     This is needed for a simulated loop, which runs some code as if it were in another thread.
     """

@@ -151,7 +151,7 @@ class Splitter:
 
 
 class PollPause:
-    """Counts the writes that remain before a paused `BusyPoller` checks whether to resume polling.
+    """A countdown that delays busy polling for a number of socket writes.
 
     Attributes:
         left: the number of writes remaining before the poller checks whether to resume polling.
@@ -324,7 +324,7 @@ class Pool:
 
 
 class NodeLoad:
-    """The load statistics of one server that the load balancer reads or updates on every call."""
+    """The load statistics of a server, which the load balancer uses on every call."""
 
     __slots__ = ("_bucket_ends", "consecutive_failures", "decay_s", "in_flight", "peak_s", "seen_at", "successes",
                  "total_s")  # fmt: skip
@@ -403,7 +403,10 @@ class Caller:
 
 
 def state_of(thing: Any, plain: type) -> tuple[dict[str, Any] | None, dict[str, Any]]:
-    """Return an object's `__dict__` and slots for ``__getstate__``. `plain` is the object's pure Python base class."""
+    """Return an object's `__dict__` and slot values, for use in `__getstate__`.
+
+    `plain` is the pure Python base class of the object.
+    """
     cls: Any = type(thing)
     slots = {name: getattr(thing, name) for name in _slots(cls, plain) if hasattr(thing, name)}
     return getattr(thing, "__dict__", None), slots

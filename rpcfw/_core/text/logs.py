@@ -37,7 +37,10 @@ def _escape(record: logging.LogRecord) -> bool:
 
 
 def _needs_escaping(error: BaseException) -> bool:
-    """Return whether the text of an exception, or of a related exception, has line breaks or control characters."""
+    """Return whether the message or notes of an exception, or of any related exception, contain control characters.
+
+    Line breaks count as control characters.
+    """
     pending: list[BaseException | None] = [error]
     visited: set[int] = set()
     while pending:

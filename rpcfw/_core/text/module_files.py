@@ -71,7 +71,11 @@ def root_of(name: str, directory: Path) -> Path:
 
 
 def _root_around(folder: Path, path: Path) -> Path:
-    """Return the import root for `folder`: the folder itself, or the parent of its namespace packages."""
+    """Return the directory that must be on `sys.path` to import modules from `folder`.
+
+    If the folder is a namespace package, this is the parent of the outermost package. Otherwise it is the folder
+    itself.
+    """
     names, is_in_package = _imports_beside(path)
     if any((folder / name).is_dir() or (folder / f"{name}.py").is_file() for name in names):
         return folder
@@ -107,7 +111,10 @@ def _importable_from(folder: Path) -> Iterator[Path]:
 
 
 def _imports_beside(path: Path) -> tuple[set[str], bool]:
-    """Return the top-level names that a file and its siblings import, and whether any of them uses relative imports."""
+    """Scan the import statements of the Python files in a directory, or next to a file.
+
+    Returns a tuple of the top-level module names that are imported and a flag that is True if any import is relative.
+    """
     files = [*path.glob("*.py"), *path.glob("*/*.py")] if path.is_dir() else path.parent.glob("*.py")
     names: set[str] = set()
     is_relative = False

@@ -224,10 +224,11 @@ class Dispatcher(Counts):
         error: RpcError,
         send: Callable[[RpcError], None],
     ) -> None:
-        """Reject a request with `error`. Unauthorized callers get an authentication error if `error` exposes the API.
+        """Reject a request with `error`, and report it to the observers.
 
-        `asked` is the requested method, or the requested name if no such method exists. Observers receive the same
-        error as the caller.
+        If `error` would reveal details of the API to an unauthorized caller, an authentication error is sent and
+        reported instead. `asked` is the method that the client requested, or just its name if the method does not
+        exist.
         """
         # A caller that may request schemas may also learn that a method does not exist.
         spec, path = (DESCRIBE, asked) if isinstance(asked, str) else (asked.spec, asked.spec.path)
@@ -270,7 +271,10 @@ class Dispatcher(Counts):
             )
 
     async def run(self, context: ServerContext, method: ServedMethod, call: Call) -> None:
-        """Run a call's handler and send the outcome through `context`. Increment `running` before calling this."""
+        """Run a call's handler and send its result or error through `context`.
+
+        The caller must increment `running` first.
+        """
         enter_call(call)  # set in the task's own context, so it needs no reset
         try:
             if context.observation is not None:

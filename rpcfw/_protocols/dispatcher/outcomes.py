@@ -104,7 +104,7 @@ def outward(path: str, answer: RpcError, error: RpcError, *, dev: bool = False) 
 
 
 def unsendable(codec: MethodCodec, error: BaseException, problem: MessageError) -> RpcError:
-    """Return a fallback error for when a handler's declared exception has a field that cannot be serialized."""
+    """Return the error to send when a handler's exception has a field that cannot be serialized."""
     return RpcError(Code.INTERNAL, f"{codec.path} raised {type(error).__name__}: {problem}")
 
 
@@ -130,7 +130,10 @@ def how_to_declare(error: BaseException) -> str:
 
 
 def _narrowed(declared: ErrorCodec, error: Exception) -> Exception:
-    """Convert an exception to the base class that the method declares, so that its extra fields are not sent."""
+    """Convert an exception to the base class listed in the method's `raises` option.
+
+    This prevents fields that were added by a subclass from being sent to the caller.
+    """
     if dataclasses.is_dataclass(declared.error) or all(isinstance(arg, _PLAIN) for arg in error.args):
         return declared.decode(declared.encode(error))
     return declared.error(str(error))  # for example, UnicodeDecodeError holds its entire input

@@ -212,7 +212,7 @@ class FrameWriter(WriteBatcher):
         self._release()
 
     def _unsent(self) -> frozenset[int]:
-        """Return the IDs of the streams whose REQUEST frame is still queued and entirely unwritten."""
+        """Return the stream IDs of the queued requests that have not started to be sent."""
         streams = {bulk.header[3] for bulk in self._bulk if bulk.header[0] == REQUEST and not bulk.started}
         more = 0  # bytes remaining in the current frame
         for part in [part for part in self.queue if part]:
@@ -270,9 +270,10 @@ class FrameWriter(WriteBatcher):
         self._schedule_pump()
 
     def _write_chunks(self, count: int) -> None:
-        """Write up to `count` chunks at once, taking them from one message if possible so that it completes sooner.
+        """Write up to `count` chunks in a single write.
 
-        The number of chunks per write doubles while the transport accepts them all. Otherwise it is reset to one.
+        The chunks are taken from the same message if possible, so that it completes sooner. The number of chunks per
+        write doubles each time the transport accepts all of them, and drops back to one when it does not.
         """
         parts: list[Buffer] = []
         finished: list[_Bulk] = []

@@ -234,7 +234,9 @@ class Session(Receiver, asyncio.BufferedProtocol):
 
     @property
     def head(self) -> bytes:
-        """The bytes that precede the trailing binary value of the current frame, if that value was received separately.
+        """The first part of the current frame's body, if the frame was received in two parts.
+
+        The second part is the binary value at the end of the body.
 
         Such a frame has the PARTED flag.
         """

@@ -53,7 +53,7 @@ class Projection:
 
     @property
     def only(self) -> type | None:
-        """The only class that the declared type allows, or None if there are several or the class needs a check."""
+        """The class that every value must have, or None if checking for a single class is not enough."""
         return (
             next((cls for cls, predicate in self.predicates.items() if predicate is None), None)
             if len(self.predicates) == 1
@@ -72,7 +72,10 @@ class Projection:
 
 
 class Everything(dict[type, Any]):
-    """A dict whose `get` always returns None. Used for `Any`, to disable the type checks before encoding."""
+    """A dict whose `get` method always returns None.
+
+    It is used for values annotated as `Any`, which need no type checks before they are encoded.
+    """
 
     def get(self, key: type, default: Any = None) -> None:
         """Return None for every key."""
@@ -93,7 +96,7 @@ _SINGLE = tuple({cls for classes in SCALARS.values() for cls in classes})
 
 
 def holds_messages(declared: Any) -> bool:
-    """Return whether a type contains classes with fields, such as dataclasses, or types like `Base64Bytes`."""
+    """Return whether a type contains structured classes, such as dataclasses, or encoded types like `Base64Bytes`."""
     return any(sort_of(get_origin(part) or part) for part in parts_of(declared)) or holds_encoded(declared)
 
 
@@ -121,7 +124,7 @@ Part = tuple[Callable[[Any], Any], Projection]
 
 
 def fields_predicate(parts: Sequence[Part]) -> Predicate:
-    """Return a function that tests whether the given fields of an object can all be encoded without conversion."""
+    """Return a function that checks whether an object's fields can be encoded directly, without conversion."""
 
     def predicate(value: Any) -> bool:
         for get, part in parts:

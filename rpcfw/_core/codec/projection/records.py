@@ -152,7 +152,10 @@ class _Record:
         return with_marks(value, given)
 
     def _with_names(self, value: Mapping[Any, Any]) -> dict[Any, Any]:
-        """Return a copy of a mapping with alias keys renamed to field names, unless the field name is already a key."""
+        """Return a copy of a mapping in which field aliases are replaced with field names.
+
+        An alias is left unchanged if the mapping already contains the field name.
+        """
         renamed = {alias: name for alias, name in self._aliases.items() if name not in value}
         return {renamed.get(key, key): part for key, part in value.items()}
 
@@ -184,7 +187,7 @@ class _Record:
         return given
 
     def _read_foreign(self, value: Any) -> dict[str, Any] | None:
-        """Read field values from a dict or sequence that was passed in place of an instance of the declared class.
+        """Return the field values from a dict or sequence that the caller passed instead of a class instance.
 
         Return None if the fields should be read as attributes instead.
         """

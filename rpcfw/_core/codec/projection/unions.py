@@ -1,4 +1,4 @@
-"""Removes undeclared fields from a value of a union type, based on the union member that the value matches."""
+"""Removes undeclared fields from values that are annotated with a union type."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from rpcfw._core.codec.structure import sort_of
 
 
 def fill_union(made: Projection, members: Sequence[Projection]) -> None:
-    """Set up a `Projection` to strip undeclared fields from a value according to the union member that it matches."""
+    """Set up the field filter (`Projection`) for a union type.
+
+    The filter finds the union member that matches a value, and removes any fields that this member does not declare.
+    """
     if any(member.is_open for member in members):  # such as Any | None
         made.predicates = Everything()
         return
@@ -43,10 +46,10 @@ def _is_single(value: Any) -> bool:
 
 
 def _member_for(value: Any, members: Sequence[Projection]) -> Projection:
-    """Return the union member that matches a mapping or an object of an undeclared class.
+    """Choose the member of a union that best matches a dict or an object of an unexpected class.
 
-    Constant fields are used to choose the member if possible. A mapping can omit fields that have defaults, in which
-    case the member that shares the most keys with the mapping is chosen.
+    If possible, the member is identified by its constant fields. If a dict omits fields that have defaults, the member
+    with the most keys in common is chosen.
     """
     maps = [member for member in members if member.form == "map"]
     is_map = isinstance(value, Mapping)

@@ -74,7 +74,7 @@ def agree(server: Schema, client: Schema, comparison: Comparison) -> Agreement:
 
 
 class _Refusals:
-    """Collects the values that one side may send and the other side rejects, without duplicates."""
+    """Collects the distinct values that one peer may send but the other would reject."""
 
     def __init__(self, writer: str, reader: str) -> None:
         self._writer, self._reader = writer, reader

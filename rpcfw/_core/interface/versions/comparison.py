@@ -30,7 +30,10 @@ Found = tuple[Drift, bool]
 
 @dataclasses.dataclass(slots=True)
 class _Differences:
-    """The differences found in one type, and the pairs of referenced classes that remain to be compared."""
+    """The result of comparing two versions of a type.
+
+    It holds the differences found so far, and the nested classes that still need to be compared.
+    """
 
     drifts: list[Found] = dataclasses.field(default_factory=list)
     classes: list[tuple[tuple[str, str], bool]] = dataclasses.field(default_factory=list)
@@ -41,7 +44,7 @@ class _Differences:
 
 
 class Comparison:
-    """Compares types of an old and a new version of one service.
+    """Compares the types in two versions of a service.
 
     Args:
         old: the definitions of the old version.
@@ -68,7 +71,7 @@ class Comparison:
         return self._with_classes(found)
 
     def parameters(self, old: Sequence[Schema], new: Sequence[Schema], owner: Owner) -> Iterator[Found]:
-        """Return the differences between the parameters of two methods, including all classes that they use."""
+        """Compare the parameters of two versions of a method, including nested classes, and return the differences."""
         found = _Differences()
         self._members(by_name(old, new), owner, found)
         return self._with_classes(found)
@@ -168,7 +171,10 @@ class Comparison:
                 found.add(Drift(path, "union member added", text, FINE, _unexpected(name)), always)
 
     def _pair_relatives(self, before: dict[Any, Schema], after: dict[Any, Schema]) -> None:
-        """Match old and new union members whose key changed, such as `int` to `float` or a class with a new tag."""
+        """Pair up union members that changed between the old and the new version.
+
+        For example, `int` may have become `float`, or a class may have a new tag.
+        """
         gone, come = (
             [key for key in one if key not in other] for one, other in ((before, after), (after, before))
         )

@@ -52,7 +52,7 @@ def by_place(old: Sequence[Schema], new: Sequence[Schema]) -> SortedOut:
 def drifts_of_members(
     members: SortedOut, owner: Owner, definitions: tuple[Definitions, Definitions]
 ) -> Iterator[Drift]:
-    """Yield a `Drift` for each field or parameter that was added, removed or had its default changed.
+    """Yield a `Drift` for each field or parameter that was added or removed, or whose default changed.
 
     Types are not compared.
     """

@@ -21,10 +21,10 @@ _ARRAYS: Final = ("array", "set", "tuple")
 
 
 def fit_of(writer: Schema, reader: Schema, definitions: tuple[Definitions, Definitions]) -> Fit:
-    """Return whether a receiver accepts all, some or none of a sender's values, for types of different kinds.
+    """Determine whether all, some or none of the values of the sender's type are valid for the receiver's type.
 
-    The contents of containers are not compared. For example, a dict might have the keys that a class requires, and a
-    list might have the length that a tuple requires.
+    The two types must be of different kinds. The contents of containers are not compared, so a dict is treated as a
+    possible match for a class, and a list as a possible match for a tuple.
     """
     if reader["kind"] == "any":
         return Fit.ALL
@@ -42,7 +42,10 @@ def _fit(writer: str, reader: str) -> Fit:
 
 
 def _kinds_of(schema: Schema, definitions: Definitions) -> set[str]:
-    """Return the kinds of value that a type has on the wire. An enum can have several."""
+    """Return the set of serialized types, such as "str" or "array", that a schema allows.
+
+    An enum can allow more than one.
+    """
     if schema["kind"] == "enum":
         return {type(value).__name__ for value in schema["values"]}
     if schema["kind"] == "ref":

@@ -177,10 +177,10 @@ class Channel(Pool, RetryableHandler):
         return min(ready, key=lambda other: other.pending) if connection.is_full else connection
 
     async def _spread(self, call: Call, first: ClientConnection) -> ClientConnection:
-        """Start opening the remaining connections of the pool, and return the least busy open connection.
+        """Start filling the connection pool, and return the least busy open connection.
 
-        If the connection `first` is busy, this waits briefly for the new connections. The timeout is about the time
-        that the last connection took to open.
+        If `first` already has calls in progress, wait briefly for the new connections to open. The wait is roughly as
+        long as the previous connection took to open.
         """
         loop = asyncio.get_running_loop()
         if self._filling is None and loop.time() >= self.retry_at and not self._closed:

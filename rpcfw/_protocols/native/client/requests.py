@@ -261,7 +261,7 @@ class ClientRequests(PendingCalls):
             self._look_at = min(self.next_stream + queue.free, MAX_STREAM_ID)
 
     def _require_checks(self) -> None:
-        """Make the next call first check that the connection is writable and below its concurrency limit."""
+        """Disable the fast path for the next call, so that it checks for backpressure and the concurrency limit."""
         self._look_at = 0
 
     async def _bind(self, call: Call) -> Bound:

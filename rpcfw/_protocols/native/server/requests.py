@@ -93,10 +93,11 @@ class ServerRequests:
         return self._rested_at if self._compiled is None else max(self._compiled.last, self._rested_at)
 
     def expect_late(self) -> None:
-        """Delay the next handlers by one event loop iteration. Called when no data has been received for a while.
+        """Make upcoming handlers start one event loop iteration later than usual.
 
-        After a network stall, a request and its cancellation (a RESET frame) may arrive together. The delay lets the
-        server process the cancellation before the handler starts.
+        This is called when the connection has been silent for a while. After a network stall, a request and its
+        cancellation (a RESET frame) may arrive together. The delay lets the server process the cancellation before the
+        handler starts.
         """
         self._start_task = self._start_later
         if self._compiled is not None:
@@ -204,7 +205,10 @@ class ServerRequests:
     def _refuse(
         self, flags: int, stream: int, error: RpcError, asked: ServedMethod | str, metadata: bytes
     ) -> None:
-        """Reject a request. `asked` is the requested method, or the requested name if no such method exists."""
+        """Reject a request.
+
+        `asked` is the method that the client requested, or just its name if the method does not exist.
+        """
         if flags & ONEWAY:
             is_known = not isinstance(asked, str)
             path = asked if isinstance(asked, str) else asked.codec.path
@@ -231,8 +235,8 @@ class ServerRequests:
     def _check_streams(self, flags: int) -> None:
         """Raise RpcError if a new request would exceed the connection's limit on concurrent calls.
 
-        The client does not count calls without a reply, because it cannot know when their handlers end. Up to
-        `max_streams` such calls may therefore run in addition.
+        Up to `max_streams` extra calls are allowed if they expect no reply. The client cannot count such calls toward
+        the limit, because it does not know when their handlers finish.
         """
         most, silent = self._max_streams, self._silent
         if len(self._exchanges) - min(silent, most) >= most or (flags & ONEWAY and silent >= most):

@@ -136,7 +136,7 @@ class _Map(list[tuple[object, object]]):
 
 
 def binary_start(first: bytes, size: int) -> int:
-    """Return the offset of the trailing binary value's content in a msgpack message, or 0 if there is none.
+    """Return the offset at which the binary data at the end of a msgpack message starts, or 0 if there is none.
 
     The value must be the whole message, or the last value of a top-level map.
 

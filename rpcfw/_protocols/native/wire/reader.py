@@ -239,7 +239,10 @@ class FrameReader(Splitter):
             self._direct_end = max(0, len(body) - _TAIL_BYTES)
 
     def _is_parted(self, stream: int) -> bool:
-        """Return whether the current frame completes a message whose trailing binary value has a separate buffer."""
+        """Return whether the current message is being received in two parts.
+
+        This is done for large messages that end with a binary value, so that the value gets its own buffer.
+        """
         if self._large is not None:
             return bool(self._large.head)
         assembly = self._assemblies.get(stream)
@@ -248,7 +251,7 @@ class FrameReader(Splitter):
     def _reach_ahead(self, stream: int, size: int) -> None:
         """Extend the next socket read to include the header of the following frame, which saves a system call.
 
-        The next chunk overwrites the header in the message buffer.
+        The header is read into the message buffer, where it is later overwritten by the next chunk.
         """
         assembly = self._assemblies[stream]
         if assembly.body is None:
@@ -304,9 +307,10 @@ class FrameReader(Splitter):
         return large
 
     def _destination(self, header: _Header, first: bytes | memoryview) -> tuple[memoryview, int]:
-        """Return the buffer for a frame's body, and how many leading bytes of `first` to skip.
+        """Return the buffer to read a frame's body into, and the number of bytes to skip at the start of `first`.
 
-        The buffer is either the frame's position in a chunked message or a new allocation.
+        If the frame is part of a chunked message, the buffer is a slice of that message's buffer. Otherwise a new
+        buffer is allocated.
         """
         length, kind, flags, _, stream, extra = header
         if kind == CHUNK and stream not in self._assemblies:
