@@ -63,8 +63,8 @@ class Client:
         ```
 
     Attributes:
-        is_callers: whether to emit a `ResourceWarning` if the client is never closed. False for the clients that rpcfw
-            creates internally.
+        is_callers: whether the client was created by application code rather than by rpcfw. Such a client emits a
+            `ResourceWarning` if it is never closed.
     """
 
     def __init__(  # noqa: PLR0913  # independent options
@@ -281,10 +281,9 @@ class Client:
 def _stack(
     middleware: Sequence[Middleware], retry: Retry | UnsetType | None, bottom: Handler, rng: random.Random
 ) -> Handler:
-    """Build the middleware stack with `Retry` innermost, so that other middleware sees each call once.
-
-    If `retry` is unset, a `Retry` in `middleware` replaces the default, and an empty list disables retries.
-    """
+    """Build the client's middleware stack, with `Retry` as the innermost middleware."""
+    # Other middleware therefore sees each call once.
+    # If `retry` is unset, a `Retry` in `middleware` replaces the default, and an empty list disables retries.
     if retry is None or (retry is UNSET and not middleware):
         return chain(middleware, bottom)
     if any(isinstance(inner, Retry) for wrap in middleware for inner in getattr(wrap, "scoped", ())):

@@ -1,8 +1,10 @@
-"""The stream returned by a stub. The call starts when the first item is requested and ends when the stream closes.
+"""The async iterator that a stub returns for a streaming method.
 
-A reader that is cancelled while waiting for an item may read again. Streams returned by middleware do not always
-support this, so a separate task makes the call and fetches the first items for the reader.
+The call starts when the first item is requested, and ends when the iterator is closed.
 """
+
+# A reader that is cancelled while waiting for an item may read again. Streams returned by middleware do not always
+# support this, so a separate task makes the call and fetches the first items for the reader.
 
 from __future__ import annotations
 
@@ -90,11 +92,9 @@ class _Reply:
     # Cleanup of abandoned streams
 
     def interrupted(self) -> None:
-        """Handle the cancellation of a task that was waiting for the next item.
-
-        The stream remains readable. If the task that created the stream then exits, the call is closed, so that a
-        leftover reference to that task cannot keep the stream open.
-        """
+        """Handle the cancellation of a task that was waiting for the next item."""
+        # The stream remains readable. If the task that created the stream then exits, the call is closed, so that a
+        # leftover reference to that task cannot keep the stream open.
         self._interrupted = True
         maker = self._maker()
         if maker is not None and not self._watches_maker:

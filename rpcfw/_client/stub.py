@@ -110,9 +110,9 @@ class Stub(core.Stub):
         """Return a copy of this stub with the given call options. Omitted options keep their values.
 
         Args:
-            timeout_s: the timeout for each call in seconds, overriding the interface and the client. A value of 0 or a
-                negative non-integer is treated as an expired deadline, and the call fails with DEADLINE_EXCEEDED. A
-                negative whole number such as -1 raises ValueError.
+            timeout_s: the timeout for each call in seconds, overriding the interface and the client. If the timeout has
+                already expired (for example, 0 or -0.5), the call fails with DEADLINE_EXCEEDED. Negative integers raise
+                ValueError, because -1 does not mean "no timeout".
             metadata: added to the stub's metadata and sent with each call. Names are lowercase, and values are `str` or
                 `bytes`. An existing name is overwritten, and None removes it.
             reply_metadata: a dict that receives the metadata of the server's reply.
@@ -258,10 +258,8 @@ def _method(method: MethodSpec) -> Callable[..., Any]:
 
 
 def as_coroutine_function(function: F) -> F:
-    """Mark a function that returns an awaitable as a coroutine function, for `inspect` and `asyncio`.
-
-    An `async def` wrapper would add a coroutine to every call, and report wrong arguments only when it is awaited.
-    """
+    """Mark a function that returns an awaitable as a coroutine function, for `inspect` and `asyncio`."""
+    # An `async def` wrapper would add a coroutine to every call, and report wrong arguments only when it is awaited.
     if sys.version_info >= (3, 12):
         return inspect.markcoroutinefunction(function)
     # Python 3.11 has no marker. `inspect` reads this flag, and the interpreter only uses it for real coroutines.

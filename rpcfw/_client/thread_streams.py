@@ -60,11 +60,7 @@ class Pipe:
 
 
 class Feed:
-    """Adapts a sync iterable to an async one. The event loop requests each item, and a thread fetches it.
-
-    Generators, database cursors and similar iterables are read in the calling thread, because they may not work in
-    another one. Iterables that may block indefinitely get a separate thread, so that the call can end while they wait.
-    An iterable is assumed to block if it has a file descriptor or is an iterator implemented as a class.
+    """Adapts a sync iterable to an async one, by reading its items outside the event loop's thread.
 
     Args:
         items: the iterable.
@@ -73,6 +69,10 @@ class Feed:
     Attributes:
         is_callers: whether the calling thread must run `serve`.
     """
+
+    # Generators, database cursors and similar iterables are read in the calling thread, because they may not work in
+    # another one. Iterables that may block indefinitely get a separate thread, so that the call can end while they
+    # wait. An iterable is assumed to block if it has a file descriptor or is an iterator implemented as a class.
 
     def __init__(self, items: Iterable[Any], *, in_thread: bool = False) -> None:
         self._items = iter(items)

@@ -89,9 +89,9 @@ class EarlyMemory:
         self.taken -= size
 
     def earn(self, size: int) -> bool:
-        """Increase the connection's preallocation allowance after a message of `size` bytes has been received.
+        """Record a received message of `size` bytes, which allows the connection to preallocate more memory.
 
-        Returns True if the message was large and the allowance has reached its maximum.
+        Return True if the message was large and the connection may now preallocate the maximum amount.
         """
         self._earned += size
         return size >= LARGE_BYTES and self._earned >= _MAX_PREALLOCATED_BYTES

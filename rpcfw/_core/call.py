@@ -59,7 +59,7 @@ class CallContext(Protocol):
 
     @property
     def ended(self) -> bool:
-        """Whether the handler has finished. Tasks that it left running are no longer part of the call."""
+        """Whether the call's handler has finished, regardless of any background tasks that it started."""
         ...
 
     @property
@@ -72,7 +72,7 @@ class CallContext(Protocol):
 
 
 class Traffic(Protocol):
-    """Receives the byte and item counts of a call from the client's connection, so that observers can report them."""
+    """The interface for reporting how many bytes and stream items a client call has sent and received."""
 
     def request(self, peer: str, size: int, /) -> None:
         """Record that `size` bytes of arguments were sent to `peer`."""
@@ -188,11 +188,10 @@ It receives the call, the attempt's start time on the loop's clock, and the erro
 
 
 class RetryableHandler(abc.ABC):
-    """A call handler with an `attempt` method, which takes a callback to run if the call fails.
+    """A call handler that accepts an error callback, which the `Retry` middleware uses to retry failed calls."""
 
-    This lets `Retry` avoid an extra coroutine for successful calls. Connections, clusters and observers implement this
-    interface. Use `retryable` to adapt any other handler.
-    """
+    # This lets `Retry` avoid an extra coroutine for successful calls. Connections, clusters and observers implement
+    # this interface. Use `retryable` to adapt any other handler.
 
     def __call__(self, call: Call) -> Awaitable[Any]:
         """Make a call."""
@@ -267,9 +266,9 @@ def chain(middleware: Sequence[Middleware], handler: Handler) -> Handler:
 
 
 def _with_result_check(wrap: Middleware, handler: Handler, name: str) -> Handler:
-    """Apply a middleware whose handler has no return value, and check that it does not discard results.
+    """Apply a middleware, and check that it does not forget to return the result of a call.
 
-    The returned handler raises TypeError if the inner handler produced a result other than None.
+    The returned handler raises TypeError if the middleware discards a result other than None.
     """
     results: ContextVar[list[Any]] = ContextVar("rpcfw_results")
 
@@ -363,9 +362,8 @@ def check_timeout(timeout_s: float | None, what: str, *, may_have_passed: bool =
     Args:
         timeout_s: The timeout, or None for no limit.
         what: The option or method to name in the error message.
-        may_have_passed: Whether to also accept 0 and negative fractions such as -0.013, which ``ends_at - time()``
-            produces after the deadline. Negative whole numbers are still rejected, because -1 is often passed in error
-            to mean "no limit".
+        may_have_passed: Whether to accept a timeout that has already expired, such as 0 or -0.013. Negative integers
+            are always rejected, because -1 is often mistaken for "no limit".
     """
     if timeout_s is not None and type(timeout_s) not in (int, float):
         check_number(timeout_s, f"{what}: timeout_s")

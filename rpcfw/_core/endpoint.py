@@ -1,7 +1,8 @@
-"""`Endpoint`, the address of a server, written as a URL.
+"""The `Endpoint` class, which represents the address of a server as a URL.
 
-``tcp://127.0.0.1:7000``, ``tls://host:7443?ca=ca.pem``, ``unix:///run/shop.sock``, ``mem://shop``, ``udp://127.0.0.1:7001``.
-The query has the weight and labels for balancers and routers (``?weight=3&zone=a``) and options of the transport.
+Examples are ``tcp://127.0.0.1:7000``, ``tls://host:7443?ca=ca.pem``, ``unix:///run/shop.sock``, ``mem://shop`` and
+``udp://127.0.0.1:7001``. The query string can contain transport options, and a weight and labels for load balancing and
+routing, as in ``?weight=3&zone=a``.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""Iterators that yield stream items individually or in the batches in which they were received.
+"""Async iterators over the items of a stream.
 
-An async generator terminates if a wait for its next item is cancelled, as in `asyncio.wait_for(anext(items), 0.2)`.
-These iterators do not: the next read continues from the same position.
+Unlike async generators, these iterators can still be used after a read is cancelled, for example by `asyncio.wait_for`.
 """
 
 from __future__ import annotations
@@ -242,7 +241,7 @@ def batches_of(items: Any) -> AsyncIterator[Batch]:
 
 
 def through(items: Any, layer: Callable[[Any], Any]) -> Any:
-    """Wrap a stream in another async iterator. If the stream supports batching, the wrapper iterates over batches.
+    """Apply a wrapper to a stream, preserving any batching of its items.
 
     Args:
         items: An async iterable.

@@ -1,8 +1,7 @@
-"""Serialization of a remote method's arguments, result, stream items and declared errors.
+"""Serialization of a remote method's arguments, result, stream items and declared errors."""
 
-It combines the plans of `rpcfw._core.codec`, each of which encodes and decodes one type. Frames and metadata are not
-handled here, but in `rpcfw._protocols.native.wire` and `rpcfw._protocols.native`.
-"""
+# It combines the plans of `rpcfw._core.codec`, each of which encodes and decodes one type. Frames and metadata are not
+# handled here, but in `rpcfw._protocols.native.wire` and `rpcfw._protocols.native`.
 
 from __future__ import annotations
 
@@ -32,9 +31,6 @@ from rpcfw.errors import Code, InterfaceError, RpcError
 class MethodCodec:
     """Encodes and decodes the calls of one method.
 
-    `encode_call` and `decode_result` are on the hot path and raise raw msgspec errors. Pass those errors to
-    `unsendable` or the plan's `decoding_error` to locate the invalid value.
-
     Attributes:
         is_plain: Whether replies can take the fast path. True for unary methods that are not one-way and have no
             observers (see `observed`).
@@ -46,6 +42,9 @@ class MethodCodec:
         stream_index: The position of the stream argument, or None.
         errors: The codecs of the declared errors, by class name.
     """
+
+    # `encode_call` and `decode_result` are on the hot path and raise raw msgspec errors. Pass those errors to
+    # `unsendable` or the plan's `decoding_error` to locate the invalid value.
 
     __slots__ = ("_observed", "arguments", "decode_result", "decode_small", "encode_call", "errors", "is_plain",
                  "is_unary", "items_in", "items_out", "path", "result", "spec", "stream_index")  # fmt: skip
@@ -71,10 +70,8 @@ class MethodCodec:
 
     @property
     def observed(self) -> Self:
-        """A copy of this codec for use with observers, such as metrics or tracing.
-
-        The copy disables the fast path for replies, so that the observers are notified of every reply.
-        """
+        """A copy of this codec for calls that are monitored by observers, such as metrics or tracing."""
+        # The copy disables the fast path for replies, so that the observers are notified of every reply.
         if self._observed is None:
             self._observed = copy.copy(self)
             self._observed.is_plain = False

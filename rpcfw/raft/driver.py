@@ -111,11 +111,9 @@ class Driver:
         self._timer = self._loop.call_at(due, self._tick, context=self._context)
 
     def _catch_up(self) -> None:
-        """Advance the Raft node's clock to the current time. Call this before passing input to the node.
-
-        If the process was paused, an outdated clock could make a leader serve reads after its lease has expired, or
-        make a follower time out right after receiving a heartbeat.
-        """
+        """Advance the Raft node's clock to the current time. Call this before passing input to the node."""
+        # If the process was paused, an outdated clock could make a leader serve reads after its lease has expired, or
+        # make a follower time out right after receiving a heartbeat.
         now = self._loop.time()
         ticks = int((now - self._now) / TICK_S + _EARLY)
         if ticks > 0:
@@ -154,11 +152,9 @@ class Driver:
         return await waiter
 
     async def _wait_for_voters(self) -> None:
-        """Wait until every voter of a new cluster has the first log entry.
-
-        A voter without that entry is indistinguishable from a voter that lost its data. If the leader crashed before
-        sending the entry, too few voters might remain to elect a new leader (see `core.recovery`).
-        """
+        """Wait until all voters of a new cluster have received the first log entry."""
+        # A voter without that entry is indistinguishable from a voter that lost its data. If the leader crashed before
+        # sending the entry, too few voters might remain to elect a new leader (see `core.recovery`).
         node, until = self.node, self._loop.time() + _FOUNDING_S
         while node.role is Role.LEADER and node.log.is_new:
             if node.takes_commands:
@@ -259,11 +255,8 @@ class Driver:
         self.schedule()
 
     def removed_at(self, member: str) -> int:
-        """Check whether `member` has been removed from the cluster.
-
-        Returns the log index of the latest membership change, or 0 if that change is not committed yet or still
-        includes the member.
-        """
+        """Return a log index that proves that `member` has been removed from the cluster, or 0 if there is none."""
+        # This is the index of the latest membership change, provided that it is committed and excludes the member.
         log = self.node.log
         if log.configuration_index > self.node.commit or member in log.configuration.members:
             return 0

@@ -1,8 +1,7 @@
-"""The persistent storage of a Raft node: a segmented journal, and the application state at the latest snapshot.
+"""Persistent storage for a Raft node's log and snapshots."""
 
-The journal is append-only. An entry supersedes all earlier records from its index onwards, so truncation is an ordinary
-write. Whole segments are deleted after a snapshot. The format is defined in `records`.
-"""
+# The journal is append-only. An entry supersedes all earlier records from its index onwards, so truncation is an
+# ordinary write. Whole segments are deleted after a snapshot. The format is defined in `records`.
 
 from __future__ import annotations
 
@@ -188,11 +187,12 @@ class Journal:
     # ------------------------------------------------------------------------------------------------ snapshots
 
     async def save_state(self, snapshot: Snapshot, state: bytes) -> None:
-        """Save the application state of a snapshot. Call this before passing `InstallSnapshot` to the node.
+        """Write the application state of a received snapshot to disk.
 
-        The state is written in chunks so that log writes can proceed in between. Do not call this for the log's current
-        snapshot, because a crash would leave a partial file.
+        Call this before passing `InstallSnapshot` to the node. Do not use it to overwrite the current snapshot, because
+        a crash could leave the file incomplete.
         """
+        # The state is written in chunks so that log writes can proceed in between.
         name, checksum = _state(snapshot), await asyncio.to_thread(zlib.crc32, state)
         await self._storage.replace(name, checksum.to_bytes(4, "big") + state[:_PIECE_BYTES])
         for start in range(_PIECE_BYTES, len(state), _PIECE_BYTES):

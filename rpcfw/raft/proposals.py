@@ -1,8 +1,7 @@
-"""Tracks proposed commands until their entries are applied, and delivers the results.
+"""Tracks proposed commands until their entries are applied, and delivers the results."""
 
-A command has run once its entry is applied, and will never run if another entry is applied at its index. After a leader
-change, the outcome may be unknown for a while.
-"""
+# A command has run once its entry is applied, and will never run if another entry is applied at its index. After a
+# leader change, the outcome may be unknown for a while.
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""Encodes and decodes the records of a journal segment, without I/O.
+"""Encodes and decodes the records of a journal segment, without I/O."""
 
-A segment starts with a version line. Each record has a marker, a checksum of the rest of the record, the payload
-length, the number of segment bytes that were synced when it was written, and its kind. All numbers are big-endian.
-"""
+# A segment starts with a version line. Each record has a marker, a checksum of the rest of the record, the payload
+# length, the number of segment bytes that were synced when it was written, and its kind. All numbers are big-endian.
 
 from __future__ import annotations
 

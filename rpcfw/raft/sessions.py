@@ -196,10 +196,9 @@ class Sessions:
 
 @dataclasses.dataclass(slots=True)
 class _Client:
-    """The stored results of one client's commands, used to answer retries.
+    """The stored results of one client's commands, used to answer retries."""
 
-    `forgotten` is the highest command number whose result has been discarded.
-    """
+    # `forgotten` is the highest command number whose result has been discarded.
 
     forgotten: int = 0
     outcomes: dict[int, bytes] = dataclasses.field(default_factory=dict)

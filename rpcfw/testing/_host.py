@@ -55,16 +55,14 @@ class Watcher(Protocol):
 
 
 class Life:
-    """The state of a simulated host from one boot to the next crash, including its tasks, timers and callbacks.
+    """The state of a simulated host from one boot to the next crash, including its tasks, timers and callbacks."""
 
-    Attributes:
-        host: the host.
-        disk: a view of the host's disk that stops working when the host crashes or stops.
-        dead: whether the host has crashed or stopped. If True, the event loop no longer runs its code.
-        mains: the tasks that were started with `Host.run` or `Host.call`.
-        results: the futures for the results of those tasks.
-        left: the objects to discard after a crash, without running their cleanup code.
-    """
+    # host: the host.
+    # disk: a view of the host's disk that stops working when the host crashes or stops.
+    # dead: whether the host has crashed or stopped. If True, the event loop no longer runs its code.
+    # mains: the tasks that were started with `Host.run` or `Host.call`.
+    # results: the futures for the results of those tasks.
+    # left: the objects to discard after a crash, without running their cleanup code.
 
     def __init__(self, host: Host, disk: Disk) -> None:
         self.host = host
@@ -83,7 +81,7 @@ class Life:
         return self.host.name
 
     def reach(self, point: str) -> None:
-        """Crash the host if `Host.crash_at` was called for this crash point name."""
+        """Crash the host if a crash was scheduled at this point with `Host.crash_at`."""
         if not self.dead and point in self.host._armed:
             self.host.reach(point)
 
@@ -265,7 +263,7 @@ class Host:
         return crashed
 
     def reach(self, point: str) -> None:
-        """Crash the host and raise `PowerLoss` if a crash was requested for the named point with `crash_at`."""
+        """Crash the host and raise `PowerLoss` if a crash was scheduled at this point with `crash_at`."""
         waiting = [crashed for crashed in self._armed.pop(point, ()) if not crashed.done()]
         life = self._life
         if life is None or not waiting:

@@ -122,9 +122,9 @@ def play(scenario: Scenario, seed: int) -> Played:
 def many_runs() -> Iterator[Callable[[], object]]:
     """Speed up garbage collection while running many simulations.
 
-    This context manager yields a function that you should call between simulations to collect garbage. Existing objects
-    are excluded with `gc.freeze`, so collection stays fast even if many modules are loaded.
+    This context manager yields a function that collects garbage. Call it between simulations.
     """
+    # Existing objects are excluded with `gc.freeze`, so collection stays fast even if many modules are loaded.
     gc.freeze()
     try:
         yield gc.collect

@@ -145,7 +145,10 @@ class Simulation:
         self._waiting.setdefault(host, []).append(self.hosts[host].crash_at(point))
 
     async def pass_points(self, host: str) -> bool:
-        """Cancel a host's pending `crash_at` requests. If the host is down, restart it and return True."""
+        """Cancel any crashes that were scheduled for a host with `crash_at`.
+
+        If the host is down, restart it and return True.
+        """
         for crashed in self._waiting.pop(host, ()):
             crashed.cancel()
         was_down = not self.hosts[host].is_up

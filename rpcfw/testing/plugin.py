@@ -1,4 +1,4 @@
-"""An alias of the `pytest_rpcfw` plugin under its original name, for `-p rpcfw.testing.plugin`."""
+"""An alias for the `pytest_rpcfw` plugin, so that `pytest -p rpcfw.testing.plugin` continues to work."""
 
 from pytest_rpcfw import (
     pytest_addoption,

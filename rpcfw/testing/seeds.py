@@ -106,7 +106,7 @@ class Sweep:
                 worker.end()
 
     def _patience_s(self) -> float | None:
-        """Return the seconds until the oldest run reaches its time limit, or None if there is no limit."""
+        """Return the number of seconds until the next running simulation times out, or None if there is no limit."""
         if self.limit_s == math.inf:
             return None
         longest_s = max(worker.took_s() for worker in self._workers.values())
@@ -205,7 +205,7 @@ class _Worker:
 
     @property
     def is_fit(self) -> bool:
-        """Whether the worker process is alive and can run another simulation before it has to be replaced."""
+        """Whether the worker process can be reused for another simulation."""
         return self._process.is_alive() and self._played < SEEDS_PER_PROCESS
 
     def begin(self, seed: int) -> None:
@@ -264,12 +264,9 @@ class _Worker:
 
 @contextlib.contextmanager
 def _starting(hash_seed: str | None) -> Iterator[None]:
-    """Prepare the environment for starting a worker process.
-
-    This context manager sets PYTHONHASHSEED if `hash_seed` is given, and hides the `__main__` module.
-
-    A spawned process normally imports the main script, which would run it again if it has no `__main__` guard.
-    """
+    """Prepare the environment for starting a worker process."""
+    # This context manager sets PYTHONHASHSEED if `hash_seed` is given, and hides the `__main__` module.
+    # A spawned process normally imports the main script, which would run it again if it has no `__main__` guard.
     script, before = sys.modules["__main__"], os.environ.get("PYTHONHASHSEED")
     sys.modules["__main__"] = ModuleType("__main__")
     if hash_seed is not None:

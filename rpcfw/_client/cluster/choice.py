@@ -1,11 +1,9 @@
-"""Server selection for calls that need routing, circuit breaker checks or retries.
+"""Selects the server for a call, taking routers, circuit breakers and earlier attempts into account."""
 
-The candidates are filtered by the routers, the circuit breakers and the call's earlier attempts, in that order. The
-balancer then picks one of the remaining nodes.
-
-This module handles calls that are retried, routed or traced, and all calls while a breaker is not closed. If a call has
-a `CallRoute`, each decision is recorded there. `known_nodes` provides the candidates.
-"""
+# The candidates are filtered by the routers, the circuit breakers and the call's earlier attempts, in that order. The
+# balancer then picks one of the remaining nodes.
+# This module handles calls that are retried, routed or traced, and all calls while a breaker is not closed. If a call
+# has a `CallRoute`, each decision is recorded there. `known_nodes` provides the candidates.
 
 from __future__ import annotations
 

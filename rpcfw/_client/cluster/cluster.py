@@ -1,10 +1,8 @@
-"""The call handler of a client with multiple nodes.
+"""The call handler for a client that uses several servers."""
 
-The handler owns one pool per service and one peer per endpoint, and watches the registry for changes.
-
-The `pool` module selects nodes for calls, and the `peer` module tracks which servers are reachable. As in Finagle,
-the load balancer has the same interface as any other handler.
-"""
+# The handler owns one pool per service and one peer per endpoint, and watches the registry for changes.
+# The `pool` module selects nodes for calls, and the `peer` module tracks which servers are reachable. As in Finagle,
+# the load balancer has the same interface as any other handler.
 
 from __future__ import annotations
 
@@ -103,11 +101,9 @@ class Cluster(RetryableHandler):
     attempt = handler = call_at_node  # pyright: ignore[reportAssignmentType]  # accepts any cluster
 
     def call_with_routing(self, call: Call, recover: Recover | None) -> Awaitable[Any]:
-        """Send a call using full node selection, including routers, circuit breakers and redirects.
-
-        Simple unary calls skip these steps. This method handles streaming calls, calls that have a `CallRoute`, and
-        calls that must wait for an available node.
-        """
+        """Send a call to a server, applying routers, circuit breakers and redirects."""
+        # Simple unary calls skip these steps. This method handles streaming calls, calls that have a `CallRoute`, and
+        # calls that must wait for an available node.
         service, route = call.method.service, call.route
         pool = self._pools.get(service) or self._open(service)
         named = route.pinned if route is not None and route.redirects else None
@@ -191,9 +187,9 @@ class Cluster(RetryableHandler):
         return has_transport(endpoint, transports) and "tcp" in transports
 
     def release(self, peer: Peer) -> None:
-        """Decrement the reference count of a server connection (`Peer`).
+        """Release a reference to a server connection.
 
-        When no service uses the connection any more, it closes after its calls finish.
+        After the last reference is released, the connection closes as soon as its calls have finished.
         """
         peer.uses -= 1
         if peer.uses == 0 and not self._closed:

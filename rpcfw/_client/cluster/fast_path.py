@@ -1,8 +1,7 @@
-"""The fast path for unary calls that need no routing: pick a node, make the call and record the outcome.
+"""Sends unary calls that need no routing to a server, with minimal overhead."""
 
-Each call runs a single coroutine. Breaker and statistics updates for successful calls are inlined, because an extra
-function call would cost more than the update itself.
-"""
+# Each call runs a single coroutine. Breaker and statistics updates for successful calls are inlined, because an extra
+# function call would cost more than the update itself.
 
 from __future__ import annotations
 
@@ -24,28 +23,22 @@ _UNARY = CallKind.UNARY
 
 
 class Nodes(Repeater, Protocol):
-    """The parts of `Cluster` that `call_at_node` needs to send a unary call straight to a node.
+    """The subset of the `Cluster` interface that is needed to send a unary call to a server."""
 
-    Attributes:
-        fast_paths: the fast path of each service whose calls currently need no routing.
-    """
+    # fast_paths: the fast path of each service whose calls currently need no routing.
 
     fast_paths: dict[str, FastPath]
 
     def call_with_routing(self, call: Call, recover: Recover | None) -> Awaitable[Any]:
-        """Send a call using full node selection, including routers, circuit breakers and redirects.
-
-        Simple unary calls skip these steps. This method handles streaming calls, calls that have a `CallRoute`, and
-        calls that must wait for an available node.
-        """
+        """Send a call to a server, applying routers, circuit breakers and redirects."""
+        # Simple unary calls skip these steps. This method handles streaming calls, calls that have a `CallRoute`, and
+        # calls that must wait for an available node.
         ...
 
 
 async def call_at_node(self: Nodes, call: Call, recover: Recover | None = None) -> Any:
-    """Send a call to the node chosen by the load balancer, passing failures to the `recover` callback.
-
-    The node is selected when the coroutine starts, which may be long after it was created.
-    """
+    """Send a call to the node chosen by the load balancer, passing failures to the `recover` callback."""
+    # The node is selected when the coroutine starts, which may be long after it was created.
     method = call.method
     fast_path = self.fast_paths.get(method.service)
     if fast_path is None or call.route is not None or method.kind is not _UNARY:

@@ -33,12 +33,9 @@ class Handover:
         self._answered = 0  # calls already deposited in the budget
 
     def take(self, stalled: Iterable[Node], nodes: Collection[Node], now: float) -> None:
-        """Abort the calls that are waiting on unresponsive nodes, so that they can be resent to other nodes.
-
-        A call fails with `Abandoned` if it was already sent, or with `Unsent` if it was still queued.
-
-        `stalled` contains the unresponsive nodes, and `nodes` contains all nodes of the service.
-        """
+        """Abort the calls that are waiting on unresponsive nodes, so that they can be resent to other nodes."""
+        # A call fails with `Abandoned` if it was already sent, or with `Unsent` if it was still queued.
+        # `stalled` contains the unresponsive nodes, and `nodes` contains all nodes of the service.
         answered = sum(node.statistics.successes for node in nodes)
         self._budget.deposit(now, max(0, answered - self._answered))
         self._answered = answered

@@ -27,11 +27,9 @@ from rpcfw.registry import Registration
 
 
 class PoolOwner(Protocol):
-    """The parts of `Cluster` that a service's node pool uses to share connections and report events.
+    """The subset of the `Cluster` interface that is needed to share connections and report events."""
 
-    Attributes:
-        fast_paths: the fast path of each service. Each pool adds and removes its own entry.
-    """
+    # fast_paths: the fast path of each service. Each pool adds and removes its own entry.
 
     options: ClusterOptions
     balancer: Balancer
@@ -189,11 +187,9 @@ class KnownNodes:
             self._refresh()
 
     def _refresh(self, at: float = -math.inf) -> None:
-        """Recompute which nodes can receive calls, and schedule the next update.
-
-        `at` is the time for which this update was scheduled. If the timer fires slightly early, `at` is used as the
-        current time to avoid scheduling the same update twice.
-        """
+        """Recompute which nodes can receive calls, and schedule the next update."""
+        # `at` is the time for which this update was scheduled. If the timer fires slightly early, `at` is used as the
+        # current time to avoid scheduling the same update twice.
         now, options, self._stale = max(self._loop.time(), at), self._options, False
         for node in list(self.nodes.values()):
             if node.unlisted_at is not None:
@@ -231,10 +227,8 @@ class KnownNodes:
         self._waiting.notify()
 
     def _without_stalled(self, nodes: Sequence[Node], now: float) -> tuple[Node, ...]:
-        """Filter out unresponsive nodes, and move their pending calls to other nodes.
-
-        If no responsive node supports two-way calls, nothing is moved and all nodes are returned.
-        """
+        """Filter out unresponsive nodes, and move their pending calls to other nodes."""
+        # If no responsive node supports two-way calls, nothing is moved and all nodes are returned.
         stalled = [node for node in nodes if node.peer.stalled]
         if not stalled or all(node.peer.stalled or node.peer.one_way for node in nodes):
             return tuple(nodes)

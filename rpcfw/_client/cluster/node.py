@@ -1,8 +1,8 @@
-"""The `Node` class, which holds the registry entry and call statistics of one server for one service.
+"""The `Node` class, which holds the registry entry and call statistics of a server."""
 
-Statistics and circuit breakers belong to the node, so balancers need no callbacks. This follows Finagle's failure
-accrual and Envoy's outlier detection.
-"""
+# There is one node per server and service.
+# Statistics and circuit breakers belong to the node, so balancers need no callbacks. This follows Finagle's failure
+# accrual and Envoy's outlier detection.
 
 from __future__ import annotations
 
@@ -51,14 +51,15 @@ class Node:
         statistics: its call statistics.
         breaker: the circuit breaker for the whole node, if configured.
         method_breakers: the circuit breaker for each method.
-        circuit: a summary of the breakers' state. While this circuit is closed, a unary call may skip the `begins`
-            method.
-        is_untimed: whether the latency of the next call may have to be ignored. See `counted_from`.
+        circuit: the combined state of the node's circuit breakers.
+        is_untimed: whether latency measurements are currently unreliable, as on the first call.
         now: returns the event loop's time.
         weight: the registered weight.
         ejected: whether outlier detection has temporarily ejected the node. See `set_ejected`.
         unlisted_at: when the registry stopped listing the node, or None while it is listed.
     """
+
+    # While `circuit` is closed, a unary call may skip `begins`. See `counted_from` for `is_untimed`.
 
     __slots__ = ("_has_method_breakers", "_judge_error", "_losses", "_on_breaker", "_on_failure", "_options",
                  "_outlier", "_reported_s", "_reported_successes", "_timed_from", "address", "breaker",
@@ -248,12 +249,10 @@ class Node:
                 breaker.leave(now, ticket, False)
 
     def counted_from(self, begun: float, now: float) -> float:
-        """Return the start time to use when calculating a call's latency.
-
-        This is normally `begun`. The latency would be misleading for the first call to a node, or if the client was
-        suspended during the call. In those cases, the start time is adjusted so that the call does not affect the
-        latency estimate.
-        """
+        """Return the start time to use when calculating a call's latency."""
+        # This is normally `begun`. The latency would be misleading for the first call to a node, or if the client was
+        # suspended during the call. In those cases, the start time is adjusted so that the call does not affect the
+        # latency estimate.
         if begun >= self._timed_from:
             self.is_untimed = now - self._timed_from < _PAUSE_WINDOW_S
             return begun

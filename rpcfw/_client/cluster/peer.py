@@ -107,7 +107,10 @@ class Peer:
             )
 
     def warmth(self, now: float) -> float:
-        """Return the server's load balancing weight multiplier, which rises from 0.1 to 1 during the warm-up period."""
+        """Return the factor by which the server's load balancing weight is scaled while it warms up.
+
+        The factor rises from 0.1 to 1.
+        """
         warm_up_s = self._options.warm_up_s
         if not warm_up_s or self._started_at == -math.inf:
             return 1.0
@@ -237,11 +240,9 @@ class Peer:
         return max(self._options.heartbeat_s, self.reported.get("ping_s", 0.0) * SLOWER)
 
     async def _until(self, at: float, connection: ClientConnection) -> float:
-        """Sleep until the loop time `at` or until the connection becomes unusable, and return the current time.
-
-        If the timer fires slightly early, it is treated as on time, to avoid setting a second timer for the same
-        instant.
-        """
+        """Sleep until the given time or until the connection becomes unusable, and return the current time."""
+        # If the timer fires slightly early, it is treated as on time, to avoid setting a second timer for the same
+        # instant.
         loop = asyncio.get_running_loop()
         while connection.usable and loop.time() < at:
             self._wakeup = wakeup = loop.create_future()

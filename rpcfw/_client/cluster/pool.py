@@ -1,8 +1,7 @@
-"""Sends each call to one of the servers (nodes) that provide the requested service.
+"""Sends each call to one of the servers (nodes) that provide the requested service."""
 
-Most calls use `fast_path`. `call_with_routing` handles calls that are retried, routed or traced, and all calls while a
-breaker is not closed. `known_nodes` tracks the nodes.
-"""
+# Most calls use `fast_path`. `call_with_routing` handles calls that are retried, routed or traced, and all calls while
+# a breaker is not closed. `known_nodes` tracks the nodes.
 
 from __future__ import annotations
 
@@ -151,10 +150,8 @@ class Pool(KnownNodes):
         return route.pinned is not None and (node is None or node.peer.attempted)
 
     def _pinned_node_error(self, route: CallRoute) -> RpcError:
-        """Create the error for a call that must go to one specific node, when that node is unavailable.
-
-        The error details omit `waited_s`, which allows the `Retry` middleware to retry the call.
-        """
+        """Create the error for a call that is pinned to an unavailable server."""
+        # The error details omit `waited_s`, which allows the `Retry` middleware to retry the call.
         if route.redirects and route.pinned not in self.nodes:
             known = ", ".join(list(self.nodes)[:_MAX_LISTED_NODES])
             return unavailable(

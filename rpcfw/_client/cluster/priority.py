@@ -18,8 +18,8 @@ def preferred(usable: tuple[Node, ...], known: Iterable[Node], *, patient: bool)
     Args:
         usable: the nodes that can accept calls.
         known: all nodes.
-        patient: whether to return an empty tuple while a node with a lower priority value has not finished its first
-            connection attempt.
+        patient: whether to wait for preferred nodes that are still connecting for the first time. If so, the result is
+            empty until they have connected or failed.
     """
     priorities = {node.registration.priority for node in usable}
     lowest = min(priorities, default=0)

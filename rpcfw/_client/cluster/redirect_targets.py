@@ -1,7 +1,7 @@
-"""Connections to redirect targets: nodes that the client only knows from a server's `Redirect`.
+"""Connections to servers that a client learns about only through a `Redirect` error.
 
-`redirect_to` decides which targets are allowed. A target only receives redirected calls, and has no heartbeats or
-circuit breaker.
+The `redirect_to` option controls which servers are allowed. These servers receive only redirected calls, and are not
+monitored with heartbeats or circuit breakers.
 """
 
 from __future__ import annotations

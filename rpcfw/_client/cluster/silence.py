@@ -1,9 +1,9 @@
-"""Fast detection of unresponsive servers. Time during which the client itself was suspended is not counted.
+"""Detects unresponsive servers sooner than heartbeats would."""
 
-Missed heartbeats take seconds to reveal a dead peer, and a hung process would receive calls until then. A peer with
-calls in progress is therefore pinged as soon as it goes silent. If it does not answer, it is marked as stalled, and
-calls go to other nodes until it responds. The `known_nodes` module handles the peer's pending calls.
-"""
+# Time during which the client itself was suspended is not counted.
+# Missed heartbeats take seconds to reveal a dead peer, and a hung process would receive calls until then. A peer with
+# calls in progress is therefore pinged as soon as it goes silent. If it does not answer, it is marked as stalled, and
+# calls go to other nodes until it responds. The `known_nodes` module handles the peer's pending calls.
 
 from __future__ import annotations
 
@@ -52,19 +52,15 @@ class Silence:
         self._asked_at = min(self._asked_at, now)
 
     def may_ping(self, now: float, least_s: float) -> bool:
-        """Return whether another ping may be sent now.
-
-        Pings should be at least `least_s` seconds apart. One early ping is allowed, but two consecutive early pings are
-        not.
-        """
+        """Return whether a ping can be sent now without exceeding the server's rate limit for pings."""
+        # Pings should be at least `least_s` seconds apart. One early ping is allowed, but two consecutive early pings
+        # are not.
         return not self._is_early or now - self._pinged_at >= least_s
 
     def heard(self, at: float) -> float:
-        """Record that data was last received at time `at`, and return the time since which the server has been silent.
-
-        If this process has been suspended since `at`, the result is later by the length of the suspension, because no
-        data could be read during that time.
-        """
+        """Record when data was last received, and return the time at which the server's silence began."""
+        # If this process has been suspended since `at`, the result is later by the length of the suspension, because no
+        # data could be read during that time.
         if at != self._heard_at:
             self._heard_at, self._excused = at, 0.0
         return at + self._excused
@@ -95,12 +91,10 @@ class Silence:
 
 
 class SilenceWatch:
-    """A timer that runs a callback five times per second to check for unresponsive servers.
+    """A timer that runs a callback five times per second to check for unresponsive servers."""
 
-    The callback receives the current time and, if this process was just paused, the length of the pause.
-
-    After a pause, this timer runs before the delayed tasks, so they can take the pause into account.
-    """
+    # The callback receives the current time and, if this process was just paused, the length of the pause.
+    # After a pause, this timer runs before the delayed tasks, so they can take the pause into account.
 
     def __init__(self, callback: Callable[[float, float], None]) -> None:
         self._callback = callback

@@ -19,11 +19,9 @@ class StreamObserver(Protocol):
     statistics: Statistics
 
     def counted_from(self, begun: float, now: float) -> float:
-        """Return the start time to use when calculating a call's latency.
-
-        This is normally `begun`. It is adjusted for misleading samples, such as the first call to a node, so that they
-        do not change the latency estimate.
-        """
+        """Return the start time to use when calculating a call's latency."""
+        # This is normally `begun`. It is adjusted for misleading samples, such as the first call to a node, so that
+        # they do not change the latency estimate.
         ...
 
     def count_failure(self, now: float, latency_s: float) -> None:
@@ -32,11 +30,11 @@ class StreamObserver(Protocol):
 
 
 class StreamedCall:
-    """Records a server-streaming call in its node's statistics, where it counts as in progress until it ends.
+    """Records the latency and outcome of a server-streaming call in the server's statistics."""
 
-    Circuit breakers are updated when the first item arrives. The node also records how the stream ended, but not how
-    long it lasted.
-    """
+    # The call counts as in progress until it ends.
+    # Circuit breakers are updated when the first item arrives. The node also records how the stream ended, but not how
+    # long it lasted.
 
     def __init__(
         self,

@@ -16,13 +16,10 @@ def alias_field() -> Any:
 
 
 def resolve_aliases(options: Any, **names: str) -> None:
-    """Synchronize the values of renamed dataclass fields and their deprecated aliases.
-
-    For example, call ``resolve_aliases(self, misses="max_missed_heartbeats")``.
-
-    `dataclasses.replace` passes both names, so `alias_values` stores the previous values to detect which one changed.
-    Raises TypeError if both were changed to different values.
-    """
+    """Copy values between renamed dataclass fields and their deprecated aliases, so that both names work."""
+    # For example, call ``resolve_aliases(self, misses="max_missed_heartbeats")``.
+    # `dataclasses.replace` passes both names, so `alias_values` stores the previous values to detect which one changed.
+    # Raises TypeError if both were changed to different values.
     fields = options.__dataclass_fields__
     before = options.alias_values or [None] * len(names)
     for (older, name), was in zip(names.items(), before, strict=True):

@@ -58,10 +58,8 @@ def check_middleware(values: object, name: str = "middleware") -> None:
 
 
 def check_maker(value: object, name: str, method: str, example: str) -> None:
-    """Raise TypeError unless `value` is a no-argument factory for objects that have the required method.
-
-    The factory is not called, so the method can only be checked if the factory is a class.
-    """
+    """Raise TypeError unless `value` is a factory that can be called without arguments."""
+    # The factory is not called, so the method can only be checked if the factory is a class.
     if not callable(value):
         if callable(getattr(value, method, None)):
             raise TypeError(
@@ -148,7 +146,8 @@ def _returns_nothing(code: CodeType) -> bool:
 
 
 def check_function(value: object, name: str, what: str, example: str) -> None:
-    """Raise TypeError unless `value` is callable. `what` describes the function's argument in the message."""
+    """Raise TypeError if `value` is not callable."""
+    # `what` describes the function's argument in the error message.
     if not callable(value):
         raise TypeError(f"{name}={shown(value)} must be a function that takes {what}; use {example}")
 

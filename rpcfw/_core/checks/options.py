@@ -14,15 +14,14 @@ from rpcfw._core.checks.arguments import check_number
 
 
 def check_numbers(options: Any, cls: Any, *, most: int = sys.maxsize, **for_none: Any) -> None:
-    """Validate the int and float fields of `cls`, and convert each value to its declared type.
-
-    A count can be written as 1e9, or as `math.inf`, which becomes `most`. A duration can be None, which means no limit.
-    `for_none` maps field names to the value to use instead of None.
+    """Validate the numeric fields of a dataclass, and convert each value to its declared type.
 
     Raises:
         TypeError: A value is not a number.
         ValueError: A value is negative or NaN.
     """
+    # A count can be written as 1e9, or as `math.inf`, which becomes `most`. A duration can be None, which means no
+    # limit. `for_none` maps field names to the value to use instead of None.
     for field in dataclasses.fields(cls):
         if field.type in ("int", "float", "float | None") and field.repr:  # aliases have repr=False
             value = getattr(options, field.name)
@@ -36,10 +35,8 @@ def check_numbers(options: Any, cls: Any, *, most: int = sys.maxsize, **for_none
 
 
 def _checked(name: str, value: Any, most: int | None) -> Any:
-    """Validate that an option is a non-negative number, and return its value.
-
-    If `most` is given, the value is converted to an int, and infinity is replaced with `most`.
-    """
+    """Validate that an option is a non-negative number, and return its value."""
+    # If `most` is given, the value is converted to an int, and infinity is replaced with `most`.
     if not isinstance(value, bool):
         check_number(value, name)
     if not value >= 0:

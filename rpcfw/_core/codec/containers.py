@@ -1,10 +1,9 @@
-"""A guard against messages that are small on the wire but huge in memory.
+"""Protection against small messages that would use a huge amount of memory when decoded."""
 
-Four megabytes of empty lists take 300 MB as Python objects, and pydantic keeps an error of a kilobyte for each invalid
-value. Only types that can hold many containers are guarded, and only messages larger than `GUARDED_BYTES`. The bytes
-that could start a container are counted first, which is fast. The message is parsed only if that count exceeds the
-limit.
-"""
+# Four megabytes of empty lists take 300 MB as Python objects, and pydantic keeps an error of a kilobyte for each
+# invalid value. Only types that can hold many containers are guarded, and only messages larger than `GUARDED_BYTES`.
+# The bytes that could start a container are counted first, which is fast. The message is parsed only if that count
+# exceeds the limit.
 
 from __future__ import annotations
 
@@ -34,7 +33,7 @@ class ContainersError(ValueError):
 
 @remembered
 def holds_many(declared: Any) -> bool:
-    """Return whether a type can hold any number of nested lists or maps, as `list[list[int]]` can."""
+    """Return whether a type is a variable-length collection of other collections, such as `list[list[int]]`."""
     within: list[Any] = []
 
     def walk(part: Any) -> bool:
@@ -89,10 +88,8 @@ def check_containers(data: bytes | bytearray | memoryview, limit: int = MAX_CONT
 
 @functools.cache
 def _runs() -> re.Pattern[bytes]:
-    """Return a regex that matches a run of non-container msgpack values, so that they can be skipped quickly.
-
-    The regex does not match strings or binary values longer than 15 bytes (31 for fixstr). The caller must skip them.
-    """
+    """Return a regular expression that matches consecutive msgpack scalars, so that they can be skipped quickly."""
+    # The regex does not match strings or binary values longer than 15 bytes (31 for fixstr). The caller must skip them.
     one_of = "[{}]".format
     kinds = [one_of(r"\x00-\x7f\xe0-\xff\xc0\xc2\xc3") + "++"]
     kinds += [one_of(_escaped(heads)) + f".{{{size}}}" for heads, size in _FIXED.items()]

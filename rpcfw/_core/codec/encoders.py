@@ -1,9 +1,9 @@
-"""Encodes values according to their declared type. `projection` selects the fields, and msgspec encodes them.
+"""Functions that encode a value as msgpack according to its type annotation."""
 
-Usually every object has exactly its declared class, which is quick to check. Otherwise the value is reduced to the
-declared fields. If it is not an instance of the declared class, the result is also decoded as the receiver would decode
-it, so that an invalid value raises an error on the sending side.
-"""
+# The `projection` package selects the fields, and msgspec encodes them.
+# Usually every object has exactly its declared class, which is quick to check. Otherwise the value is reduced to the
+# declared fields. If it is not an instance of the declared class, the result is also decoded as the receiver would
+# decode it, so that an invalid value raises an error on the sending side.
 
 from __future__ import annotations
 
@@ -135,10 +135,8 @@ def reducer_of(fields: Sequence[tuple[str, Any]]) -> Callable[[tuple[Any, ...]],
 def vectored(
     names: Sequence[str], encode: Callable[[tuple[Any, ...]], Encoded], encode_value: Callable[[Any], bytes]
 ) -> Callable[[tuple[Any, ...]], Encoded]:
-    """Return an encoder for call arguments that does not copy large `bytes` values.
-
-    These arguments are placed at the end of the map, so the receiver can also avoid copying the last argument.
-    """
+    """Return a function that encodes the arguments of a call without copying large `bytes` values."""
+    # These arguments are placed at the end of the map, so the receiver can also avoid copying the last argument.
     keys = tuple(encode_value(name) for name in names)
 
     def encode_vectored(values: tuple[Any, ...]) -> Encoded:

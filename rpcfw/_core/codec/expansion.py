@@ -1,9 +1,9 @@
-"""Expands type aliases for msgspec, which supports neither recursive aliases nor those from typing_extensions.
+"""Expands type aliases that msgspec does not support, such as recursive aliases."""
 
-A recursive alias is expanded for a few levels and then replaced with a placeholder class. When msgspec reaches the
-placeholder, `read_deeper` continues with a new expansion. This validates JSON-like values of any depth at msgspec's
-speed.
-"""
+# msgspec does not support the aliases of typing_extensions either.
+# A recursive alias is expanded for a few levels and then replaced with a placeholder class. When msgspec reaches the
+# placeholder, `read_deeper` continues with a new expansion. This validates JSON-like values of any depth at msgspec's
+# speed.
 
 from __future__ import annotations
 
@@ -29,10 +29,9 @@ Hook = Callable[[Any, Any], Any]
 
 
 class Deeper(metaclass=AnyInstance):
-    """A placeholder for the part of a recursive alias that has not been expanded yet.
+    """A placeholder for the part of a recursive alias that has not been expanded yet."""
 
-    Every value counts as an instance of this class, because msgspec calls `isinstance` on the decode hook's result.
-    """
+    # Every value counts as an instance of this class, because msgspec calls `isinstance` on the decode hook's result.
 
     declared: Any
 
@@ -52,11 +51,9 @@ def adapted(declared: Any) -> Any:
 
 
 def expanded(declared: Any, around: tuple[Any, ...] = ()) -> Any:
-    """Expand the type aliases in an annotation so that msgspec can decode it.
-
-    Types that only pydantic supports are replaced with placeholder classes. `around` holds the aliases that are
-    currently being expanded.
-    """
+    """Expand the type aliases in an annotation so that msgspec can decode it."""
+    # Types that only pydantic supports are replaced with placeholder classes. `around` holds the aliases that are
+    # currently being expanded.
     if is_foreign(declared):
         return adapted(declared)
     if is_alias(declared):
@@ -97,11 +94,9 @@ def _deeper(declared: Any) -> Any:
 
 
 class _DeeperError(ValueError):
-    """A validation error in a nested part of a recursive alias. msgspec adds the field path to this error.
+    """A validation error in a nested part of a recursive alias. msgspec adds the field path to this error."""
 
-    Attributes:
-        errors: The `errors` method of pydantic's `ValidationError`, if a model was invalid.
-    """
+    # errors: The `errors` method of pydantic's `ValidationError`, if a model was invalid.
 
     def __init__(self, error: msgspec.ValidationError) -> None:
         super().__init__(str(error).replace("`$[0]", "`$"))  # remove the index of the holder's only field

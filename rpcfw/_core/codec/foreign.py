@@ -1,7 +1,6 @@
-"""Types that only pydantic can read and write, such as `SecretStr`, `HttpUrl` and `Json[...]`.
+"""Support for pydantic types, such as `SecretStr` and `HttpUrl`, when they are used outside a pydantic model.
 
-pydantic handles them as fields of a model. This module handles them everywhere else: as parameters and results, and in
-dataclasses and collections.
+This includes parameters, return values, dataclass fields and collection items.
 """
 
 from __future__ import annotations
@@ -94,7 +93,7 @@ def _is_encoding(part: Any) -> bool:
 
 
 def is_encoded(declared: Any) -> bool:
-    """Return whether a type is a pydantic encoded type, such as `Base64Bytes`, or a union that includes one."""
+    """Return whether a type is `Base64Bytes` or a similar pydantic type, or a union that includes such a type."""
     return _is_encoding(declared) or any(map(is_encoded, _alternatives(declared)))
 
 
@@ -122,7 +121,7 @@ def _alternatives(declared: Any) -> tuple[Any, ...]:
 
 @remembered
 def holds_encoded(declared: Any) -> bool:
-    """Return whether a type contains an encoded type, such as `Base64Bytes`, outside a pydantic model."""
+    """Return whether an annotation uses `Base64Bytes` or a similar pydantic type outside a pydantic model."""
     return "pydantic" in sys.modules and any(map(_is_encoding, nested_types(declared, _OUTSIDE_MODELS)))
 
 

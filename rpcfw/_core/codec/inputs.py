@@ -73,10 +73,8 @@ class _Walker:
         return self._other(value)
 
     def _resolve(self, schema: Schema) -> tuple[Schema, Schema]:
-        """Unwrap a pydantic core schema.
-
-        Returns a tuple of the innermost schema and the schema of the class that it belongs to.
-        """
+        """Strip the wrappers from a pydantic core schema."""
+        # Returns the innermost schema and the schema of the class that it belongs to.
         if id(schema) not in self._resolved:
             self._resolved[id(schema)] = self._unwrap(schema)
         return self._resolved[id(schema)]
@@ -147,12 +145,11 @@ def _has_tags(schema: Schema, value: dict[Any, Any]) -> bool:
 
 
 class UnsetFields(_Walker):
-    """Validates a received pydantic model, preserving which fields the sender did not set explicitly.
+    """Validates a received pydantic model, and gives it the same `model_fields_set` as the sender's model."""
 
-    If the value of an unset field equals the receiver's default, the field is omitted, so pydantic does not validate
-    it. Any other unset field, such as an ID from a default factory, is validated and then removed from
-    `model_fields_set`.
-    """
+    # If the value of an unset field equals the receiver's default, the field is omitted, so pydantic does not validate
+    # it. Any other unset field, such as an ID from a default factory, is validated and then removed from
+    # `model_fields_set`.
 
     def __init__(
         self, schema: Schema, validate: Callable[[Any], Any], encode: Callable[[Any], bytes]
@@ -191,12 +188,10 @@ class UnsetFields(_Walker):
         return default is not None and default == self._encode(value)
 
     def _encoded_default(self, field: Schema, is_empty: bool) -> bytes | None:
-        """Return a pydantic field's serialized default, or None if the field must be validated even when unset.
-
-        Validation is required if the default is not constant, or if the field may be the discriminator of a union. A
-        custom default factory may have side effects, so it is called at most once, and only if the received value is
-        empty.
-        """
+        """Return the serialized default of a pydantic field, or None if the field must always be validated."""
+        # Validation is required if the default is not constant, or if the field may be the discriminator of a union. A
+        # custom default factory may have side effects, so it is called at most once, and only if the received value is
+        # empty.
         schema = field["schema"]
         factory = None if schema.get("default_factory_takes_data") else schema.get("default_factory")
         if _tags_of(field) or not (

@@ -55,7 +55,10 @@ def dump(serializer: Any, value: Any, **options: Any) -> Any:
 
 
 def _restore(original: Any, dumped: Any, marks: bool = True) -> Any:
-    """Post-process the output of pydantic's serializer to restore masked secrets and to flag unset fields."""
+    """Adjust the output of pydantic's serializer before it is sent.
+
+    Masked secrets are replaced with their real values, and fields that are not in `model_fields_set` are flagged.
+    """
     cls = type(original)
     if isinstance(dumped, str):
         is_masked = hasattr(cls, "get_secret_value") and is_secret(cls) and dumped == mask_of(original)
@@ -150,10 +153,8 @@ def _written(model: Any, name: str) -> str:
 
 
 def mode_of_encoded(declared: Any) -> str:
-    """Return pydantic's serialization mode for an encoded type, such as `Base64Bytes`.
-
-    JSON mode is used only if necessary, because JSON cannot represent binary data.
-    """
+    """Return the pydantic serialization mode, "json" or "python", for `Base64Bytes` or a similar type."""
+    # JSON mode is used only if necessary, because JSON cannot represent binary data.
     notes = (note for part in nested_types(declared, ()) for note in getattr(part, "__metadata__", ()))
     is_import = any(type(note).__name__ == "ImportString" for note in notes)
     return "python" if is_native(declared) and not is_import else "json"

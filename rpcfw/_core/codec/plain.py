@@ -1,8 +1,7 @@
-"""Converts subclasses and equivalents of built-in types, such as numpy scalars, lazy strings and other collections.
+"""Converts values such as numpy scalars and `str` subclasses to the equivalent built-in types."""
 
-They are sent as the built-in type, because a field declared as `str` should accept any kind of string. Message classes
-are handled elsewhere, because only the declared type determines which of their fields can be sent.
-"""
+# They are sent as the built-in type, because a field declared as `str` should accept any kind of string. Message
+# classes are handled elsewhere, because only the declared type determines which of their fields can be sent.
 
 from __future__ import annotations
 

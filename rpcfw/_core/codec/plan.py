@@ -1,9 +1,8 @@
-"""The `Plan` class, which holds the encoder and decoder for one type.
+"""The `Plan` class, which holds the encoder and decoder for one type."""
 
-A plan is created once per type and consists mostly of C functions. The declared type determines the library: msgspec
-for built-in types, dataclasses and Structs, pydantic-core for pydantic models, and a pydantic TypeAdapter for unions of
-models, which msgspec cannot distinguish.
-"""
+# A plan is created once per type and consists mostly of C functions. The declared type determines the library: msgspec
+# for built-in types, dataclasses and Structs, pydantic-core for pydantic models, and a pydantic TypeAdapter for unions
+# of models, which msgspec cannot distinguish.
 
 from __future__ import annotations
 
@@ -65,12 +64,11 @@ def size_of(body: Encoded) -> int:
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class Plan:
-    """Encodes and decodes values of one declared type.
+    """Encodes and decodes values of one declared type."""
 
-    `encode` and `decode` raise the underlying library's errors, so valid messages incur no overhead. Pass those errors
-    to `encoding_error` or `decoding_error` to locate the invalid value. `decode_small` is `decode` without the size
-    checks, for messages of up to `GUARDED_BYTES`.
-    """
+    # `encode` and `decode` raise the underlying library's errors, so valid messages incur no overhead. Pass those
+    # errors to `encoding_error` or `decoding_error` to locate the invalid value. `decode_small` is `decode` without the
+    # size checks, for messages of up to `GUARDED_BYTES`.
 
     type: Any
     encode: Callable[[Any], Encoded]
@@ -83,9 +81,9 @@ class Plan:
         """Decode a message whose trailing binary value was received in a separate buffer.
 
         Args:
-            head: The message without the content of its last value, which is binary.
-            binary: The content of the last value. It must span a whole `bytes` object, which is returned without
-                copying if the value is declared as `bytes`.
+            head: The part of the message that precedes the binary value.
+            binary: The binary value, as a view of an entire `bytes` object. If the value is annotated as `bytes`, that
+                object is returned without copying.
         """
         if self.type is bytes and len(head) == _BINARY_HEAD_BYTES:
             return binary.obj
@@ -136,7 +134,7 @@ def plan_of_items(item: Any, *, reveal: bool = False) -> Plan:
 
 
 def fitting_items(plan: Plan, batch: Buffer) -> list[Any]:
-    """Return the valid items at the start of a batch that failed to decode."""
+    """Decode a batch of stream items up to the first invalid item, and return the valid items."""
     items: list[Any] = []
     with contextlib.suppress(Exception):
         for item in msgspec.msgpack.decode(batch, type=list[msgspec.Raw]):
@@ -273,10 +271,8 @@ class ArgumentsPlan(Plan):
 def _decoders(
     declared: Any, parts: Sequence[Any] = ()
 ) -> tuple[Callable[[Buffer], Any], Callable[[Buffer], Any]]:
-    """Return two decoders for a type: one that enforces size limits, and an unchecked one for small messages.
-
-    `parts` are the field types, if `declared` is a class generated for one method.
-    """
+    """Return two decoders for a type: one that enforces size limits, and one that does not."""
+    # The second is for small messages. `parts` are the field types, if `declared` is a class generated for one method.
     decode = _model_decoder(declared) or _msgspec_decoder(declared, unpack_foreign)
     parts = parts or [declared]
     if any(map(holds_models, parts)):

@@ -1,8 +1,7 @@
-"""Builds errors for invalid messages, with the field's path, the actual value and the expected type.
+"""Builds error messages that show which field is invalid, its value and its expected type."""
 
-This code only runs after an error, so speed does not matter. It decodes the message without a type and follows the path
-from the library's error.
-"""
+# This code only runs after an error, so speed does not matter. It decodes the message without a type and follows the
+# path from the library's error.
 
 from __future__ import annotations
 
@@ -165,28 +164,22 @@ def _parts(path: str, value: Any, depth: int) -> Iterator[tuple[str, Any]]:
 
 
 def _path_of(message: str) -> str:
-    """Extract the field path from the end of a msgspec error message.
-
-    A value that was decoded in several stages has several paths, innermost first.
-    """
+    """Extract the field path from the end of a msgspec error message."""
+    # A value that was decoded in several stages has several paths, innermost first.
     match = _AT.match(message)
     pieces = re.findall(r"`\$([^`]*)`", match["where"]) if match else []
     return "".join(reversed(pieces)).removeprefix(".")
 
 
 def _steps(path: str) -> list[tuple[str, str]]:
-    """Split a field path such as ``.items[3]`` into steps.
-
-    Each step is a `(name, index)` pair in which only one of the two is set.
-    """
+    """Split a field path such as ``.items[3]`` into its attribute names and indexes."""
+    # Each step is a `(name, index)` pair in which only one of the two is set.
     return _STEP.findall("." + path if path and not path.startswith("[") else path)
 
 
 def _locate(path: str, data: Buffer, decode: Callable[[Buffer], Any]) -> tuple[str, str]:
-    """Look up an invalid field in an encoded message, and return its full path and its formatted value.
-
-    The value is formatted as a suffix, such as `: 'three'`. If the lookup fails, the path is returned unchanged.
-    """
+    """Find an invalid field in an encoded message, and return its path and value for use in an error message."""
+    # The value is formatted as a suffix, such as `: 'three'`. If the lookup fails, the path is returned unchanged.
     if len(data) > _MAX_SEARCHED_BYTES:
         return path, ""
     try:

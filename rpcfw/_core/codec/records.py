@@ -25,15 +25,13 @@ A class appears once for each field that uses it, so the tree could otherwise gr
 
 
 class Shape(NamedTuple):
-    """A description of a type's fields and items, which tells the C extension how to decode it.
+    """A description of a type's fields and items, which tells the C extension how to decode it."""
 
-    Attributes:
-        scalars: The bit flags of the allowed scalar types.
-        item: The shape of a list's items.
-        cls: The dataclass or model.
-        fields: The name and shape of each field.
-        state: The state that a model instance stores in addition to its fields.
-    """
+    # scalars: The bit flags of the allowed scalar types.
+    # item: The shape of a list's items.
+    # cls: The dataclass or model.
+    # fields: The name and shape of each field.
+    # state: The state that a model instance stores in addition to its fields.
 
     scalars: int = 0
     item: Any = None
@@ -131,11 +129,10 @@ _HARMLESS = {
 
 
 class _ModelReader:
-    """Converts pydantic core schemas to the `Shape` descriptions that the C extension decodes from.
+    """Converts pydantic core schemas to type descriptions for the C extension's decoder."""
 
-    The C extension decodes models whose validators only check types. Other models, and unrecognized schemas, are left
-    to pydantic.
-    """
+    # The C extension decodes models whose validators only check types. Other models, and unrecognized schemas, are left
+    # to pydantic.
 
     def __init__(self, places: Iterator[int]) -> None:
         self._places = places
@@ -151,10 +148,8 @@ class _ModelReader:
             raise _UnsupportedError from error
 
     def _shape_in(self, schema: Any, within: tuple[str, ...]) -> Shape:
-        """Convert a pydantic core schema to a `Shape` for the C decoder.
-
-        `within` holds the names of the enclosing schema definitions, and is used to detect recursion.
-        """
+        """Convert a pydantic core schema to a `Shape` for the C decoder."""
+        # `within` holds the names of the enclosing schema definitions, and is used to detect recursion.
         kind = _checked(schema)["type"]
         if next(self._places, None) is None:
             raise _UnsupportedError

@@ -48,11 +48,9 @@ def rules_of(declared: Any) -> Check | None:
 
 
 def _classes_in(declared: Any, known: list[tuple[Any, Fields]]) -> Classes:
-    """Find the dataclasses and Structs in a type annotation.
-
-    Returns a mapping from each outermost class to its fields. Every class found, at any depth, is also added to
-    `known`.
-    """
+    """Find the dataclasses and Structs in a type annotation."""
+    # Returns a mapping from each outermost class to its fields. Every class found, at any depth, is also added to
+    # `known`.
     found: dict[type, Fields] = {}
     for part in parts_of(declared, inside=("typed dict", "named tuple")):
         cls = get_origin(part) or part
@@ -124,10 +122,8 @@ def _has_rules(declared: Any) -> bool:
 
 
 def _notes(declared: Any, around: tuple[Any, ...] = ()) -> Iterator[Any]:
-    """Yield the `Annotated` metadata of a type and of any TypedDict or NamedTuple fields in it.
-
-    `around` holds the aliases and classes that are currently being visited.
-    """
+    """Yield the `Annotated` metadata of a type and of any TypedDict or NamedTuple fields in it."""
+    # `around` holds the aliases and classes that are currently being visited.
     if is_foreign(declared):  # pydantic already checked the constraints during decoding
         return
     while isinstance(declared, NewType) or is_alias(declared):
@@ -156,7 +152,9 @@ def _is_rule(note: Any) -> bool:
 
 
 class _Instance:
-    """Makes pydantic accept instances of a class without validating their fields, which are checked separately."""
+    """An annotation that makes pydantic check the class of an object without validating its fields."""
+
+    # The fields are validated separately.
 
     def __init__(self, cls: type) -> None:
         self._cls = cls

@@ -52,7 +52,9 @@ class Field:
 
 
 class AnyInstance(type):
-    """A metaclass that makes `isinstance` always succeed, for placeholders whose values are validated elsewhere."""
+    """A metaclass for placeholder classes, which makes `isinstance` return True for any object."""
+
+    # The values are validated elsewhere.
 
     declared: Any
     """The type that the placeholder replaces."""

@@ -1,11 +1,9 @@
-"""Marks the fields of a pydantic model that are not in its `model_fields_set`.
+"""Tells the receiver of a pydantic model which fields were not set explicitly by the sender."""
 
-Such a field is sent with its value like any other, but its name is encoded as msgpack's str 32, which encoders
-otherwise use only for text of 64 KiB or more. Other receivers read an ordinary map.
-
-msgspec does not report how a name was encoded. So `expose_marks` replaces the mark with a prefix on the name, which
-`inputs` removes before pydantic validates the model.
-"""
+# Such a field is sent with its value like any other, but its name is encoded as msgpack's str 32, which encoders
+# otherwise use only for text of 64 KiB or more. Other receivers read an ordinary map.
+# msgspec does not report how a name was encoded. So `expose_marks` replaces the mark with a prefix on the name, which
+# `inputs` removes before pydantic validates the model.
 
 from __future__ import annotations
 
@@ -30,30 +28,26 @@ _PREFIX_BYTES = PREFIX.encode()
 
 
 class _MarkedName(enum.Enum):
-    """Base class for dict keys that tell the receiver that a pydantic field was not set explicitly.
+    """Base class for dict keys that tell the receiver that a pydantic field was not set explicitly."""
 
-    The keys are enum members because msgspec encodes an enum as its value, and `msgspec.Raw` is not hashable.
-    """
+    # The keys are enum members because msgspec encodes an enum as its value, and `msgspec.Raw` is not hashable.
 
     __hash__ = object.__hash__
 
 
 @functools.lru_cache(maxsize=4096)
 def marked_name(name: str) -> Any:
-    """Return the dict key to send for an unset pydantic field.
-
-    The key is encoded in msgpack's str 32 format, which tells the receiver that the field was not set explicitly.
-    """
+    """Return the dict key to use for a pydantic field that was not set explicitly."""
+    # The key is encoded in msgpack's str 32 format, which tells the receiver that the field was not set explicitly.
     text = name.encode()
     make: Any = _MarkedName
     return make("MarkedName", {"KEY": msgspec.Raw(b"\xdb" + len(text).to_bytes(4, "big") + text)}).KEY
 
 
 def with_marks(model: Any, fields: Any) -> Any:
-    """Flag the unset fields in a serialized pydantic model.
-
-    The key of each field that is not in `model_fields_set` is replaced with a special key that the receiver recognizes.
-    """
+    """Mark the fields of a serialized pydantic model that were not set explicitly."""
+    # The key of each field that is not in `model_fields_set` is replaced with a special key that the receiver
+    # recognizes.
     given = getattr(model, "__pydantic_fields_set__", None)  # an ORM may create instances without it
     declared = type(model).__pydantic_fields__
     if given is None or not isinstance(fields, dict) or declared.keys() <= given:
@@ -65,7 +59,8 @@ def with_marks(model: Any, fields: Any) -> Any:
 
 
 def with_text_keys(value: Any) -> Any:
-    """Recursively convert the special keys of unset pydantic fields to strings, so that the keys can be sorted."""
+    """Return a copy of serialized data in which the dict keys can be sorted."""
+    # The keys of unset pydantic fields are enum members (see `marked_name`), so they are converted to strings.
     if type(value) is list:
         return list(map(with_text_keys, value))
     if type(value) is not dict:
@@ -77,11 +72,9 @@ def with_text_keys(value: Any) -> Any:
 
 
 def _layout(head: int) -> tuple[int, int, int]:
-    """Return the size information for a msgpack value, given its first byte.
-
-    The result is a tuple of three numbers: the size of the length field in bytes, the fixed part of the length, and the
-    number of nested values per element (1 for arrays, 2 for maps and 0 otherwise).
-    """
+    """Return how the size of a msgpack value is encoded, given the value's first byte."""
+    # The result is a tuple of three numbers: the size of the length field in bytes, the fixed part of the length, and
+    # the number of nested values per element (1 for arrays, 2 for maps and 0 otherwise).
     if 0xA0 <= head <= 0xBF:
         return 0, head & 0x1F, 0
     if 0x80 <= head <= 0x9F:
@@ -138,10 +131,8 @@ def is_marked(key: Any) -> bool:
 
 
 def without_marks(value: Any, types: Sequence[Any] = ()) -> Any:
-    """Recursively remove the prefix that flags unset fields from the dict keys in decoded data.
-
-    Data that will be validated as a pydantic model keeps the prefix.
-    """
+    """Restore the original dict keys in decoded data, except in data that belongs to a pydantic model."""
+    # This removes the prefix that `expose_marks` adds to the names of unset fields.
     if type(value) not in (dict, list) or any(map(_is_validated, types)):
         return value
 

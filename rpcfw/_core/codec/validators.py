@@ -1,8 +1,7 @@
-"""Decodes pydantic models by passing the decoded built-in values to the model's validator.
+"""Decodes pydantic models by passing the decoded built-in values to the model's validator."""
 
-pydantic is imported only if a declared type needs it. A program that declares a model has imported pydantic itself, so
-checking `sys.modules` is enough.
-"""
+# pydantic is imported only if a declared type needs it. A program that declares a model has imported pydantic itself,
+# so checking `sys.modules` is enough.
 
 from __future__ import annotations
 
@@ -165,11 +164,10 @@ def _holds_binary(value: Any) -> bool:
 
 
 def decodable(declared: Any) -> Any:
-    """Return the type to pass to msgspec, or a placeholder class if pydantic must decode the type.
-
-    Only pydantic can distinguish the models in a union. The placeholder class has a validator, so `unpack_foreign`
-    treats it as a model. Raises TypeError if the type is not supported.
-    """
+    """Return the type that msgspec should decode for an annotation."""
+    # This is a placeholder class if pydantic must decode the type.
+    # Only pydantic can distinguish the models in a union. The placeholder class has a validator, so `unpack_foreign`
+    # treats it as a model. Raises TypeError if the type is not supported.
     if "pydantic" not in sys.modules or not _joins_models(declared):
         return declared
     try:

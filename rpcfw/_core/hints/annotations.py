@@ -1,8 +1,7 @@
-"""Resolves the annotations of functions and classes to types.
+"""Resolves the annotations of functions and classes, like `typing.get_type_hints`."""
 
-Unlike `typing.get_type_hints`, this module sees function locals, binds type variables, finds imports under `if
-TYPE_CHECKING:`, and reports which annotation failed. `interface` decides whether a type can be serialized.
-"""
+# Unlike `typing.get_type_hints`, this module sees function locals, binds type variables, finds imports under `if
+# TYPE_CHECKING:`, and reports which annotation failed. `interface` decides whether a type can be serialized.
 
 from __future__ import annotations
 
@@ -48,13 +47,12 @@ def function_hints(function: Callable[..., Any], namespace: Namespace, bindings:
 def class_hints(
     cls: type, arguments: tuple[Any, ...] = (), namespace: Namespace = NO_NAMES
 ) -> dict[str, Any]:
-    """Return the types of a class's fields, inherited ones first, with type variables bound to `arguments`.
+    """Return the type hints of a class's fields, starting with inherited fields.
 
-    If other libraries could not resolve the annotations, the resolved types are stored on the class. Codecs read them
-    later, when the enclosing function's locals no longer exist.
-
-    Raises UnresolvedAnnotation for the first annotation that cannot be resolved.
+    Type variables are replaced with `arguments`. Raises UnresolvedAnnotation if an annotation cannot be resolved.
     """
+    # If other libraries could not resolve the annotations, the resolved types are stored on the class. Codecs read them
+    # later, when the enclosing function's locals no longer exist.
     bindings = class_bindings(cls, arguments)
     hints: dict[str, Any] = {}
     for definer, written in _definitions(cls):

@@ -1,7 +1,7 @@
-"""Imports names that a module only imports under `if TYPE_CHECKING:`, when an annotation needs them.
+"""Resolves annotations that refer to names imported under `if TYPE_CHECKING:`.
 
-Two modules whose classes refer to each other are written like that, to avoid an import cycle. When a service is
-declared, both have been loaded, so the import succeeds.
+Such imports are often used to avoid an import cycle. By the time a service is declared, both modules have been loaded,
+so the import can safely be performed.
 """
 
 from __future__ import annotations

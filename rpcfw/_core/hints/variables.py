@@ -46,11 +46,9 @@ def substitute(hint: Any, bindings: Bindings) -> Any:
 
 
 def completed(hint: Any, left_open: Container[Any] = ()) -> Any:
-    """Replace each remaining `TypeVar` in a type with its default, constraints or upper bound.
-
-    The missing arguments of a generic class are filled in the same way. A `TypeVar` is left unchanged if it is in
-    `left_open`, or if it has no default, constraints or bound.
-    """
+    """Replace each remaining `TypeVar` in a type with its default, constraints or upper bound."""
+    # The missing arguments of a generic class are filled in the same way. A `TypeVar` is left unchanged if it is in
+    # `left_open`, or if it has no default, constraints or bound.
     if isinstance(hint, TypeVar):
         return hint if hint in left_open else _fallback_type(hint)
     if is_settled(hint):

@@ -1,8 +1,7 @@
-"""Reads value constraints, such as `le=100`, from annotations and compares them between interface versions.
+"""Reads value constraints, such as `le=100`, from annotations and compares them between interface versions."""
 
-They come from the metadata of `Annotated`: `msgspec.Meta`, annotated_types, pydantic's `Field`. All of these use the
-same attribute names, so none of the libraries is imported. The codecs enforce the constraints.
-"""
+# They come from the metadata of `Annotated`: `msgspec.Meta`, annotated_types, pydantic's `Field`. All of these use the
+# same attribute names, so none of the libraries is imported. The codecs enforce the constraints.
 
 from __future__ import annotations
 
@@ -107,7 +106,7 @@ def _comparable(schema: Schema) -> dict[str, Any]:
 
 
 def _unmet(wanted: Mapping[str, Any], given: Mapping[str, Any]) -> bool:
-    """Return whether the `given` constraints allow a value that the `wanted` constraints reject."""
+    """Return whether any constraint in `wanted` is not guaranteed by the constraints in `given`."""
     return any(not _is_met(name, value, given) for name, value in wanted.items())
 
 

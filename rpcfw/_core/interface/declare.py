@@ -1,7 +1,6 @@
-"""The decorators that declare a service, and the functions that find the description of a declared class.
+"""The `@service` and `@method` decorators, and functions for inspecting the classes that they decorate."""
 
-Annotations are read once, when the class is decorated. Methods are checked in `signature`, types in `describer`.
-"""
+# Annotations are read once, when the class is decorated. Methods are checked in `signature`, types in `describer`.
 
 from __future__ import annotations
 
@@ -159,9 +158,9 @@ def spec_of(thing: Any) -> ServiceSpec:
 
 
 def specs_of(thing: Any) -> list[ServiceSpec]:
-    """Return all services of a class or instance, starting with the one that `spec_of` returns.
+    """Return a `ServiceSpec` for each service that a class or instance implements.
 
-    An interface that another one extends is not listed separately.
+    The first item is the result of `spec_of`. If one service inherits from another, only the subclass is listed.
     """
     found = {(first := spec_of(thing)).name: first}
     taken: set[type] = set()

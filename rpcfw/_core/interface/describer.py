@@ -1,8 +1,7 @@
-"""Converts declared types to schemas, and rejects types that cannot be serialized.
+"""Converts declared types to schemas, and rejects types that cannot be serialized."""
 
-`shape` finds the fields of classes, and `unions` checks that union members are distinguishable. This module imports no
-codec library, but accepts exactly the types that the codecs support.
-"""
+# `shape` finds the fields of classes, and `unions` checks that union members are distinguishable. This module imports
+# no codec library, but accepts exactly the types that the codecs support.
 
 from __future__ import annotations
 
@@ -30,11 +29,10 @@ _MAX_NESTING = 20
 
 
 class Describer:
-    """Converts Python types to JSON-compatible schemas, and collects the class definitions that they refer to.
+    """Converts Python types to JSON-compatible schemas, and collects the class definitions that they refer to."""
 
-    A class becomes an entry in `definitions`, and other types refer to it by name, so that types may be recursive. Call
-    `finish` after the last `describe`: union members can be checked only when all classes are known.
-    """
+    # A class becomes an entry in `definitions`, and other types refer to it by name, so that types may be recursive.
+    # Call `finish` after the last `describe`: union members can be checked only when all classes are known.
 
     def __init__(self, namespace: Namespace) -> None:
         self.definitions: dict[str, Schema] = {}
@@ -195,11 +193,9 @@ class Describer:
         return self._expand(declared, value, path)
 
     def _expand(self, declared: Any, value: Any, path: str) -> Schema:
-        """Return the schema of the type that an alias or wrapper stands for.
-
-        A recursive reference, such as the inner `Json` in ``Json = int | list[Json]``, is described as `Any`. Such
-        values are still validated when they are decoded.
-        """
+        """Return the schema of the underlying type of an alias or wrapper."""
+        # A recursive reference, such as the inner `Json` in ``Json = int | list[Json]``, is described as `Any`. Such
+        # values are still validated when they are decoded.
         if declared in self._around:
             return {"kind": "any"}
         if declared in self._expanding:

@@ -1,11 +1,9 @@
-"""Method fingerprints: hashes that a client and a server compare to detect differences in a method's wire format.
+"""Computes a hash (fingerprint) of each method, so that a client can detect if the server defines it differently."""
 
-A fingerprint ignores anything that does not affect the wire format: class names, the order of named fields, docstrings,
-constraints, default values, and options that only affect one side. It does reflect which fields share a class.
-
-The names of positional fields have a second fingerprint. They are not sent either, but a changed name means that the
-value is interpreted differently.
-"""
+# A fingerprint ignores anything that does not affect the wire format: class names, the order of named fields,
+# docstrings, constraints, default values, and options that only affect one side. It does reflect which fields share a
+# class. The names of positional fields have a second fingerprint. They are not sent either, but a changed name means
+# that the value is interpreted differently.
 
 from __future__ import annotations
 
@@ -22,10 +20,9 @@ _MAX_FRAGMENTS: Final = 4
 
 
 class _Seen(NamedTuple):
-    """A placeholder for a class that appears earlier in the JSON being hashed.
+    """A back-reference to a class that has already been included in a method's hash."""
 
-    It is replaced with the index of that class before the hash is computed.
-    """
+    # It is replaced with the index of that class before the hash is computed.
 
     name: str
 
@@ -34,10 +31,10 @@ _Parts = list[str | _Seen]
 
 
 class Fingerprint(NamedTuple):
-    """Two hashes that detect changes to a method: one of its wire format, and one of its positional field names.
+    """The hashes that a client and a server compare to check that they define a method in the same way."""
 
-    Each is 16 hex digits, or empty if unused.
-    """
+    # One covers the wire format, and the other covers the names of positional fields.
+    # Each is 16 hex digits, or empty if unused.
 
     whole: str
     places: str
@@ -45,13 +42,11 @@ class Fingerprint(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Fragment:
-    """The cached JSON representation of a class or union, used to compute method fingerprints.
+    """The cached JSON representation of a class or union, used to compute method fingerprints."""
 
-    Attributes:
-        parts: The pieces of the JSON text.
-        first_met: The classes that appear for the first time in this fragment, in order.
-        known: The classes that appeared before this fragment.
-    """
+    # parts: The pieces of the JSON text.
+    # first_met: The classes that appear for the first time in this fragment, in order.
+    # known: The classes that appeared before this fragment.
 
     parts: tuple[str | _Seen, ...]
     first_met: tuple[str, ...]
@@ -59,12 +54,11 @@ class _Fragment:
 
 
 class Fingerprints:
-    """Computes the fingerprints of a service's methods, which share one set of type definitions.
+    """Computes a hash of the wire format of each method in a service."""
 
-    The hashed JSON contains no class names. A class is written in full where a method first uses it, and by a number
-    afterwards. The types that a method names directly are cached for all methods, since large interfaces often use one
-    union in all of them.
-    """
+    # The hashed JSON contains no class names. A class is written in full where a method first uses it, and by a number
+    # afterwards. The types that a method names directly are cached for all methods, since large interfaces often use
+    # one union in all of them.
 
     def __init__(self, definitions: Mapping[str, Schema]) -> None:
         self._definitions = definitions

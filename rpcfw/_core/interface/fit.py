@@ -1,8 +1,7 @@
-"""Checks that an implementation's signature is compatible with the interface method.
+"""Checks that an implementation's signature is compatible with the interface method."""
 
-Servers pass arguments by position in the interface's order, except keyword-only arguments. An implementation can
-therefore rename positional parameters, unless the names suggest that it has reordered them.
-"""
+# Servers pass arguments by position in the interface's order, except keyword-only arguments. An implementation can
+# therefore rename positional parameters, unless the names suggest that it has reordered them.
 
 from __future__ import annotations
 

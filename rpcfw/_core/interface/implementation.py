@@ -33,11 +33,9 @@ def offload_of(method: MethodSpec, implementation: Any) -> Offload:
 
 
 def _written(implementation: Any, attribute: str) -> Any:
-    """Look up a method of a service instance without binding it.
-
-    An instance attribute overrides the method on the class. The instance's `__dict__` is only read if necessary,
-    because doing so slows down later attribute access.
-    """
+    """Look up a method of a service instance without binding it."""
+    # An instance attribute overrides the method on the class. The instance's `__dict__` is only read if necessary,
+    # because doing so slows down later attribute access.
     function = inspect.getattr_static(type(implementation), attribute, None)
     if function is not None and getattr(getattr(implementation, attribute), "__func__", None) is function:
         return function
@@ -82,11 +80,9 @@ _remembered = functools.lru_cache(maxsize=1024)(_implemented)
 
 
 def _markers(spec: ServiceSpec, method: MethodSpec, implementation: type) -> tuple[Marker, ...]:
-    """Return the `Marker` decorators applied to a method in the implementation class and in the interface.
-
-    If the interface method was replaced, for example by a mock, the decorators of the original method are still
-    included.
-    """
+    """Return the `Marker` decorators of a method, from both the interface and its implementation."""
+    # If the interface method was replaced, for example by a mock, the decorators of the original method are still
+    # included.
     is_replaced = markers_of(method.attribute, spec.interface) != method.markers
     replaced = method.markers if is_replaced else ()
     return markers_of(method.attribute, implementation, spec.interface, replaced=replaced)

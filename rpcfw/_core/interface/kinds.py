@@ -1,7 +1,6 @@
-"""Type aliases for schemas, and the schema kind of each built-in type.
+"""Type aliases for schemas, and the names that schemas use for built-in types."""
 
-Types that contain others are described in `describer`, enums and Literals in `choices`.
-"""
+# Container types are handled in `describer`, and enums and Literals in `choices`.
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""Recognizes the types of msgspec, annotated_types and pydantic without importing those libraries.
+"""Recognizes the types of msgspec, annotated_types and pydantic without importing those libraries."""
 
-An object of such a type only exists in a program that has imported the library, so `sys.modules` has it. Some types are
-allowed only inside pydantic models, because pydantic serializes them.
-"""
+# An object of such a type only exists in a program that has imported the library, so `sys.modules` has it. Some types
+# are allowed only inside pydantic models, because pydantic serializes them.
 
 from __future__ import annotations
 

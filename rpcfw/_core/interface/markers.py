@@ -1,11 +1,10 @@
-"""Markers, which are decorators that attach data to a method for middleware, routers and other tools.
+"""The `Marker` base class, for decorators that attach data such as access rules or HTTP verbs to a method.
 
-Access rules, transaction schemes and HTTP verbs are all markers. This module attaches and collects them. The code that
-reads a marker from a `MethodSpec` defines its meaning.
-
-A marker is stored both on the decorated object and in the `_Record` of the enclosing class body. The record preserves
-the marker if another decorator or a mock hides the object.
+Middleware, routers and other tools read this data from the method's `MethodSpec`.
 """
+
+# A marker is stored both on the decorated object and in the `_Record` of the enclosing class body. The record preserves
+# the marker if another decorator or a mock hides the object.
 
 from __future__ import annotations
 
@@ -129,11 +128,9 @@ _records: weakref.WeakKeyDictionary[type, _Record] = weakref.WeakKeyDictionary()
 
 
 def markers_of(attribute: str, *classes: type, replaced: tuple[Marker, ...] = ()) -> tuple[Marker, ...]:
-    """Collect a method's `Marker` decorators from the given classes and their bases, in order of precedence.
-
-    For each marker type, markers on a method override those on a class, which override those on its bases. A method can
-    have several markers of one type. `replaced` holds the markers of a method that has since been replaced.
-    """
+    """Return the `Marker` decorators that apply to a method, including inherited ones."""
+    # For each marker type, markers on a method override those on a class, which override those on its bases. A method
+    # can have several markers of one type. `replaced` holds the markers of a method that has since been replaced.
     lineage = [ancestor for cls in classes for ancestor in inspect.getmro(cls)]
     of_methods = [_of_method(cls, attribute) for cls in lineage if attribute in vars(cls)]
     return _nearest([*of_methods, replaced, *map(_own, lineage)])
@@ -159,10 +156,9 @@ def check_handled(methods: Iterable[Any], middleware: Sequence[Any]) -> None:
 
 
 def check_assigned(implementation: Any, attribute: str, function: Any, markers: Sequence[Marker]) -> None:
-    """Raise InterfaceError if a method defined by assignment wraps a function whose marker would be ignored.
+    """Raise InterfaceError if wrapping a function would cause one of its `Marker` decorators to be ignored.
 
-    In ``refund = cached(_refund)``, it is unclear whether an access rule on `_refund` should apply to `refund`. Only
-    markers that require middleware are checked.
+    For example, after ``refund = cached(_refund)``, an access rule on `_refund` would not apply to `refund`.
 
     Args:
         implementation: The object being served.
@@ -170,6 +166,7 @@ def check_assigned(implementation: Any, attribute: str, function: Any, markers: 
         function: The method, as stored on the class or the instance.
         markers: The markers that apply to the method.
     """
+    # Only markers that require middleware are checked.
     cls = type(implementation)
     written = {each: vars(each)[attribute] for each in cls.__mro__ if attribute in vars(each)}
     assigned = [each for owner, each in written.items() if not _layers(owner, attribute)]
@@ -235,9 +232,9 @@ def _of_method(cls: type, attribute: str) -> tuple[Marker, ...]:
 
 
 def _layers(cls: type, attribute: str) -> tuple[Any, ...]:
-    """Return the chain of wrappers from a method to the function defined with ``def`` in this class.
+    """Return the wrappers that decorators have added around a method's original function.
 
-    Return an empty tuple if the wrappers do not lead to that function.
+    Return an empty tuple if the original function cannot be found.
     """
     chains = wrapped_by(vars(cls).get(attribute))
     return next((layers for layers in chains if _def_name(cls, layers[-1]) == attribute), ())

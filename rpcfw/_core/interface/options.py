@@ -1,7 +1,6 @@
-"""The options that ``@method`` and similar decorators attach to a function.
+"""Storage for the options that ``@method`` and similar decorators set on a function."""
 
-They are checked when the class is declared as a service (see `signature`).
-"""
+# They are checked when the class is declared as a service (see `signature`).
 
 from __future__ import annotations
 

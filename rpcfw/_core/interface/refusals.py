@@ -1,7 +1,6 @@
-"""Type names and suggested fixes for errors about types that cannot be serialized.
+"""Helpers that build the error messages for types that cannot be serialized."""
 
-Which types can be serialized is decided in `describer`.
-"""
+# The `describer` module decides which types can be serialized.
 
 from __future__ import annotations
 

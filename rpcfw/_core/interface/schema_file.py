@@ -1,9 +1,8 @@
-"""Schema files, written by `rpcfw describe --schema` and `rpcfw gen --schema`, and read by `rpcfw check`.
+"""Reads and writes schema files, which are used by the `rpcfw describe`, `rpcfw gen` and `rpcfw check` commands."""
 
-These files outlive releases, so they include a format version. Keys missing from older files get a default, and files
-that require a newer rpcfw are rejected. When you add a key, add a default for it here. If older versions cannot safely
-ignore the key, also increment `FORMAT`.
-"""
+# These files outlive releases, so they include a format version. Keys missing from older files get a default, and files
+# that require a newer rpcfw are rejected. When you add a key, add a default for it here. If older versions cannot
+# safely ignore the key, also increment `FORMAT`.
 
 from __future__ import annotations
 

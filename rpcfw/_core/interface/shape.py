@@ -1,8 +1,7 @@
-"""Inspects the fields and wire format of the classes that are used as arguments and results.
+"""Inspects the fields and wire format of the classes that are used as arguments and results."""
 
-Dataclasses, msgspec Structs, pydantic models, TypedDicts and NamedTuples are recognised by their attributes, so that
-neither msgspec nor pydantic is imported. Whether the types of the fields can be sent is checked in `describer`.
-"""
+# Dataclasses, msgspec Structs, pydantic models, TypedDicts and NamedTuples are recognised by their attributes, so that
+# neither msgspec nor pydantic is imported. Whether the types of the fields can be sent is checked in `describer`.
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""Builds a `MethodSpec` from a function in an interface.
+"""Builds a `MethodSpec` by inspecting and validating the signature of an interface method."""
 
-The call kind is derived from the annotations. All validation happens here or in `describer`, so that errors are raised
-when the class is decorated. They name the class, method and parameter, and suggest a fix.
-"""
+# The call kind is derived from the annotations. All validation happens here or in `describer`, so that errors are
+# raised when the class is decorated. They name the class, method and parameter, and suggest a fix.
 
 from __future__ import annotations
 

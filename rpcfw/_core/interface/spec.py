@@ -83,8 +83,9 @@ class MethodSpec:
         timeout_s: The timeout in seconds unless the caller sets one, or None to use the client's default.
         raises: The declared errors, which the caller receives as the same classes.
         fingerprint: A 16-digit hex hash of the wire format: names, types, call kind and which parameters have defaults.
-        places: A hash of the names of fields that are sent by position. Empty if there are none.
-        schema: The method's part of the service schema. It refers to `definitions`.
+        places: A hash of the field names of classes that are serialized as arrays, or an empty string if the method
+            uses no such classes.
+        schema: The method's schema. The classes that it refers to are described in `definitions`.
         markers: The markers attached by decorators. On a server, this includes those of the implementation.
     """
 

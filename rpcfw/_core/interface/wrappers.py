@@ -1,7 +1,6 @@
-"""Finds the functions that a method wraps, even if its decorators do not use `functools.wraps`.
+"""Finds the functions that a method wraps, even if its decorators do not use `functools.wraps`."""
 
-Only attributes that Python code can read are followed. No property or `__getattr__` is called.
-"""
+# Only attributes that Python code can read are followed. No property or `__getattr__` is called.
 
 from __future__ import annotations
 
@@ -25,10 +24,9 @@ _GETTERS = ("__dict__", "__wrapped__", "cell_contents")
 
 
 def wrapped_by(outermost: Any, *, not_through: Any = None) -> Iterator[tuple[Any, ...]]:
-    """Find the callables and descriptors that an object wraps, using a breadth-first search.
-
-    For each one, yield a tuple of the wrappers that lead to it, ending with the callable or descriptor itself.
-    """
+    """Find the functions and descriptors that an object wraps, directly or indirectly."""
+    # The search is breadth-first.
+    # For each one, yield a tuple of the wrappers that lead to it, ending with the callable or descriptor itself.
     seen = {id(outermost), id(not_through)}
     waiting: deque[tuple[Any, tuple[Any, ...]]] = deque([(outermost, ())])
     while waiting:

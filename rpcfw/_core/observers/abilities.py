@@ -23,10 +23,10 @@ def counts(observer: Observer) -> bool:
 
 
 def skips_served_of(observer: Observer) -> Callable[[bytes], bool] | None:
-    """Return the observer's `skips_served` method, a fast alternative to `skip` for the C extension.
-
-    Returns None if there is none, or if a subclass overrides `skip`, because the C extension would bypass the override.
-    """
+    """Return the observer's `skips_served` method, or None if that method is missing or cannot be used."""
+    # `skips_served` is a fast alternative to `skip` for the C extension.
+    # Returns None if there is none, or if a subclass overrides `skip`, because the C extension would bypass the
+    # override.
     owner = next(each for each in type(observer).__mro__ if "skip" in vars(each))
     return getattr(observer, "skips_served", None) if "skips_served" in vars(owner) else None
 

@@ -1,7 +1,6 @@
-"""Client-side handlers that notify observers of each call and of each attempt.
+"""Client-side handlers that notify observers of each call and of each attempt."""
 
-The handlers used depend on whether the observers count calls, skip calls, or need to see every call.
-"""
+# The handlers used depend on whether the observers count calls, skip calls, or need to see every call.
 
 from __future__ import annotations
 
@@ -82,10 +81,8 @@ class ClientObservers:
 
 
 def _unless_skipped(unobserved: Handler, observed: Handler, skip: Callable[[Call], Call | None]) -> Handler:
-    """Return a handler that sends skipped calls directly, without notifying the observers.
-
-    The handler avoids the overhead of an extra coroutine.
-    """
+    """Wrap a handler so that the observers are only notified of the calls that they choose to observe."""
+    # The handler avoids the overhead of an extra coroutine.
 
     def choose(call: Call) -> Awaitable[Any]:
         try:
@@ -98,11 +95,9 @@ def _unless_skipped(unobserved: Handler, observed: Handler, skip: Callable[[Call
 
 
 class _Attempts(RetryableHandler):
-    """A client handler that reports each attempt of a call to the observers, unless they chose to ignore the call.
+    """A client handler that reports each attempt of a call to the observers."""
 
-    Attributes:
-        unobserved: The handler for the attempts of skipped calls.
-    """
+    # unobserved: The handler for the attempts of skipped calls.
 
     def __init__(self, unobserved: Handler, observed: Handler) -> None:
         self.unobserved = unobserved
@@ -144,7 +139,8 @@ class CountedCalls:
         return result
 
     def succeeded(self, took_s: float) -> None:
-        """Record a successful call that took longer than the counter's `quick_limit_s` threshold."""
+        """Record a call that succeeded but was slow."""
+        # The threshold is the counter's `quick_limit_s`.
         try:
             self.counter.succeeded(took_s)
         except Exception as problem:
@@ -160,14 +156,13 @@ class CountedCalls:
 
 
 class _Counting:
-    """Counts a client's unary calls for one observer.
+    """Counts a client's unary calls on behalf of an observer."""
 
-    Attributes:
-        unary: The unary methods that have a counter. The C extension may handle calls to these methods.
-    """
+    # unary: The unary methods that have a counter. The C extension may handle calls to these methods.
 
     def __init__(self, observer: Observer, observed: Handler) -> None:
-        """Create the counting handler. `observed` handles calls that need `begin` and `end` notifications."""
+        """Initialize the handler."""
+        # `observed` handles the calls that need `begin` and `end` notifications.
         self._observer = observer
         self._observed = observed
         self._observers = Observers((), Side.CLIENT)

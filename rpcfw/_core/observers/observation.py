@@ -1,8 +1,7 @@
-"""Notifies observers of calls. An exception in an observer never fails the call.
+"""Notifies observers of calls. Exceptions raised by observers are logged and do not affect the call."""
 
-A client uses two handlers for this: the outermost one for whole calls, and one below all middleware for attempts. On a
-server, the dispatcher notifies the observers. The interface is defined in `observer`.
-"""
+# A client uses two handlers for this: the outermost one for whole calls, and one below all middleware for attempts. On
+# a server, the dispatcher notifies the observers. The interface is defined in `observer`.
 
 from __future__ import annotations
 
@@ -29,7 +28,7 @@ _LOGGED_EVERY_S = 60.0
 
 
 class Observers:
-    """The observers that monitor one `Side`: client calls, individual client attempts, or server calls.
+    """A group of observers that monitor the same kind of event: client calls, client attempts or server calls.
 
     Attributes:
         each: The subscribed observers.

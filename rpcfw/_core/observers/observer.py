@@ -87,7 +87,7 @@ class ObservedCall(msgspec.Struct, eq=False):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RefusedRequest:
-    """A request that was rejected before a `Call` was created: an unknown method, invalid arguments or a size limit.
+    """A request that the server rejected early, because of an unknown method, invalid arguments or a size limit.
 
     Attributes:
         path: The requested method, such as ``shop.Orders/get``. For an unknown method, this is the peer's raw input.
@@ -166,19 +166,21 @@ class Observer:
         return self
 
     def counter(self, method: MethodSpec) -> CallCounter | None:
-        """Return a counter for a method's unary calls, or None to receive `begin` and `end` for every call.
+        """Return a `CallCounter` for a method's unary calls, or None to be notified of every call.
 
-        This is called once per method. Override it if you only need counts, which cost about a tenth as much as `begin`
-        and `end`. You must still implement those two methods, because they are used for calls that are not on the fast
-        path, such as streams and large messages.
+        This is called once per method. Override it if you only need to count calls, because a counter is about ten
+        times cheaper than `begin` and `end`. Those two methods are still called for some calls, such as streaming calls
+        and calls with large messages, so you must implement them too.
         """
         return None
 
     def skip(self, call: Call) -> Call | None:
-        """Decide whether this observer ignores a call. This method is called before `begin`.
+        """Decide whether to ignore a call. This method is called before `begin`.
 
-        Return None, the default, to observe the call. To skip the call and its attempts, return the call, optionally
-        with different metadata. On a server, this method runs in the handler's context.
+        Return None to observe the call, which is the default. To ignore the call and all of its attempts, return the
+        `Call` object or a copy with modified metadata.
+
+        On a server, this method runs in the handler's context.
         """
         return None
 

@@ -1,8 +1,8 @@
-"""A server's observers, and the fast path for reporting small unary calls to them.
+"""Reports a server's calls to its observers."""
 
-If one observer only counts calls and all others can skip them, such a call costs a few additions instead of a `begin`
-and an `end` for each observer. `CountedCall` implements this logic for both the Python dispatcher and the C extension.
-"""
+# If one observer only counts calls and all others can skip them, such a call costs a few additions instead of a `begin`
+# and an `end` for each observer. `CountedCall` implements this logic for both the Python dispatcher and the C
+# extension.
 
 from __future__ import annotations
 
@@ -27,16 +27,14 @@ class _ServedMethod(Hashable, Protocol):
 
 
 class ServerObservers(Observers):
-    """The observers of a server.
+    """The observers that are attached to a server."""
 
-    Attributes:
-        has_fast_path: whether at most one observer counts calls, and all others can skip them.
-        counting: the observer that counts calls, if there is one.
-        counters: the counter for each method that has been called, or None if the method needs `begin` and `end`.
-        skipping: the observers that can skip calls.
-        skips_served: a function that decides from a call's metadata whether to skip it. Used by the C extension.
-        reports_failures: whether a skipped call that fails is still reported to the observers in `skipping`.
-    """
+    # has_fast_path: whether at most one observer counts calls, and all others can skip them.
+    # counting: the observer that counts calls, if there is one.
+    # counters: the counter for each method that has been called, or None if the method needs `begin` and `end`.
+    # skipping: the observers that can skip calls.
+    # skips_served: a function that decides from a call's metadata whether to skip it. Used by the C extension.
+    # reports_failures: whether a skipped call that fails is still reported to the observers in `skipping`.
 
     def __init__(self, observers: Sequence[Observer]) -> None:
         subscribed = [observer for observer in observers if Side.SERVER in observer.sides]
@@ -82,12 +80,12 @@ class ServerObservers(Observers):
 class CountedCall(Observation):
     """Reports a small unary call to a server's observers with minimal overhead.
 
-    One observer can use a `CallCounter` instead of `begin` and `end`. The other observers can skip the call.
-
     Attributes:
         server: all observers of the server.
         counter: the counter of the call's method, if an observer counts.
     """
+
+    # One observer can use a `CallCounter` instead of `begin` and `end`. The other observers can skip the call.
 
     server: Any = None
     counter: CallCounter | None = None
@@ -112,13 +110,14 @@ class CountedCall(Observation):
         self.begun, self.counter = begun, None
 
     def fail(self, error: BaseException, code: Code, *, refused: bool) -> None:
-        """Record that the call failed, and notify any observers that report failures of skipped calls."""
+        """Record that the call failed."""
+        # Observers that report failures are notified even if they skipped the call.
         if self.server.reports_failures and not self.begun:
             Observation.begin(self)
         Observation.fail(self, error, code, refused=refused)
 
     def end(self, error: BaseException | None = None) -> None:
-        """Count the outcome, and notify the observers that did not skip the call."""
+        """Record the outcome of the call, and notify the observers that are monitoring it."""
         counter = self.counter
         if counter is not None and self.began_at != _NOT_BEGUN:
             clock = self.observers.clock

@@ -1,8 +1,7 @@
-"""Enforces the deadlines of all calls on a connection with a single timer.
+"""Enforces the deadlines of all calls on a connection with a single timer."""
 
-The timer is set to the earliest deadline. When it fires, all calls are checked. With many calls, checks are spaced out,
-so that they take a small share of the time.
-"""
+# The timer is set to the earliest deadline. When it fires, all calls are checked. With many calls, checks are spaced
+# out, so that they take a small share of the time.
 
 from __future__ import annotations
 

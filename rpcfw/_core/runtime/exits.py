@@ -51,11 +51,9 @@ def ends_process(error: BaseException) -> bool:
 
 
 def end_process(loop: asyncio.AbstractEventLoop, error: BaseException) -> None:
-    """Raise an exception such as SystemExit from a new event loop callback, so that the process exits.
-
-    An eager task starts inside the callback that reads its request. If the exception were raised in that callback,
-    uvloop would only close the connection.
-    """
+    """Raise an exception such as SystemExit from a new event loop callback, so that the process exits."""
+    # An eager task starts inside the callback that reads its request. If the exception were raised in that callback,
+    # uvloop would only close the connection.
     loop.call_soon(_raise, error)
 
 

@@ -1,8 +1,7 @@
-"""Checks whether code is running on a given event loop, without a system call.
+"""Checks whether code is running on a given event loop, without a system call."""
 
-On Python 3.11, `asyncio.get_running_loop` calls `getpid` every time to detect a fork. It is cheaper to check that the
-loop is running and that the current thread is the one in which the loop was last seen.
-"""
+# On Python 3.11, `asyncio.get_running_loop` calls `getpid` every time to detect a fork. It is cheaper to check that the
+# loop is running and that the current thread is the one in which the loop was last seen.
 
 from __future__ import annotations
 
@@ -28,9 +27,10 @@ _PLAIN = ("asyncio", "uvloop")
 
 
 def mark_of_thread() -> ThreadMark:
-    """Return a lock that is permanently held by the current thread.
+    """Return a lock that identifies the current thread.
 
-    Call the lock's `_is_owned()` method to check cheaply whether code is running in the same thread.
+    The thread never releases the lock, so `lock._is_owned()` is a fast way to check whether code is running in that
+    thread.
     """
     mark: ThreadMark = getattr(_here, "mark", NO_THREAD)
     if not mark._is_owned():
@@ -54,10 +54,9 @@ if hasattr(os, "register_at_fork"):
 
 
 class AskedLoop:
-    """An event loop wrapper for checking whether the calling code is running on that loop.
+    """An event loop wrapper for checking whether the calling code is running on that loop."""
 
-    This is needed for a simulated loop, which runs some code as if it were in another thread.
-    """
+    # This is needed for a simulated loop, which runs some code as if it were in another thread.
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -69,9 +68,8 @@ class AskedLoop:
 
 
 def telling(loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEventLoop | AskedLoop:
-    """Return an object whose `is_running` method can be used to check that `loop` is the current event loop.
-
-    asyncio and uvloop loops are returned unchanged, so the check is only valid in the loop's thread. Other loops are
-    wrapped in an `AskedLoop`.
-    """
+    """Return an object that can be used to check whether `loop` is the running event loop."""
+    # Call the object's `is_running` method.
+    # asyncio and uvloop loops are returned unchanged, so the check is only valid in the loop's thread. Other loops are
+    # wrapped in an `AskedLoop`.
     return loop if type(loop).__module__.partition(".")[0] in _PLAIN else AskedLoop(loop)

@@ -1,4 +1,6 @@
-"""Reusable asyncio tasks in which the C extension runs handlers. A task is reused if its handler never suspended."""
+"""Reusable asyncio tasks for running request handlers from the C extension."""
+
+# A task is reused if its handler never suspended.
 
 from __future__ import annotations
 
@@ -61,12 +63,10 @@ def _current_task() -> asyncio.Task[Any] | None:
 
 
 def list_current_task() -> None:
-    """Make `asyncio.all_tasks()` include the current task, even if it is an unregistered, reusable handler task.
-
-    asyncio finds tasks by calling weak references, so this adds a callable that returns the current task. Registering
-    each carrier while its handler runs would cost 0.3 µs per call. Python 3.14 has no such references and makes
-    registration cheap, so `requests.h` registers the carriers there instead.
-    """
+    """Make `asyncio.all_tasks()` include the task that the C extension uses to run the current handler."""
+    # asyncio finds tasks by calling weak references, so this adds a callable that returns the current task. Registering
+    # each carrier while its handler runs would cost 0.3 µs per call. Python 3.14 has no such references and makes
+    # registration cheap, so `requests.h` registers the carriers there instead.
     if sys.version_info < (3, 14):
         name = "_scheduled_tasks" if sys.version_info >= (3, 12) else "_all_tasks"
         getattr(asyncio.tasks, name).data.add(_current_task)

@@ -1,9 +1,11 @@
-"""Selects between the pure Python implementation and the C extension.
+"""Selects the pure Python implementation or the C extension.
 
-Set ``RPCFW_CORE=plain`` or ``RPCFW_CORE=compiled`` to force one. By default, the C extension is used if it was built.
-This code is not in the package's `__init__`, because importing a compiled submodule would overwrite the variable of the
-same name there.
+The C extension is used by default if it is available. To override this, set the `RPCFW_CORE` environment variable to
+``plain`` or ``compiled``.
 """
+
+# This code is not in the package's `__init__`, because importing a compiled submodule would overwrite the variable of
+# the same name there.
 
 from __future__ import annotations
 

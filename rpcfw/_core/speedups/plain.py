@@ -1,8 +1,7 @@
-"""The per-call hot path in pure Python. The C extension implements the same classes for the common cases.
+"""Pure Python versions of the performance-critical classes that the C extension implements."""
 
-Most classes here are base classes: `Splitter` of `FrameReader`, `WriteBatcher` of `FrameWriter`, `Counts` of
-`Dispatcher`, `Receiver` of `Session`, and `PollPause` of `BusyPoller`. The subclass handles all other cases.
-"""
+# Most classes here are base classes: `Splitter` of `FrameReader`, `WriteBatcher` of `FrameWriter`, `Counts` of
+# `Dispatcher`, `Receiver` of `Session`, and `PollPause` of `BusyPoller`. The subclass handles all other cases.
 
 from __future__ import annotations
 
@@ -69,7 +68,7 @@ class CallCounts:
     def replied(self, took_s: float, size: int, /) -> bool:
         """Record a successful call whose result has `size` bytes.
 
-        Return False if the call took longer than `quick_limit_s`. In that case, only the size is recorded.
+        Return False if the call was slower than `quick_limit_s`, in which case the caller must record its duration.
         """
         self.reply_bytes += size
         if took_s > self.quick_limit_s:
@@ -146,16 +145,14 @@ class Splitter:
         raise NotImplementedError
 
     def _within(self, header: Header, body: bytes, handlers: OnFrames) -> int:
-        """Handle a chunk of a fragmented message, or any frame that arrives while such a message is incomplete."""
+        """Handle a frame that arrives while a chunked message is being received."""
         raise NotImplementedError
 
 
 class PollPause:
-    """A countdown that delays busy polling for a number of socket writes.
+    """Counts the socket writes that remain before busy polling may resume."""
 
-    Attributes:
-        left: the number of writes remaining before the poller checks whether to resume polling.
-    """
+    # left: the number of writes remaining before the poller checks whether to resume polling.
 
     __slots__ = ("left",)
 
@@ -300,11 +297,9 @@ class WriteBatcher:
 
 
 class PendingDeposits:
-    """The base class of `RetryBudget`, with a call counter that the C extension can increment directly.
+    """The base class of `RetryBudget`, with a call counter that the C extension can increment directly."""
 
-    Attributes:
-        untold: the number of calls that have not been credited to the retry budget yet.
-    """
+    # untold: the number of calls that have not been credited to the retry budget yet.
 
     __slots__ = ("untold",)
 
@@ -312,11 +307,9 @@ class PendingDeposits:
 
 
 class Pool:
-    """The base class of the `Channel` connection pool, with the attributes that the C extension reads.
+    """The base class of the `Channel` connection pool, with the attributes that the C extension reads."""
 
-    Attributes:
-        sole: the pool's only connection. Set only if the pool size is 1 and the connection accepts calls.
-    """
+    # sole: the pool's only connection. Set only if the pool size is 1 and the connection accepts calls.
 
     __slots__ = ("sole",)
 
@@ -340,12 +333,10 @@ class NodeLoad:
 
 
 def better_of(pair: tuple[Any, Any, NodeLoad, NodeLoad], same_s: float) -> Any:
-    """Return the less loaded of two nodes, or None if the full comparison is needed.
-
-    `pair` holds the two nodes followed by their statistics. This covers the common case under load, in which the nodes
-    differ only in latency and calls in progress. Latencies measured within `same_s` seconds of each other are compared
-    without decay.
-    """
+    """Return the less loaded of two servers, or None if a more detailed comparison is needed."""
+    # `pair` holds the two nodes followed by their statistics. This covers the common case under load, in which the
+    # nodes differ only in latency and calls in progress. Latencies measured within `same_s` seconds of each other are
+    # compared without decay.
     better, worse, one, two = pair
     load, other = one.peak_s, two.peak_s
     if (
@@ -403,10 +394,8 @@ class Caller:
 
 
 def state_of(thing: Any, plain: type) -> tuple[dict[str, Any] | None, dict[str, Any]]:
-    """Return an object's `__dict__` and slot values, for use in `__getstate__`.
-
-    `plain` is the pure Python base class of the object.
-    """
+    """Return an object's `__dict__` and slot values, for use in `__getstate__`."""
+    # `plain` is the pure Python base class of the object.
     cls: Any = type(thing)
     slots = {name: getattr(thing, name) for name in _slots(cls, plain) if hasattr(thing, name)}
     return getattr(thing, "__dict__", None), slots

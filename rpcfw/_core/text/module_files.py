@@ -1,9 +1,8 @@
-"""Maps a file path to its dotted module name and the directory that must be on `sys.path` to import it.
+"""Maps a file path to its dotted module name and the directory that must be on `sys.path` to import it."""
 
-A directory without ``__init__.py`` can be a namespace package (PEP 420) or a directory of scripts. The imports in its
-files decide which: `from corp.team.models import Order` names the enclosing packages, whereas `from models import
-Order` names a sibling module.
-"""
+# A directory without ``__init__.py`` can be a namespace package (PEP 420) or a directory of scripts. The imports in its
+# files decide which: `from corp.team.models import Order` names the enclosing packages, whereas `from models import
+# Order` names a sibling module.
 
 from __future__ import annotations
 
@@ -111,10 +110,8 @@ def _importable_from(folder: Path) -> Iterator[Path]:
 
 
 def _imports_beside(path: Path) -> tuple[set[str], bool]:
-    """Scan the import statements of the Python files in a directory, or next to a file.
-
-    Returns a tuple of the top-level module names that are imported and a flag that is True if any import is relative.
-    """
+    """Scan the import statements of the Python files in a directory, or next to a file."""
+    # Returns a tuple of the top-level module names that are imported and a flag that is True if any import is relative.
     files = [*path.glob("*.py"), *path.glob("*/*.py")] if path.is_dir() else path.parent.glob("*.py")
     names: set[str] = set()
     is_relative = False

@@ -1,12 +1,10 @@
-"""Busy polling: the event loop briefly polls for the next frame before it sleeps, if that reduces latency.
+"""Reduces latency by making the event loop poll briefly for incoming data before it sleeps."""
 
-Sleeping and waking cost both sides tens of microseconds, which is more than many calls take. Polling for as long as a
-sleep would cost, and only then sleeping, costs at most twice the optimum (Karlin et al., "Competitive randomized
-algorithms for non-uniform problems", 1990). Mutexes, schedulers and virtual machines use the same strategy.
-
-Polling gains nothing if waking up is cheap, so this module compares wait times and CPU time with and without polling.
-The module performs no I/O.
-"""
+# Sleeping and waking cost both sides tens of microseconds, which is more than many calls take. Polling for as long as a
+# sleep would cost, and only then sleeping, costs at most twice the optimum (Karlin et al., "Competitive randomized
+# algorithms for non-uniform problems", 1990). Mutexes, schedulers and virtual machines use the same strategy.
+# Polling gains nothing if waking up is cheap, so this module compares wait times and CPU time with and without polling.
+# The module performs no I/O.
 
 from __future__ import annotations
 
@@ -54,17 +52,15 @@ _yield_core: Callable[[], None] = getattr(os, "sched_yield", _no_yield)
 
 
 class _Record:
-    """Latency and CPU measurements, used to decide whether busy polling is faster than letting the event loop sleep.
+    """Latency and CPU measurements, used to decide whether busy polling is faster than letting the event loop sleep."""
 
-    Attributes:
-        pause: the number of writes before polling starts again.
-        longer: the current backoff, from which the next `pause` is computed if polling does not help.
-        asleep: the wait times without polling, in seconds.
-        awake: the wait times with polling, or None once they have been compared.
-        work_from: the CPU time at the start of the current series of samples.
-        work_asleep_s: the CPU time used during the samples without polling.
-        patience_s: how long to poll for the next frame. This is the longest wait measured without polling.
-    """
+    # pause: the number of writes before polling starts again.
+    # longer: the current backoff, from which the next `pause` is computed if polling does not help.
+    # asleep: the wait times without polling, in seconds.
+    # awake: the wait times with polling, or None once they have been compared.
+    # work_from: the CPU time at the start of the current series of samples.
+    # work_asleep_s: the CPU time used during the samples without polling.
+    # patience_s: how long to poll for the next frame. This is the longest wait measured without polling.
 
     __slots__ = ("asleep", "awake", "longer", "patience_s", "pause", "work_asleep_s", "work_from")
 
@@ -76,7 +72,8 @@ class _Record:
         self.patience_s = math.inf
 
     def begin(self) -> None:
-        """Record the CPU time used without busy polling, and start measuring the CPU time used with it."""
+        """Start measuring the CPU usage of busy polling."""
+        # The CPU time used without polling is recorded for comparison.
         if self.awake is not None:
             now = thread_time()
             self.work_asleep_s, self.work_from = now - self.work_from, now
@@ -114,18 +111,18 @@ def _median(values: list[float]) -> float:
 
 
 class BusyPoller(PollPause):
-    """Keeps the event loop polling for a few iterations after each write.
+    """Keeps the event loop polling for a response for a short time after each write, instead of sleeping.
 
     All connections of a client or server share one poller.
-
-    Polling starts after a number of `expect` calls and continues while it shortens waits at little extra CPU cost. It
-    stops if no frame arrives within `turns` iterations or within the longest wait measured without polling, or if
-    another process needs the core. If polling did not help, it backs off exponentially. While large messages are
-    transferred, polling lasts four times as long and is measured separately.
 
     Args:
         turns: the number of loop iterations to poll for, at about 1.5 microseconds each. 0 disables polling.
     """
+
+    # Polling starts after a number of `expect` calls and continues while it shortens waits at little extra CPU cost. It
+    # stops if no frame arrives within `turns` iterations or within the longest wait measured without polling, or if
+    # another process needs the core. If polling did not help, it backs off exponentially. While large messages are
+    # transferred, polling lasts four times as long and is measured separately.
 
     __slots__ = ("_active", "_charged", "_context", "_fresh", "_heard", "_large", "_large_left", "_left",
                  "_limit", "_long_yields", "_loop", "_over", "_quiet_from", "_record", "_small", "_turns",

@@ -1,8 +1,9 @@
-"""One-way calls and heartbeats over datagrams, with one frame per datagram and no handshake.
+"""Support for sending one-way calls and heartbeats as datagrams."""
 
-Each request carries its method name, because no method numbers were negotiated. Calls that expect a reply are rejected,
-and a lost datagram means a lost call. This module also decides whether an endpoint uses datagrams or connections.
-"""
+# Each datagram holds one frame, and there is no handshake.
+# Each request carries its method name, because no method numbers were negotiated. Calls that expect a reply are
+# rejected, and a lost datagram means a lost call. This module also decides whether an endpoint uses datagrams or
+# connections.
 
 from __future__ import annotations
 
@@ -56,7 +57,10 @@ def channel_to(
     shared: Shared,
     on_change: Callable[[], None] | None = None,
 ) -> Channel | DatagramChannel:
-    """Create a client channel to an endpoint for which `has_transport` is true. See `Channel` for the arguments."""
+    """Create a client channel to an endpoint. See `Channel` for the arguments.
+
+    The endpoint's URL scheme must be supported, which you can check with `has_transport`.
+    """
     transport = transports.get(endpoint.scheme)
     return DatagramChannel(endpoint) if transport is None else Channel(endpoint, transport, shared, on_change)
 

@@ -1,10 +1,9 @@
-"""Writes a connection's frames. Small frames are batched, and large messages are sent in chunks between them.
+"""Writes frames to a connection, batching small frames and splitting large messages into chunks."""
 
-The frames of one loop iteration are written together at its end, or earlier in batches whose size depends on the last
-read (see `expect`). A single call is therefore written immediately, and under load neither side waits for the other's
-whole iteration. A client disables early writes if its `WritePacer` measures that they are slower. Large messages are
-interleaved, have lower priority than small frames, and are never copied.
-"""
+# The frames of one loop iteration are written together at its end, or earlier in batches whose size depends on the last
+# read (see `expect`). A single call is therefore written immediately, and under load neither side waits for the other's
+# whole iteration. A client disables early writes if its `WritePacer` measures that they are slower. Large messages are
+# interleaved, have lower priority than small frames, and are never copied.
 
 from __future__ import annotations
 
@@ -120,12 +119,10 @@ class FrameWriter(WriteBatcher):
             self.schedule()
 
     def expect(self, frames: int, *, alone: bool = True) -> None:
-        """Adjust how many outgoing frames are batched per write, based on the number of frames just received.
-
-        If several connections are in use, each writes once per loop iteration. The other connections keep both sides
-        busy, and extra writes would cost more than the calls. A client detects this through its `WritePacer`. A server
-        passes `alone`, which is true if this is its only connection.
-        """
+        """Adjust how many outgoing frames are batched per write, based on the number of frames just received."""
+        # If several connections are in use, each writes once per loop iteration. The other connections keep both sides
+        # busy, and extra writes would cost more than the calls. A client detects this through its `WritePacer`. A
+        # server passes `alone`, which is true if this is its only connection.
         sent, pacer = self._sent, self._pacer
         self._sent = 0
         if frames <= 1 and sent <= 1 and (pacer is None or not pacer.is_timing):  # one call at a time
@@ -270,11 +267,9 @@ class FrameWriter(WriteBatcher):
         self._schedule_pump()
 
     def _write_chunks(self, count: int) -> None:
-        """Write up to `count` chunks in a single write.
-
-        The chunks are taken from the same message if possible, so that it completes sooner. The number of chunks per
-        write doubles each time the transport accepts all of them, and drops back to one when it does not.
-        """
+        """Write up to `count` chunks of the queued large messages to the transport at once."""
+        # The chunks are taken from the same message if possible, so that it completes sooner. The number of chunks per
+        # write doubles each time the transport accepts all of them, and drops back to one when it does not.
         parts: list[Buffer] = []
         finished: list[_Bulk] = []
         while count and self._bulk:

@@ -148,12 +148,10 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self._schedule_keepalive()
 
     def wait_for_reader(self) -> None:
-        """Enable backpressure: stop reading from a peer that does not read its replies.
-
-        Only servers may enable this, because the two sides could otherwise deadlock. Without backpressure, queued
-        replies could exhaust memory. Large replies are not counted, because the budget limits them. If the client never
-        reads again, keepalive closes the connection.
-        """
+        """Enable backpressure, so that the server stops reading requests while the client is not reading replies."""
+        # Only servers may enable this, because the two sides could otherwise deadlock. Without backpressure, queued
+        # replies could exhaust memory. Large replies are not counted, because the budget limits them. If the client
+        # never reads again, keepalive closes the connection.
         self._waits_for_reader = True
 
     @property
@@ -234,11 +232,9 @@ class Session(Receiver, asyncio.BufferedProtocol):
 
     @property
     def head(self) -> bytes:
-        """The first part of the current frame's body, if the frame was received in two parts.
+        """The bytes that precede the binary value at the end of the current frame.
 
-        The second part is the binary value at the end of the body.
-
-        Such a frame has the PARTED flag.
+        This only applies to frames with the PARTED flag, whose binary value is received in a separate buffer.
         """
         return self._reader.head
 

@@ -1,4 +1,4 @@
-"""The two ends of a stream, with credit-based flow control: the receiver grants credit, and the sender spends it."""
+"""The sending and receiving ends of a stream, with flow control."""
 
 from __future__ import annotations
 
@@ -179,11 +179,7 @@ class ItemSender:
 
 
 class ItemReceiver:
-    """Buffers a stream's incoming items, and lets the sender send more as they are consumed.
-
-    Items are validated when they are consumed, except that large batches are validated on arrival. The window bounds
-    memory use, and large batches count against the budget until they are consumed. This class is designed for a single
-    consumer.
+    """Buffers the incoming items of a stream until they are read, and applies flow control to the sender.
 
     Args:
         plan: decodes the items.
@@ -197,6 +193,10 @@ class ItemReceiver:
         arrived: the number of items received.
         traffic: records the received items if there are observers.
     """
+
+    # Items are validated when they are consumed, except that large batches are validated on arrival. The window bounds
+    # memory use, and large batches count against the budget until they are consumed. This class is designed for a
+    # single consumer.
 
     __slots__ = ("_abandon", "_batches", "_budget", "_ended", "_error", "_grant", "_path", "_plan", "_taken",
                  "_waiters", "_window", "arrived", "traffic")  # fmt: skip
@@ -225,10 +225,7 @@ class ItemReceiver:
         self._waiters = Notifier()
 
     def take(self, body: bytes | memoryview, count: int, *, kept: bool) -> RpcError | None:
-        """Buffer an incoming batch of stream items. Return an error if it is invalid or too large, or None otherwise.
-
-        Small batches are decoded when they are consumed. Decoding a whole window here would trigger the garbage
-        collector repeatedly, and the objects would leave the CPU cache before they are used.
+        """Buffer an incoming batch of stream items. Return an error if the batch is rejected, and None otherwise.
 
         Args:
             body: the batch, which is empty if the reader had no memory for it.
@@ -238,6 +235,8 @@ class ItemReceiver:
         Raises:
             ProtocolError: the batch was sent without credit, or does not contain `count` items.
         """
+        # Small batches are decoded when they are consumed. Decoding a whole window here would trigger the garbage
+        # collector repeatedly, and the objects would leave the CPU cache before they are used.
         size = len(body)
         cost = cost_of(size, count)
         self._window.arrive(cost)
@@ -293,10 +292,9 @@ class ItemReceiver:
     async def next_batch(self) -> Batch | None:
         """Return the next batch of items, or None if the stream has ended.
 
-        If the result is None, call `raise_end` to raise the stream's error or StopAsyncIteration.
-
-        A batch counts as consumed when the next one is requested. Cancelling this call loses no items.
+        After None is returned, call `raise_end` to find out whether the stream failed. This method is safe to cancel.
         """
+        # A batch counts as consumed when the next one is requested.
         while True:
             taken, self._taken = self._taken, 0  # includes what another reader took in the meantime
             if taken:
@@ -313,7 +311,10 @@ class ItemReceiver:
         return self._decoded(batch) if isinstance(batch, bytes | memoryview) else batch
 
     def raise_end(self) -> NoReturn:
-        """Raise the error that ended the stream, or StopAsyncIteration if there is none. An error is raised once."""
+        """Raise the error that ended the stream.
+
+        If the stream ended normally, or the error has already been raised, raise StopAsyncIteration instead.
+        """
         # Clear the error to avoid a cycle, because its traceback will reference this receiver.
         error, self._error = self._error, None
         try:

@@ -1,10 +1,9 @@
-"""Chooses whether a busy client writes requests in several small batches or once per event loop iteration.
+"""Decides whether a busy client should send its requests in small batches or once per event loop iteration."""
 
-If client and server each have a core, early writes are faster, because the server handles the first calls while the
-client prepares the rest. If they share a core, each early write only causes a context switch. A process cannot detect
-which case applies, and the situation may change, so this module times both strategies and keeps the faster one for a
-while. It performs no I/O.
-"""
+# If client and server each have a core, early writes are faster, because the server handles the first calls while the
+# client prepares the rest. If they share a core, each early write only causes a context switch. A process cannot detect
+# which case applies, and the situation may change, so this module times both strategies and keeps the faster one for a
+# while. It performs no I/O.
 
 from __future__ import annotations
 
@@ -29,15 +28,14 @@ The interval grows fourfold each time the same strategy is faster.
 
 
 class WritePacer:
-    """Measures whether a client is faster when it writes requests early or once per event loop iteration.
+    """Measures which is faster for a client: several small writes, or a single write per event loop iteration.
 
     Args:
         clock: returns the time in seconds.
-
-    Attributes:
-        is_timing: whether a comparison is in progress, in which case every reply must be reported.
-        read_number: the sequence number of the last read. A connection uses it to detect reads by other connections.
     """
+
+    # is_timing: whether a comparison is in progress, in which case every reply must be reported.
+    # read_number: the sequence number of the last read. A connection uses it to detect reads by other connections.
 
     __slots__ = ("_clock", "_frames", "_is_joining", "_kept", "_longer", "_pause", "_reads", "_since",
                  "_timings", "is_timing", "read_number")  # fmt: skip
@@ -51,7 +49,7 @@ class WritePacer:
         self._timings: tuple[list[float], list[float]] = ([], [])  # early writes, batched writes
 
     def joins(self, frames: int) -> bool:
-        """Record that `frames` replies were read, and return whether to combine the next requests into one write."""
+        """Record that replies were received, and return whether the next requests should be sent in a single write."""
         if self._pause > 0:
             self._pause -= frames
             self.is_timing = self._pause <= 0

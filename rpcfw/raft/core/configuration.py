@@ -40,11 +40,9 @@ class Configuration:
         return node in self.voters or node in self.outgoing
 
     def reached(self, values: Mapping[str, int]) -> int:
-        """Return the highest log index or heartbeat round number that a majority of the voters has reached.
-
-        `values` maps each voter to its number, and missing voters count as 0. During a membership change, a majority of
-        both the old and the new voters is required. Returns 0 if there are no voters.
-        """
+        """Return the highest value, such as a log index, that a majority of the voters has reached."""
+        # `values` maps each voter to its number, and missing voters count as 0. During a membership change, a majority
+        # of both the old and the new voters is required. Returns 0 if there are no voters.
         value = _reached_by_majority(self.voters, values)
         return min(value, _reached_by_majority(self.outgoing, values)) if self.outgoing else value
 

@@ -12,10 +12,10 @@ class Election:
     """A Raft leader election started by this node.
 
     If `pre_vote` is true, the node only checks whether it would win, without starting a new term.
-
-    The node's own vote counts only after it is on disk. Otherwise a single voter could crash and win the same term
-    twice.
     """
+
+    # The node's own vote counts only after it is on disk. Otherwise a single voter could crash and win the same term
+    # twice.
 
     def __init__(self, replica: Replica, pre_vote: bool, transfer: bool = False) -> None:
         self.pre_vote = pre_vote
@@ -38,11 +38,9 @@ class Election:
             self.count(replica.id, granted=True, recovery=replica.recovery)
 
     def count(self, voter: str, granted: bool, recovery: int) -> None:
-        """Record a vote.
-
-        A voter that restarted with empty storage may have forgotten an earlier vote. Its vote therefore counts only if
-        the election is unanimous.
-        """
+        """Record a vote from another member."""
+        # A voter that restarted with empty storage may have forgotten an earlier vote. Its vote therefore counts only
+        # if the election is unanimous.
         if granted and recovery:
             self._recovering[voter] = recovery
         elif granted:
@@ -72,9 +70,9 @@ class Election:
 
     @property
     def recovering(self) -> Mapping[str, int]:
-        """A mapping from each voter that may have lost data to its recovery ID.
+        """The voters that may have lost their data and whose votes are needed to win the election.
 
-        The mapping is empty if the other voters already form a majority.
+        The result maps each of these voters to its recovery ID.
         """
         return {} if self._has_majority else self._recovering
 
@@ -102,13 +100,12 @@ class Election:
 def answer(replica: Replica, request: RequestVote, hears_leader: bool) -> bool:
     """Grant or reject a vote request, and send the reply.
 
-    A node that has heard from a leader recently rejects the request and does not update its term. Otherwise a
-    disconnected or removed node could disrupt a healthy leader (section 6), and lease reads would be unsafe. A pre-vote
-    always gets a reply, so that a sender with an old term can catch up.
-
     Returns:
         Whether the vote was granted.
     """
+    # A node that has heard from a leader recently rejects the request and does not update its term. Otherwise a
+    # disconnected or removed node could disrupt a healthy leader (section 6), and lease reads would be unsafe. A
+    # pre-vote always gets a reply, so that a sender with an old term can catch up.
     log = replica.log
     up_to_date = (request.last_term, request.last_index) >= (log.last_term, log.last_index)
     if request.pre_vote:

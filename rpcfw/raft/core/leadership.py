@@ -1,8 +1,7 @@
-"""The leader role: replication, commits, heartbeats, membership changes and leadership transfer.
+"""The leader role: replication, commits, heartbeats, membership changes and leadership transfer."""
 
-A leader first appends an entry of its own term, and does not know the commit index until that entry is committed.
-Entries of earlier terms are never committed by counting replicas (section 5.4.2 and figure 8 of the Raft paper).
-"""
+# A leader first appends an entry of its own term, and does not know the commit index until that entry is committed.
+# Entries of earlier terms are never committed by counting replicas (section 5.4.2 and figure 8 of the Raft paper).
 
 from __future__ import annotations
 
@@ -22,12 +21,13 @@ class Leadership:
     """The state of a leader during one term.
 
     Args:
-        recovering: the recovering voters whose votes were needed to win, with their recovery numbers.
+        recovering: the voters that may have lost their data and whose votes were needed to win the election, mapped to
+            their recovery IDs.
 
     Attributes:
         progress: the replication progress of each member, including this node.
         successor: the target of a leadership transfer. Commands are rejected while it is set.
-        asked: the target of the transfer, set after it has received the whole log and has been sent `TimeoutNow`.
+        asked: the member that has been asked to take over with a `TimeoutNow` message, if any.
     """
 
     def __init__(self, replica: Replica, recovering: Mapping[str, int]) -> None:
@@ -54,7 +54,8 @@ class Leadership:
         """Advance the clock by one tick.
 
         Returns:
-            False if no majority has responded for an election timeout, so there may be a new leader (thesis, 6.2).
+            False if the leader has not heard from a majority within the election timeout, and may have been replaced.
+                See section 6.2 of Ongaro's thesis.
         """
         self._now += 1
         options = self._replica.options
@@ -72,11 +73,9 @@ class Leadership:
         return True
 
     def skip(self, ticks: int) -> None:
-        """Advance the clock by the ticks that were missed while the process was suspended.
-
-        The leader's read lease may expire as a result, but followers are not considered unresponsive because of the
-        pause.
-        """
+        """Advance the clock by the ticks that were missed while the process was suspended."""
+        # The leader's read lease may expire as a result, but followers are not considered unresponsive because of the
+        # pause.
         self._now += ticks
         self._successor_until += ticks
         for progress in self.progress.values():
@@ -109,7 +108,7 @@ class Leadership:
         replica.send(peer, Heartbeat(replica.term, replica.id, commit, self._round, recovered))
 
     def _end_rounds(self) -> None:
-        """Find the latest heartbeat that a majority has acknowledged, and allow the reads waiting for it to proceed."""
+        """Release the pending reads for which a majority has confirmed that this node is still the leader."""
         confirmed = self._reached({peer: progress.round for peer, progress in self.progress.items()})
         if confirmed in self._round_began:
             self._lease_from = self._round_began[confirmed]
@@ -252,14 +251,11 @@ class Leadership:
 
     @property
     def _has_lease(self) -> bool:
-        """Whether the leader holds a valid lease, which lets it serve reads without contacting the followers.
-
-        A lease starts when the leader sends a heartbeat that a majority acknowledges. No other leader can be elected
-        before the lease expires (section 6.4.1 of Ongaro's thesis).
-
-        A successor that receives `TimeoutNow` skips the election timeout, however late the message arrives. Sending one
-        therefore disables the lease for the rest of the term.
-        """
+        """Whether the leader holds a valid lease, which lets it serve reads without contacting the followers."""
+        # A lease starts when the leader sends a heartbeat that a majority acknowledges. No other leader can be elected
+        # before the lease expires (section 6.4.1 of Ongaro's thesis).
+        # A successor that receives `TimeoutNow` skips the election timeout, however late the message arrives. Sending
+        # one therefore disables the lease for the rest of the term.
         if self._lease_from is None or self._may_be_replaced:
             return False
         return self._now - self._lease_from <= self._replica.options.lease_ticks
@@ -292,9 +288,9 @@ class Leadership:
         return self._change(Configuration(new_voters, outgoing, new_learners))
 
     def _check_voters(self, voters: tuple[str, ...], current: Configuration) -> None:
-        """Check that the proposed voters have a copy of the log.
+        """Check that the proposed voters are ready for a membership change.
 
-        Raises `NotYet` if a newly added voter has no copy, or if the voters with a copy are not a majority.
+        Raises `NotYet` unless all new voters, and a majority of all voters, have a copy of the log.
         """
         lacking = [voter for voter in voters if not self.match(voter)]
         new = [voter for voter in lacking if voter not in current.voters]

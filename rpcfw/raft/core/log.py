@@ -66,10 +66,9 @@ class Log:
         """Return whether a node is eligible to become the leader.
 
         A node is eligible if it is a voter in the last committed configuration or in a later one.
-
-        A leader that removes itself from the cluster may hold the only copy of that change. It must remain eligible
-        until the change is committed, because no other node could win an election (section 4.2.2 of Ongaro's thesis).
         """
+        # A leader that removes itself from the cluster may hold the only copy of that change. It must remain eligible
+        # until the change is committed, because no other node could win an election (section 4.2.2 of Ongaro's thesis).
         for index, configuration in reversed(self._configurations):
             if configuration.has_voter(node):
                 return True
@@ -109,11 +108,9 @@ class Log:
         return tuple(entries[start:end])
 
     def may_agree(self, index: int, term: int) -> tuple[int, int]:
-        """Return the index and term of the last log entry that this node and a peer may have in common.
-
-        This is the last entry up to `index` whose term is at most `term`. The leader and the follower both use this
-        method to skip a whole term of conflicting entries at a time (section 5.3 of the Raft paper).
-        """
+        """Return the index and term of the last log entry that this node and a peer may have in common."""
+        # This is the last entry up to `index` whose term is at most `term`. The leader and the follower both use this
+        # method to skip a whole term of conflicting entries at a time (section 5.3 of the Raft paper).
         index = min(index, self.last_index)
         if index < self.start_index:
             return index, 0

@@ -52,8 +52,8 @@ class RequestVote:
     """A candidate's request for a vote (section 5.2 of the Raft paper).
 
     Attributes:
-        pre_vote: only check whether the sender would win. `term` is the term it would start (section 9.6 of
-            Ongaro's thesis).
+        pre_vote: whether the sender is only checking if it could win an election for `term`, without starting one
+            (section 9.6 of Ongaro's thesis).
         transfer: whether the leader asked the sender to take over. If so, voters must not reject the request just
             because they still have a leader.
     """
@@ -68,11 +68,13 @@ class RequestVote:
 
 @dataclass(frozen=True, slots=True)
 class VoteReply:
-    """The reply to `RequestVote`. `term` is the voter's term, or the requested term for a granted pre-vote.
+    """The reply to a `RequestVote` message.
 
     Attributes:
         recovery: nonzero if the sender may have lost its stored data; see the `recovery` module.
     """
+
+    # `term` is the voter's term, or the requested term for a granted pre-vote.
 
     term: int
     sender: str
@@ -125,7 +127,7 @@ class Heartbeat:
     recently the follower acknowledged its leadership.
 
     Attributes:
-        recovered: the receiver's recovery number, set once the receiver has recovered from possible data loss.
+        recovered: the ID of the follower's recovery from data loss, sent when that recovery is complete.
     """
 
     term: int
@@ -155,12 +157,12 @@ class HeartbeatReply:
 
 @dataclass(frozen=True, slots=True)
 class InstallSnapshot:
-    """A snapshot for a follower that needs entries which were already compacted (section 7 of the Raft paper).
+    """A message that sends a snapshot to a follower that is too far behind to catch up from the log."""
 
-    The sender's driver streams the application state with the message. The receiver's driver passes the message to its
-    node after the whole state has arrived. The leader resends the message after `Options.snapshot_ticks`; the driver
-    should ignore the duplicate while a transfer is in progress.
-    """
+    # See section 7 of the Raft paper.
+    # The sender's driver streams the application state with the message. The receiver's driver passes the message to
+    # its node after the whole state has arrived. The leader resends the message after `Options.snapshot_ticks`; the
+    # driver should ignore the duplicate while a transfer is in progress.
 
     term: int
     sender: str

@@ -127,7 +127,7 @@ class Node:
 
     @property
     def obstacle(self) -> str:
-        """A message that explains why the last election failed. It is empty if the failure was only temporary."""
+        """The reason why this node could not win the last election, or an empty string if the problem was temporary."""
         return self._obstacle
 
     @property
@@ -235,12 +235,10 @@ class Node:
         return max(1, self._timeout - self._elapsed)
 
     def skip(self, ticks: int) -> None:
-        """Account for ticks during which the process was paused.
-
-        Messages sent during the pause are still unread. A leader therefore does not treat its followers as
-        unresponsive, although the pause still shortens its lease. A follower does not start an election on the next
-        tick.
-        """
+        """Advance the clock by the ticks that were missed while the process was suspended."""
+        # Messages sent during the pause are still unread. A leader therefore does not treat its followers as
+        # unresponsive, although the pause still shortens its lease. A follower does not start an election on the next
+        # tick.
         if self._leadership is not None:
             self._leadership.skip(ticks)
         else:

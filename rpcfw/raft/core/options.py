@@ -19,8 +19,8 @@ class Options:
         snapshot_ticks: the time after which an unacknowledged snapshot is sent again.
         lease_drift: set this to enable lease reads, which the leader serves without contacting a majority. The value is
             the maximum ratio between the fastest and the slowest clock, such as 1.1 for ten percent. Reads may be stale
-            if the clocks drift more, or if the driver accepts a read after a pause before delivering the missed ticks.
-            With None, every read is confirmed by a majority.
+            if the clocks drift more than this, or if missed ticks are not reported to the node before a read. If None,
+            every read is confirmed by a majority.
     """
 
     election_ticks: int = 15
@@ -46,12 +46,10 @@ class Options:
 
     @property
     def lease_ticks(self) -> int:
-        """The duration of the leader's read lease in clock ticks, or a negative number if lease reads are disabled.
-
-        After a heartbeat, followers refuse to vote for `election_ticks`, so the leader can safely serve reads on its
-        own. Messages can arrive between ticks, so the lease allows a margin of one tick for the leader and one for the
-        follower.
-        """
+        """The duration of the leader's read lease in clock ticks, or a negative number if lease reads are disabled."""
+        # After a heartbeat, followers refuse to vote for `election_ticks`, so the leader can safely serve reads on its
+        # own. Messages can arrive between ticks, so the lease allows a margin of one tick for the leader and one for
+        # the follower.
         return -1 if self.lease_drift is None else int((self.election_ticks - 1) / self.lease_drift) - 1
 
 

@@ -106,11 +106,9 @@ class Progress:
             self.next = max(received, *self._in_flight, 0) + 1
 
     def refused(self, reply: AppendReply, log: Log) -> None:
-        """Handle a follower's rejection of log entries by going back to the last index at which the logs could match.
-
-        Outdated rejections are ignored. These are replies to an earlier probe, or rejections of entries that the
-        follower has since acknowledged.
-        """
+        """Handle a follower's rejection of log entries, by retrying from an earlier position in the log."""
+        # Outdated rejections are ignored. These are replies to an earlier probe, or rejections of entries that the
+        # follower has since acknowledged.
         if self.flow is Flow.PROBE:
             if reply.prev_index != self.next - 1:
                 return

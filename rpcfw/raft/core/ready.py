@@ -50,7 +50,7 @@ class Ready:
         messages_after_sync: messages to send after these writes and all earlier ones are synced.
         committed: entries to apply, in order. Entries without data are internal to the protocol.
         reads: the results of `Node.read` requests.
-        written: the last index and the truncation count of the log, for `Node.advance`.
+        written: the log position that these writes reach. Used internally by `Node.advance`.
     """
 
     hard_state: HardState | None

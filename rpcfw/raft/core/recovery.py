@@ -1,25 +1,26 @@
 """Safe recovery of a Raft voter that may have lost its stored data.
 
-Raft is only safe if voters never forget their votes or the entries they acknowledged. A voter that starts with an empty
-disk may have forgotten both, and cannot distinguish this from its first start. It therefore picks a random recovery
-number and counts as recovering, even across restarts, until a leader ends the recovery. Three rules apply:
-
-- Its acknowledgements do not count towards a majority for commits, reads or leases. Otherwise an old leader that it
-  helped to replace could commit entries that the new leader does not have.
-- Its vote does not count towards a majority, even for itself. The exception is a unanimous election, which proves that
-  no log is more recent than the winner's. Up to half of the voters may be recovering in that case, because committed
-  entries are stored on more than half. If the log has no commands, all voters may be recovering. This is how a new
-  cluster starts once all of its voters are online.
-- Its recovery ends with an entry that the leader appends after learning of the recovery. The voter must sync the log up
-  to that entry, and so must either a majority that excludes it, or all voters. A node without that entry can then no
-  longer be elected, even with a delayed vote from before the disk was lost, because another voter would have to vote
-  for an older log than its own. An outdated leader cannot commit the entry, because the voters of the next leader
-  reject it. Every later leader therefore has all committed entries (section 5.4.3 of the Raft paper), and so does the
-  recovered voter.
-
-No committed entry is lost as long as at most half of the voters are recovering. A leader can be elected whenever a
-majority is online and not recovering. Commands and membership changes wait for such a majority (see `leadership`).
+A voter that starts with an empty disk may have forgotten its votes and the entries that it acknowledged. It therefore
+does not count towards a majority until it has caught up with the leader.
 """
+
+# Raft is only safe if voters never forget their votes or the entries they acknowledged. A voter that starts with an
+# empty disk may have forgotten both, and cannot distinguish this from its first start. It therefore picks a random
+# recovery number and counts as recovering, even across restarts, until a leader ends the recovery. Three rules apply:
+# - Its acknowledgements do not count towards a majority for commits, reads or leases. Otherwise an old leader that it
+#   helped to replace could commit entries that the new leader does not have.
+# - Its vote does not count towards a majority, even for itself. The exception is a unanimous election, which proves
+#   that no log is more recent than the winner's. Up to half of the voters may be recovering in that case, because
+#   committed entries are stored on more than half. If the log has no commands, all voters may be recovering. This is
+#   how a new cluster starts once all of its voters are online.
+# - Its recovery ends with an entry that the leader appends after learning of the recovery. The voter must sync the log
+#   up to that entry, and so must either a majority that excludes it, or all voters. A node without that entry can then
+#   no longer be elected, even with a delayed vote from before the disk was lost, because another voter would have to
+#   vote for an older log than its own. An outdated leader cannot commit the entry, because the voters of the next
+#   leader reject it. Every later leader therefore has all committed entries (section 5.4.3 of the Raft paper), and so
+#   does the recovered voter.
+# No committed entry is lost as long as at most half of the voters are recovering. A leader can be elected whenever a
+# majority is online and not recovering. Commands and membership changes wait for such a majority (see `leadership`).
 
 from __future__ import annotations
 
@@ -29,14 +30,12 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class Recovery:
-    """The leader's record of a member that is recovering from possible data loss.
+    """The leader's record of a member that is recovering from possible data loss."""
 
-    Attributes:
-        number: the recovery number that the member picked.
-        ends_at: the log index that the member must sync to complete its recovery.
-        heard_in: the heartbeat round in which the leader learned of the recovery.
-        is_notified: whether the member was notified that its recovery is complete.
-    """
+    # number: the recovery number that the member picked.
+    # ends_at: the log index that the member must sync to complete its recovery.
+    # heard_in: the heartbeat round in which the leader learned of the recovery.
+    # is_notified: whether the member was notified that its recovery is complete.
 
     number: int
     ends_at: int
@@ -60,7 +59,7 @@ class Recoveries:
         self._over: dict[str, Recovery] = {}
 
     def is_new(self, member: str, number: int) -> bool:
-        """Return whether a member is reporting possible data loss that the leader did not already know about."""
+        """Return whether a member's report of possible data loss is new to the leader."""
         known = self.pending.get(member) or self._over.get(member)
         return number != 0 and (known is None or known.number != number)
 
@@ -76,14 +75,13 @@ class Recoveries:
                 del known[gone]
 
     def hear(self, member: str, number: int, to_round: int = 0) -> bool:
-        """Update a member's recovery status after a reply from that member.
+        """Update a member's data recovery status from its reply.
 
-        `number` is the recovery number in the reply, or 0 if the member is not recovering from data loss. If the member
-        sends 0 in reply to a heartbeat sent after its recovery was recorded, the record is outdated because the disk
-        has been replaced again.
-
-        Returns False if the reply was sent before the member lost its data.
+        Return False if the reply is outdated, because it was sent before the member lost its data.
         """
+        # `number` is the recovery number in the reply, or 0 if the member is not recovering. If the member sends 0 in
+        # reply to a heartbeat sent after its recovery was recorded, the record is outdated because the disk has been
+        # replaced again.
         recovery = self.pending.get(member)
         if number:
             if recovery is None:  # the member missed the notification that its recovery is complete

@@ -54,11 +54,8 @@ class Replica:
         self.term, self.vote, self.leader = term, None, None
 
     def send(self, to: str, message: Message, vouches_for: int = 0) -> None:
-        """Queue a message for another node.
-
-        The message is not sent until the current term, the vote and all log entries up to index `vouches_for` have been
-        synced to disk.
-        """
+        """Queue a message for another node, to be sent once the state that it depends on has been synced to disk."""
+        # That state is the current term, the vote, and the log entries up to index `vouches_for`.
         if vouches_for <= self.log.synced and self.is_durable:
             self.messages.append((to, message))
         else:

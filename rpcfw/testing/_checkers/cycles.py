@@ -1,8 +1,7 @@
-"""The dependency graph of transactions, and detection of the cycles that violate serializability.
+"""Builds the dependency graph of transactions, and finds the cycles that violate serializability."""
 
-The graph only stores node numbers and edge types; the `list_append` module maps them to transactions. The cycle types
-are from Adya's thesis (1999, section 3.3). Components are found with an iterative version of Tarjan's algorithm.
-"""
+# The graph only stores node numbers and edge types; the `list_append` module maps them to transactions. The cycle types
+# are from Adya's thesis (1999, section 3.3). Components are found with an iterative version of Tarjan's algorithm.
 
 from __future__ import annotations
 
@@ -54,12 +53,9 @@ class Graph:
         self.after[first][second] = self.after[first].get(second, 0) | kind
 
     def cycles(self) -> Iterator[Cycle]:
-        """Find the dependency cycles in the graph.
-
-        For each strongly connected component, this yields one short cycle of each `CycleKind` that occurs in it.
-
-        A G2 (write skew) cycle is only reported if the component has no cycle of another type.
-        """
+        """Find the dependency cycles in the graph."""
+        # For each strongly connected component, this yields one short cycle of each `CycleKind` that occurs in it.
+        # A G2 (write skew) cycle is only reported if the component has no cycle of another type.
         for scc in self._components(range(len(self.after)), FLOW | RW):
             if len(scc) > 1:
                 yield from self._cycles_in(scc)
@@ -84,10 +80,8 @@ class Graph:
     def _edges(
         self, nodes: Iterable[int], within: set[int], needed: int, unless: int
     ) -> list[tuple[int, int]]:
-        """Return the graph edges whose type is `needed`.
-
-        An edge is excluded if the same two nodes are also connected by one of the types in `unless`.
-        """
+        """Return the edges of the given dependency type."""
+        # An edge is excluded if the same two nodes are also connected by one of the types in `unless`.
         return [
             (first, second)
             for first in nodes
@@ -96,10 +90,9 @@ class Graph:
         ]
 
     def _closing(self, scc: list[int], mask: int, needed: int, unless: int) -> list[tuple[int, int]]:
-        """Return the edges that are part of a cycle whose other edges all have one of the types in `mask`.
-
-        Edges are checked in batches, using a bit set to track reachability between strongly connected components.
-        """
+        """Return those of the given edges that are part of a cycle."""
+        # The other edges of the cycle must have one of the types in `mask`. Edges are checked in batches, using a bit
+        # set to track reachability between strongly connected components.
         within = set(scc)
         components = self._components(scc, mask, within)
         place = {node: number for number, component in enumerate(components) for node in component}
@@ -121,11 +114,9 @@ class Graph:
     def _shortest(
         self, kind: CycleKind, edges: list[tuple[int, int]], within: set[int], mask: int
     ) -> Cycle | None:
-        """Return the shortest cycle that starts with one of the given edges, or None if no cycle is found.
-
-        The rest of the cycle may only use the edge types in `mask`. In a large graph, only the first few edges are
-        tried, to limit the running time.
-        """
+        """Return the shortest cycle that starts with one of the given edges, or None if no cycle is found."""
+        # The rest of the cycle may only use the edge types in `mask`. In a large graph, only the first few edges are
+        # tried, to limit the running time.
         best: list[int] | None = None
         for first, second in edges[: max(1, _NODES_WALKED // len(within))]:
             path = self._path(second, first, within, mask)

@@ -1,4 +1,4 @@
-"""Checks linearizability: whether each operation could have happened atomically between its call and its return.
+"""Checks whether a history is linearizable, meaning that each operation appears to take effect atomically.
 
 Keys are checked separately, because linearizability is a local property (Herlihy and Wing, 1990). Counterexamples are
 reduced to a few operations. The search is in `ordering`, and the key-value model is in `register`.
@@ -26,7 +26,7 @@ __all__ = [
 
 @dataclass(frozen=True)
 class Counterexample:
-    """A set of operations on one key that cannot be linearized, regardless of the other operations.
+    """A set of operations on one key whose results show that the history is not linearizable.
 
     Attributes:
         operations: the conflicting operations, in call order.
@@ -179,10 +179,8 @@ def _explain(key: Hashable, part: list[Operation], model: Model, max_steps: int)
 def _prefix(
     part: list[Operation], by_return: list[Operation], count: int
 ) -> tuple[list[Operation], list[Operation]]:
-    """Cut off the history after the first `count` operations have returned.
-
-    Returns two lists: the completed operations, sorted by return time, and the operations that were still pending.
-    """
+    """Split a history at the time when `count` operations had returned, into completed and pending operations."""
+    # Returns two lists: the completed operations, sorted by return time, and the operations that were still pending.
     end = return_time(by_return[count - 1])
     known = by_return[:count]
     returned = set(map(id, known))

@@ -1,9 +1,8 @@
-"""Checks whether list-append transactions are serializable, and explains any anomalies.
+"""Checks whether transactions that read and append to lists are serializable, and explains any anomalies."""
 
-A read returns all earlier appends in order, so the reads of a key reveal its version order. The dependencies between
-transactions are derived from that order. Based on Elle (Kingsbury and Alvaro, VLDB 2020) and Adya's thesis (1999). The
-`cycles` module finds dependency cycles, and the `transactions` module parses transactions.
-"""
+# A read returns all earlier appends in order, so the reads of a key reveal its version order. The dependencies between
+# transactions are derived from that order. Based on Elle (Kingsbury and Alvaro, VLDB 2020) and Adya's thesis (1999).
+# The `cycles` module finds dependency cycles, and the `transactions` module parses transactions.
 
 from __future__ import annotations
 
@@ -113,10 +112,9 @@ def check_list_append(history: Iterable[Operation], *, strict: bool = False) -> 
 
 @dataclass(slots=True)
 class _Read:
-    """The contents of a list, as read by a transaction.
+    """The contents of a list, as read by a transaction."""
 
-    `whole` includes the elements that the transaction appended itself, and `version` excludes them.
-    """
+    # `whole` includes the elements that the transaction appended itself, and `version` excludes them.
 
     reader: int
     version: tuple[Hashable, ...]
@@ -287,7 +285,7 @@ class _Check:
                 )
 
     def _check_parts(self, key: Key, record: _KeyRecord, place: dict[Hashable, int]) -> None:
-        """Check that the elements a transaction appended to a list are read in the same order, with none missing."""
+        """Check that a read includes all of the elements that a transaction appended, in their original order."""
         for number, elements in record.appends.items():
             places = [place.get(element, len(place)) for element in elements]
             if places != sorted(places):
@@ -355,11 +353,9 @@ _UNREAD_LINKED = 64
 
 
 def _following(record: _KeyRecord) -> list[int]:
-    """Build a lookup table for skipping list elements that no known transaction appended.
-
-    Entry `i` is the first index, starting at `i`, of an element whose transaction is known. If there is no such
-    element, the entry is the length of the list.
-    """
+    """Build an index for finding the next list element that was appended by a known transaction."""
+    # Entry `i` is the first index, starting at `i`, of an element whose transaction is known. If there is no such
+    # element, the entry is the length of the list.
     following = [len(record.order)] * (len(record.order) + 1)
     for at in range(len(record.order) - 1, -1, -1):
         following[at] = at if record.order[at] in record.writer else following[at + 1]

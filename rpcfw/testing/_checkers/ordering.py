@@ -41,16 +41,14 @@ class Model(Protocol):
 
 
 class _Configuration(NamedTuple):
-    """A state of the linearizability search: the operations ordered so far, and the object's resulting state.
+    """A state of the linearizability search: the operations ordered so far, and the object's resulting state."""
 
-    Attributes:
-        base: the number of leading successful operations that have all been ordered.
-        window: a bit mask of the later successful operations that have been ordered.
-        taken: a bit mask of the operations with an unknown outcome that have been ordered.
-        state: the model's state after the ordered operations.
-        last: whether the most recently ordered operation has an unknown outcome.
-        before: the model's state before that operation, if `last` is true.
-    """
+    # base: the number of leading successful operations that have all been ordered.
+    # window: a bit mask of the later successful operations that have been ordered.
+    # taken: a bit mask of the operations with an unknown outcome that have been ordered.
+    # state: the model's state after the ordered operations.
+    # last: whether the most recently ordered operation has an unknown outcome.
+    # before: the model's state before that operation, if `last` is true.
 
     base: int
     window: int
@@ -61,14 +59,12 @@ class _Configuration(NamedTuple):
 
 
 class Search:
-    """A depth-first search for a sequential order of concurrent operations that explains their results.
+    """A depth-first search for a sequential order of concurrent operations that explains their results."""
 
-    Three optimizations reduce the search space:
-
-    - A state is skipped if it was already reached with a subset of its operations that have an unknown outcome.
-    - A read-only operation is placed as early as possible.
-    - An operation with an unknown outcome is omitted if the next operation overwrites its effect.
-    """
+    # Three optimizations reduce the search space:
+    # - A state is skipped if it was already reached with a subset of its operations that have an unknown outcome.
+    # - A read-only operation is placed as early as possible.
+    # - An operation with an unknown outcome is omitted if the next operation overwrites its effect.
 
     def __init__(
         self,
@@ -129,11 +125,9 @@ class Search:
         return not self.known
 
     def _candidates(self, base: int, window: int) -> tuple[list[int], float]:
-        """Find the successful operations that could come next in the sequential order.
-
-        Returns their indexes and the earliest time at which one of them returned. An operation with an unknown outcome
-        can only come next if it started by that time.
-        """
+        """Find the successful operations that could come next in the sequential order."""
+        # Returns their indexes and the earliest time at which one of them returned. An operation with an unknown
+        # outcome can only come next if it started by that time.
         found: list[int] = []
         first_return = math.inf
         index = base
@@ -200,10 +194,8 @@ def return_time(operation: Operation) -> float:
 
 
 def _twins(operations: list[Operation]) -> list[int]:
-    """Return a list that maps each operation to the index of the previous identical operation, or to -1.
-
-    This lets the search avoid trying identical operations in different orders.
-    """
+    """For each operation, return the index of the previous identical operation, or -1 if there is none."""
+    # This lets the search avoid trying identical operations in different orders.
     last: dict[Hashable, int] = {}
     twins: list[int] = []
     for index, operation in enumerate(operations):

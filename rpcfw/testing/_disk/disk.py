@@ -1,8 +1,7 @@
-"""A simulated disk with a page cache, where a crash can lose any unsynced data.
+"""A simulated disk with a page cache, where a crash can lose any unsynced data."""
 
-It uses no event loop, clock or real files. The crash model follows Pillai et al., "All File Systems Are Not Created
-Equal" (OSDI 2014), for a file system that journals directory changes in order and guarantees no other ordering.
-"""
+# It uses no event loop, clock or real files. The crash model follows Pillai et al., "All File Systems Are Not Created
+# Equal" (OSDI 2014), for a file system that journals directory changes in order and guarantees no other ordering.
 
 from __future__ import annotations
 
@@ -91,7 +90,10 @@ class Disk:
         self._unsynced: list[_NameChange] = []
 
     def mounted(self, usable: Callable[[], bool]) -> Disk:
-        """Return a proxy for this disk that raises `OSError` on access when `usable()` returns False."""
+        """Return a proxy for this disk that can only be used while `usable()` returns True.
+
+        At other times, its operations raise `OSError`.
+        """
         return _Mounted(self, usable)
 
     def open(self, name: str, *, create: bool = True) -> SimFile:
@@ -212,7 +214,7 @@ class Disk:
             raise OSError(errno.EIO, f"{os.strerror(errno.EIO)} (simulated {call} failure)", name)
 
     def room(self, growth: int) -> int:
-        """Return the free space on the disk in bytes, capped at `growth`."""
+        """Return how many of the requested bytes fit in the disk's free space."""
         capacity = self.conditions.capacity_bytes
         if capacity is None or growth <= 0:
             return growth
@@ -246,7 +248,7 @@ class Disk:
 
 
 class _Mounted(Disk):
-    """A proxy for a simulated disk that raises `OSError` on access once its host has crashed or stopped."""
+    """A proxy for a simulated disk. Using it raises `OSError` after the host has crashed or stopped."""
 
     __slots__ = ("_usable",)
 

@@ -115,11 +115,10 @@ class DiskVFS(apsw.VFS):
 
 
 class _File:
-    """An open file on a simulated disk that implements apsw's VFS file interface.
+    """An open file on a simulated disk that implements apsw's VFS file interface."""
 
-    SQLite also writes when a connection is closed, which the garbage collector may do long after a crash. Such writes
-    are silently ignored; only new transactions are rejected.
-    """
+    # SQLite also writes when a connection is closed, which the garbage collector may do long after a crash. Such writes
+    # are silently ignored; only new transactions are rejected.
 
     def __init__(self, vfs: DiskVFS, disk: Disk, name: str, flags: int) -> None:
         if not vfs.has_power():
@@ -195,10 +194,9 @@ class _File:
 
 
 class _Database(_File, apsw.VFSFile):
-    """A database file, with locks and the shared memory for its write-ahead log.
+    """A database file on a simulated disk, with support for locking and write-ahead logging."""
 
-    The locks and the shared memory are backed by an empty real file, which is replaced after each crash.
-    """
+    # The locks and the shared memory are backed by an empty real file, which is replaced after each crash.
 
     def __init__(self, vfs: DiskVFS, disk: Disk, name: str, flags: int) -> None:
         _File.__init__(self, vfs, disk, name, flags)
@@ -232,10 +230,9 @@ class _Database(_File, apsw.VFSFile):
 
 
 class _Sharing:
-    """An empty file on the real disk that provides SQLite's file locks for a simulated database.
+    """Provides file locking for a simulated SQLite database, using an empty file on the real disk."""
 
-    This object also tracks the connections to that database.
-    """
+    # This object also tracks the connections to the database.
 
     def __init__(self) -> None:
         file, self.path = tempfile.mkstemp(prefix="rpcfw-sqlite-")
@@ -244,11 +241,9 @@ class _Sharing:
         weakref.finalize(self, os.unlink, self.path)
 
     def power_lost(self) -> None:
-        """Defer closing the database's SQLite connections when the simulated host crashes.
-
-        The connections cannot be closed while the host's objects are being destroyed, so they are stored in
-        `_crashed_connections` and released later.
-        """
+        """Handle a simulated host crash by setting the database's connections aside, to be closed later."""
+        # The connections cannot be closed while the host's objects are being destroyed, so they are stored in
+        # `_crashed_connections` and released later.
         _crashed_connections.extend(self._connections())
 
     def close(self) -> None:

@@ -137,10 +137,9 @@ class _DuplicatingHandler(RetryableHandler):
 
 
 class _SentCall:
-    """Observes an outgoing call, and sends a duplicate of it to the same server.
+    """Sends a duplicate of an outgoing call to the same server."""
 
-    All events are forwarded to the call's original observer.
-    """
+    # All events are forwarded to the call's original observer.
 
     def __init__(self, traffic: Traffic | None, duplicate: Callable[[str], None]) -> None:
         self._traffic = traffic

@@ -29,13 +29,15 @@ HEAL = "heal"
 
 
 class FaultTarget(Protocol):
-    """A cluster that faults can be injected into. Only `crash` and `restart` are async.
+    """The interface that a cluster must implement to support fault injection.
 
-    Faults on one host may overlap. `Nemesis` calls these methods so that each fault lasts for its full duration.
+    `crash` and `restart` are async methods, and the others are sync.
     """
 
+    # Faults on one host may overlap. `Nemesis` calls these methods so that each fault lasts for its full duration.
+
     async def crash(self, host: str) -> None:
-        """Simulate a power failure on a host. If the host was paused, it is no longer paused after a restart."""
+        """Simulate a power failure on a host. This also ends any pause of the host."""
         ...
 
     async def restart(self, host: str) -> None:
@@ -92,7 +94,10 @@ class FaultTargetWithPoints(FaultTarget, Protocol):
         ...
 
     async def pass_points(self, host: str) -> bool:
-        """Cancel a host's pending `crash_at` requests. If the host has already crashed, restart it and return True."""
+        """Cancel any crashes that were scheduled for a host with `crash_at`.
+
+        If the host has already crashed, restart it and return True.
+        """
         ...
 
 
@@ -111,12 +116,14 @@ class Nemesis:
     """
 
     async def run(self, cluster: FaultTarget, schedule: Schedule) -> None:
-        """Inject each fault at its scheduled time, relative to now, and return when all faults have ended.
+        """Inject the faults of a schedule, and wait until all of them have ended.
 
-        If the task is cancelled or the cluster raises an error, any crash or restart in progress completes, and then
-        all active faults are reverted. Call this method outside any simulated host, so that clock drift does not affect
-        the timing.
+        Fault times are relative to the time of this call. If the task is cancelled or an error occurs, all active
+        faults are reverted.
+
+        Call this method from outside the simulated hosts, so that clock drift does not affect the timing.
         """
+        # A crash or restart in progress completes before the faults are reverted.
         loop = asyncio.get_running_loop()
         start_s = loop.time()
         injection = _Injection(cluster)

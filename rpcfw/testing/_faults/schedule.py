@@ -191,9 +191,9 @@ class Schedule:
         return cls(tuple(faults))
 
     def at_points(self, rng: random.Random, points: Sequence[str]) -> Schedule:
-        """Return a copy of the schedule in which about half of the crashes happen at a `crash_point`.
+        """Return a copy of the schedule in which about half of the crashes are triggered by `crash_point` calls.
 
-        The crash point for each of these crashes is chosen at random from `points`.
+        Each of these crashes uses a name chosen at random from `points`.
         """
         return Schedule(
             tuple(

@@ -110,10 +110,7 @@ def _with_fewer_hosts(faults: Faults, index: int, oracle: _Oracle) -> Faults:
 
 
 def _without(fault: Fault, host: str) -> Iterator[Targets]:
-    """Yield the fault's targets with the given host removed.
-
-    Yields nothing if removing the host would leave a group of targets empty.
-    """
+    """Yield the targets of a fault without the given host, unless no host would be left in one of its groups."""
     if fault.kind in ("partition", "one_way"):
         one, other = (tuple(name for name in group if name != host) for group in fault.groups)
         if one and other:

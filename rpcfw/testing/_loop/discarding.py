@@ -1,8 +1,8 @@
-"""Discards objects without running their `finally` blocks, `__exit__` or `__del__` methods.
+"""Simulates a power loss by destroying objects without running their cleanup code."""
 
-This simulates a power loss. Python has no API for skipping cleanup code, but it cannot enter a function or resume a
-coroutine at the recursion limit. The objects are therefore released at that stack depth.
-"""
+# That includes `finally` blocks, and `__exit__` and `__del__` methods.
+# This simulates a power loss. Python has no API for skipping cleanup code, but it cannot enter a function or resume a
+# coroutine at the recursion limit. The objects are therefore released at that stack depth.
 
 from __future__ import annotations
 

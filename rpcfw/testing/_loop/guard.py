@@ -1,9 +1,11 @@
-"""Prevents simulated code from using real sleeps, sockets, processes and threads.
+"""Prevents code in a simulation from sleeping in real time or using real sockets, processes or threads.
 
-While a simulated loop runs, these standard library functions raise `RealIOError` in the loop's thread and work normally
-in other threads. File access is not guarded, and the loop's own methods are handled in `refusals`. Modelled on
-BlockHound and blockbuster, which detect blocking calls on real event loops.
+While a simulation runs, the standard library functions for these operations raise `RealIOError`. Other threads and file
+access are not affected.
 """
+
+# The loop's own methods are handled in `refusals`. Modelled on BlockHound and blockbuster, which detect blocking calls
+# on real event loops.
 
 from __future__ import annotations
 
@@ -39,10 +41,9 @@ _NEAR_FRAMES = 8
 
 
 class _Call(NamedTuple):
-    """Describes a blocking standard library function that simulated code must not call.
+    """Describes a blocking standard library function that simulated code must not call."""
 
-    A predicate identifies the calls that are allowed anyway.
-    """
+    # A predicate identifies the calls that are allowed anyway.
 
     owner: Any
     name: str

@@ -45,8 +45,8 @@ class SimLoop(SimSockets, VirtualLoop):
 
     Args:
         seed: the seed for all randomness. `rng` derives further generators from it.
-        permute: whether to shuffle the task steps and host timers that are ready in each iteration. Other callbacks
-            keep their order, as asyncio guarantees. Sets of tasks and futures also iterate in a random order.
+        permute: whether to run ready tasks and timers in a random order. This also randomizes the iteration order of
+            sets of tasks and futures. Other callbacks still run in the order that asyncio guarantees.
         limit_s: the virtual time in seconds after which the loop raises `DeadlockError`, or None for no limit. The
             limit restarts after each such error.
 

@@ -1,4 +1,4 @@
-"""The network methods of a simulated loop, which call a simulated network on behalf of the current host."""
+"""The networking methods of the simulated event loop, such as `create_connection`."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""Tasks and futures whose hashes are the same in every run.
+"""Tasks and futures whose hashes are the same in every run."""
 
-asyncio and services keep tasks in sets. A regular task hashes by its address, so such a set would iterate differently
-in each process. The future returned by `asyncio.gather` is still a regular asyncio future.
-"""
+# asyncio and services keep tasks in sets. A regular task hashes by its address, so such a set would iterate differently
+# in each process. The future returned by `asyncio.gather` is still a regular asyncio future.
 
 from __future__ import annotations
 
@@ -69,10 +68,9 @@ class SimHandlerTask(HandlerTask[T], SimTask[T]):
 
 
 class GeneratorsInOrder:
-    """Tracks live async generators and their hosts, in order of first iteration.
+    """Tracks the async generators of a simulation, so that they can be closed in a reproducible order."""
 
-    Generators of crashed hosts are skipped, because their code must not run.
-    """
+    # Generators of crashed hosts are skipped, because their code must not run.
 
     def __init__(self) -> None:
         self._kept: dict[int, tuple[weakref.ref[AsyncGenerator[Any, Any]], weakref.ref[SimHost] | None]] = {}
@@ -92,11 +90,9 @@ class GeneratorsInOrder:
         self._kept.pop(id(generator), None)
 
     def take(self, generator: AsyncGenerator[Any, Any]) -> tuple[bool, SimHost | None]:
-        """Stop tracking an async generator that is being finalized.
-
-        Returns a tuple `(may_run, host)`. `may_run` is False if the generator's simulated host has crashed or no longer
-        exists.
-        """
+        """Stop tracking an async generator that is being finalized."""
+        # Returns a tuple `(may_run, host)`. `may_run` is False if the generator's simulated host has crashed or no
+        # longer exists.
         _, host = self._kept.pop(id(generator), (None, None))
         return _may_run(host), None if host is None else host()
 
@@ -113,10 +109,8 @@ class GeneratorsInOrder:
 
 
 def _may_run(host: weakref.ref[SimHost] | None) -> bool:
-    """Return whether a simulated host still exists and has not crashed.
-
-    `host` is a weak reference. Returns True if `host` is None.
-    """
+    """Return whether code may run on a simulated host, which requires that the host has not crashed."""
+    # `host` is a weak reference, or None for code that belongs to no host and may always run.
     if host is None:
         return True
     known = host()

@@ -51,10 +51,10 @@ Stuck = DeadlockError  # the older name
 def steady_garbage() -> Iterator[None]:
     """Disable automatic garbage collection within the block, so that simulations are reproducible.
 
-    The simulated event loop runs the collector at fixed intervals instead. Otherwise, finalizers could schedule
-    callbacks at different times in each run. Existing objects are excluded with `gc.freeze` to keep collections fast.
     If you run a loop several times, wrap all the runs in a single block.
     """
+    # The simulated event loop runs the collector at fixed intervals instead. Otherwise, finalizers could schedule
+    # callbacks at different times in each run. Existing objects are excluded with `gc.freeze` to keep collections fast.
     enabled = gc.isenabled()
     frozen = enabled and gc.get_freeze_count() < _FROZEN_BY_PYTHON
     gc.disable()
@@ -172,10 +172,11 @@ class VirtualLoop(asyncio.BaseEventLoop):
         *args: *Ts,
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
-        """Schedule a callback at time `when` on the simulation's clock. By default, it belongs to no simulated host.
+        """Schedule a callback to run at time `when` on the simulation's clock.
 
         Callbacks that are scheduled for the same time run in the order they were scheduled.
         """
+        # By default, the callback belongs to no simulated host.
         if self._closed:
             self._check_closed()
         if context is None:
@@ -203,11 +204,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._ready.extend(self._held.pop(host, ()))
 
     def bury(self, host: SimHost) -> list[asyncio.Handle]:
-        """Permanently stop running a crashed host's callbacks and timers. `host.dead` must already be True.
-
-        Returns the host's pending callbacks and timers. The caller must pass them to `discard`, which destroys them
-        without running finalizers.
-        """
+        """Remove and return the pending callbacks and timers of a crashed host."""
+        # `host.dead` must already be True. The caller must pass the result to `discard`, which destroys the objects
+        # without running finalizers.
         self._buried = True
         return [*self._held.pop(host, ()), *self._timers.take(host)]
 

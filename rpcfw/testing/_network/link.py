@@ -1,8 +1,7 @@
-"""`SimLink`, an asyncio stream transport over a simulated `TcpSocket`.
+"""`SimLink`, an asyncio stream transport over a simulated `TcpSocket`."""
 
-Protocol callbacks run in the context of the code that opened or accepted the connection. Only one is scheduled at a
-time, so shuffling the ready queue cannot reorder them. Lower layers simulate loss and delay.
-"""
+# Protocol callbacks run in the context of the code that opened or accepted the connection. Only one is scheduled at a
+# time, so shuffling the ready queue cannot reorder them. Lower layers simulate loss and delay.
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""The lowest layer of the simulated network. It decides when a packet (`Parcel`) arrives, or whether it is lost.
+"""The lowest layer of the simulated network, which decides when each packet arrives or whether it is lost."""
 
-It only deals with hosts, the conditions between them, and packets. Ports, connections and payloads are in the layers
-above. All times are global, unaffected by clock drift.
-"""
+# It only deals with hosts, the conditions between them, and packets. Ports, connections and payloads are in the layers
+# above. All times are global, unaffected by clock drift.
 
 from __future__ import annotations
 
@@ -58,8 +57,8 @@ class Parcel:
     """A packet sent from a host to an address.
 
     Attributes:
-        text: the description for the trace. It is empty for a bare acknowledgement, which is not recorded and uses no
-            bandwidth.
+        text: a description of the packet for the trace. It is empty for TCP acknowledgements without data, which are
+            not traced and use no bandwidth.
         size: the size in bytes, without headers.
         not_before: the earliest arrival time, which keeps TCP segments in order.
         datagram: whether the packet can also be duplicated, reordered or dropped by a full queue.

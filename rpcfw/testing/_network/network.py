@@ -116,11 +116,9 @@ class Network:
         self._trace.record("heal", "", f"{' '.join(some)} <-> {' '.join(others)}")
 
     def cut(self, host: str) -> list[object]:
-        """Simulate a power failure on a host, dropping its connections, listeners and ports without notifying peers.
-
-        Returns the objects that owned those connections, listeners and ports. Releasing the objects may run the host's
-        finalizers.
-        """
+        """Disconnect a host from the network without notifying its peers, as in a power failure."""
+        # Returns the objects that owned those connections, listeners and ports. Releasing the objects may run the
+        # host's finalizers.
         cut = self.host(host)
         cut.alive = False
         owners = [*self._tcp[host].power_off(), *self._udp[host].power_off()]
@@ -161,9 +159,9 @@ class Network:
         return self._resolver.getaddrinfo(host, port, **options)
 
     def getnameinfo(self, sockaddr: Sequence[Any], flags: int = 0) -> tuple[str, str]:
-        """Return the host name and port of an address.
+        """Return the host name and port of an address, like `socket.getnameinfo`.
 
-        The numeric address is returned instead of a name if it has no name or if `NI_NUMERICHOST` is set.
+        If the host is unknown or `NI_NUMERICHOST` is set, the IP address is returned in place of the name.
         """
         return self._resolver.getnameinfo(sockaddr, flags)
 

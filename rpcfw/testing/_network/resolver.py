@@ -63,9 +63,9 @@ class Resolver:
         ]
 
     def getnameinfo(self, sockaddr: Sequence[Any], flags: int = 0) -> tuple[str, str]:
-        """Return the host name and port of an address.
+        """Return the host name and port of an address, like `socket.getnameinfo`.
 
-        The numeric address is returned instead of a name if it has no name or if `NI_NUMERICHOST` is set.
+        If the host is unknown or `NI_NUMERICHOST` is set, the IP address is returned in place of the name.
         """
         address, port = str(sockaddr[0]), str(sockaddr[1])
         if flags & socket.NI_NUMERICHOST:

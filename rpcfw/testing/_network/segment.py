@@ -56,4 +56,4 @@ class Wire(Protocol):
         ...
 
     def forget(self) -> None:
-        """Remove the connection, so that further segments are answered with a reset."""
+        """Remove the connection from the TCP stack. Any further segments from the peer trigger a TCP reset."""

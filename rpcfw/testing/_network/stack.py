@@ -1,7 +1,6 @@
-"""`TcpStack`, which manages the connections and listeners of one simulated host.
+"""`TcpStack`, which manages the connections and listeners of one simulated host."""
 
-It also answers segments that belong to no connection. Higher layers read and write through a `TcpSocket`.
-"""
+# It also answers segments that belong to no connection. Higher layers read and write through a `TcpSocket`.
 
 from __future__ import annotations
 
@@ -44,7 +43,8 @@ class TcpStack:
         return socket
 
     def power_off(self) -> list[object]:
-        """Drop all TCP connections and listeners after a crash, without notifying them, and return their owners."""
+        """Drop the TCP connections and listeners of a crashed host, and return the objects that owned them."""
+        # The owners are not notified.
         sockets = list(self.sockets.values())
         owners: list[object] = [*(socket.changed for socket in sockets), *self.ports.clear()]
         for socket in sockets:
@@ -83,7 +83,7 @@ class TcpStack:
 
 
 class _SegmentPath:
-    """Sends the segments of one connection to its peer, in order unless they are lost."""
+    """Delivers the segments of a TCP connection to the peer. Segments may be lost, but are never reordered."""
 
     def __init__(self, stack: TcpStack, local: Address, remote: Address) -> None:
         self.medium = stack._medium

@@ -52,12 +52,14 @@ class TcpSocket:
     Attributes:
         local: the local address.
         remote: the remote address.
-        changed: called in the network's context when the socket opens, fails or may be readable. If `wants_room` is
-            set, it is also called when the socket becomes writable.
+        changed: a callback that runs when the socket opens, fails or may have data to read. If `wants_room` is true, it
+            also runs when the socket becomes writable.
         open: whether the handshake is complete.
         broken: the error that ended the connection, if any.
         gone: whether the connection has ended. New data is dropped, but buffered data can still be read.
     """
+
+    # `changed` runs in the network's context.
 
     def __init__(self, wire: Wire, local: Address, remote: Address, *, dials: bool) -> None:
         """Create a socket. `dials` is True for the end that initiates the connection."""
@@ -234,11 +236,9 @@ class TcpSocket:
             self._fin_received = True
 
     def _schedule_ack(self, size: int, in_order: bool) -> None:
-        """Schedule an acknowledgement.
-
-        It is sent without the usual delay if a segment arrived out of order or the peer may be waiting for window
-        space.
-        """
+        """Schedule a TCP acknowledgement for the data received so far."""
+        # It is sent without the usual delay if a segment arrived out of order or the peer may be waiting for window
+        # space.
         owed = self._unacked_bytes
         self._unacked_bytes = owed + size
         if not in_order or self._unacked_bytes >= _ACK_BYTES > owed:
@@ -349,7 +349,7 @@ class TcpSocket:
         return self._round_trips.timeout_s(self._attempts, longest_s)
 
     def _arm(self) -> None:
-        """Set the socket's timer for the next timeout, unless the timer is already set to fire no later than that."""
+        """Make sure that the socket's timer fires in time for the next timeout."""
         if self._timer is not None:
             if self._timer_at <= self._due:
                 return

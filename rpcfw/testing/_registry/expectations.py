@@ -1,4 +1,4 @@
-"""Building blocks for the registry contract tests: reading a watch, waiting, and expecting errors.
+"""Helper functions and assertions for the registry contract tests.
 
 Every wait has a timeout, and fails with an `AssertionError` that describes the actual state.
 """
@@ -154,7 +154,7 @@ async def soon_services(place: Place, registry: Registry, *expected: str) -> Non
 
 
 async def refused(place: Place, what: Awaitable[Any], *codes: Code) -> None:
-    """Assert that an awaitable raises `RpcError` with one of these codes within `place.patience_s` seconds."""
+    """Assert that an awaitable raises `RpcError` with one of the given codes before the test's timeout."""
     refusal: RpcError | None = None
     try:
         async with asyncio.timeout(place.patience_s):

@@ -39,7 +39,7 @@ async def a_dead_servers_registration_goes(place: Leases) -> None:
 
 
 async def the_next_run_of_a_dead_server_replaces_it(place: Leases) -> None:
-    """Check that a restarted server's registration replaces its old one, and remains after the old lease expires."""
+    """Check that a restarted server replaces its old registration, and stays listed when the old one would expire."""
     old, new, other = registration(weight=100), registration(weight=10), registration(7002)
     async with opened(place) as server, watching(place) as (_, watch):
         dying, witness = place.open(), place.open()

@@ -1,7 +1,6 @@
-"""Protocols for the test environments ("places") of the registry contract tests.
+"""Protocols that a test environment must implement to run the registry contract tests.
 
-An environment provides a store, a way to connect to it, and ways to inject failures. The tests are in
-`registry_contract`.
+An environment provides the registry's backend, and methods to connect to it and to simulate failures.
 """
 
 from __future__ import annotations
@@ -50,10 +49,10 @@ class Leases(Place, Protocol):
     """A test environment for registries whose entries expire when a crashed server stops renewing them."""
 
     async def crash(self, registry: Registry) -> None:
-        """Simulate a server crash, in which a registry stops renewing its leases and does not deregister.
+        """Simulate a server crash by making a registry stop renewing its leases, without deregistering.
 
-        The registry's leases must expire within `patience_s`. The test later exits the `register` blocks and closes
-        the registry. Neither step may raise an error or reach the store.
+        The leases must expire within `patience_s` seconds. The test still closes the registry afterwards, so closing it
+        and leaving its `register` blocks must succeed without contacting the backend.
         """
         ...
 

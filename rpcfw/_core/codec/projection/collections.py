@@ -36,10 +36,8 @@ def fill_array(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
 
 
 def _items_predicate(item: Projection) -> Predicate:
-    """Return a function that checks whether all items of a collection can be encoded without removing any fields.
-
-    If the declared item type is one class with no nested objects, only the class of each item is checked.
-    """
+    """Return a function that checks whether all items of a collection can be encoded without removing any fields."""
+    # If the declared item type is one class with no nested objects, only the class of each item is checked.
     predicates, only = item.predicates, item.only
 
     def all_have_class(items: Iterable[Any]) -> bool:

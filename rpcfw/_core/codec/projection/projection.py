@@ -14,19 +14,18 @@ Predicate = Callable[[Any], bool]
 
 
 class Projection:
-    """A filter that removes undeclared fields, such as those added by a subclass, before a value is sent.
+    """A filter that removes undeclared fields, such as those added by a subclass, before a value is sent."""
 
-    Attributes:
-        predicates: Maps each class that can be encoded directly to a check that the value must pass, or to None.
-        reduce: Converts any other value to built-in types that match the declaration. Raises PlacedError.
-        form: The kind of value on the wire, used for unions.
-        items: The expected item class, if the type is a list whose items have no nested objects.
-        rows: The getter and item class of a list field, if that list holds all of the class's nested objects.
-        constants: The fields with a fixed set of values, which distinguish the members of a union.
-        names: The field names of a message class.
-        is_encoded: Whether pydantic converts all values, including scalars.
-        reads_attributes: Whether the type is a model with `from_attributes`.
-    """
+    # predicates: Maps each class that can be encoded directly to a check that the value must pass, or to None.
+    # reduce: Converts any other value to built-in types that match the declaration. Raises PlacedError.
+    # form: The kind of value on the wire, used for unions.
+    # items: The expected item class, if the type is a list whose items have no nested objects.
+    # rows: A shortcut for a class whose nested objects are all in one list field. It is a tuple of a function that
+    #     reads the field and the class of the list's items.
+    # constants: The fields with a fixed set of values, which distinguish the members of a union.
+    # names: The field names of a message class.
+    # is_encoded: Whether pydantic converts all values, including scalars.
+    # reads_attributes: Whether the type is a model with `from_attributes`.
 
     __slots__ = (
         "constants",
@@ -53,7 +52,7 @@ class Projection:
 
     @property
     def only(self) -> type | None:
-        """The class that every value must have, or None if checking for a single class is not enough."""
+        """The class whose instances can be encoded without further checks, or None unless there is exactly one."""
         return (
             next((cls for cls, predicate in self.predicates.items() if predicate is None), None)
             if len(self.predicates) == 1
@@ -72,10 +71,9 @@ class Projection:
 
 
 class Everything(dict[type, Any]):
-    """A dict whose `get` method always returns None.
+    """A dict subclass whose `get` method returns None for every key."""
 
-    It is used for values annotated as `Any`, which need no type checks before they are encoded.
-    """
+    # It is used for values annotated as `Any`, which need no type checks before they are encoded.
 
     def get(self, key: type, default: Any = None) -> None:
         """Return None for every key."""
@@ -96,7 +94,7 @@ _SINGLE = tuple({cls for classes in SCALARS.values() for cls in classes})
 
 
 def holds_messages(declared: Any) -> bool:
-    """Return whether a type contains structured classes, such as dataclasses, or encoded types like `Base64Bytes`."""
+    """Return whether a type contains a dataclass or similar class, or a pydantic type like `Base64Bytes`."""
     return any(sort_of(get_origin(part) or part) for part in parts_of(declared)) or holds_encoded(declared)
 
 

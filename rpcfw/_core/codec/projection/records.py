@@ -26,10 +26,8 @@ from rpcfw._core.codec.unset import with_marks
 
 
 def fill_class(made: Projection, declared: Any, cls: Any, of: Callable[[Any], Projection]) -> None:
-    """Set up a `Projection` to send only the fields that a dataclass, pydantic model or similar class declares.
-
-    The type checks are registered before the fields are processed, because a field may refer to the class itself.
-    """
+    """Set up a `Projection` to send only the fields that a dataclass, pydantic model or similar class declares."""
+    # The type checks are registered before the fields are processed, because a field may refer to the class itself.
     sort, fields = sort_of(cls), fields_of(declared)
     written = written_fields(cls) if sort == "model" else {}
     # pydantic encodes these fields, and they must not be encoded twice
@@ -134,10 +132,8 @@ class _Record:
         return {**self._tag, **given} if self._tag else given
 
     def _reduce_model(self, value: Any) -> Any:
-        """Serialize a pydantic model, and strip undeclared fields from the objects nested in it.
-
-        If a custom pydantic serializer returns a value of a different type, that value is left unchanged.
-        """
+        """Serialize a pydantic model, and strip undeclared fields from the objects nested in it."""
+        # If a custom pydantic serializer returns a value of a different type, that value is left unchanged.
         packed = packer_of(self._cls)(value)
         if not isinstance(packed, dict):
             return packed
@@ -187,9 +183,9 @@ class _Record:
         return given
 
     def _read_foreign(self, value: Any) -> dict[str, Any] | None:
-        """Return the field values from a dict or sequence that the caller passed instead of a class instance.
+        """Read field values from a dict or sequence that was passed in place of an instance of the declared class.
 
-        Return None if the fields should be read as attributes instead.
+        Return None if the value's fields must be read with `getattr` instead.
         """
         cls, fields = self._cls, self._fields
         if isinstance(value, Mapping):

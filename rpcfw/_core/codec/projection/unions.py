@@ -46,11 +46,9 @@ def _is_single(value: Any) -> bool:
 
 
 def _member_for(value: Any, members: Sequence[Projection]) -> Projection:
-    """Choose the member of a union that best matches a dict or an object of an unexpected class.
-
-    If possible, the member is identified by its constant fields. If a dict omits fields that have defaults, the member
-    with the most keys in common is chosen.
-    """
+    """Choose the member of a union that best matches a dict or an object of an unexpected class."""
+    # If possible, the member is identified by its constant fields. If a dict omits fields that have defaults, the
+    # member with the most keys in common is chosen.
     maps = [member for member in members if member.form == "map"]
     is_map = isinstance(value, Mapping)
     for member in maps:

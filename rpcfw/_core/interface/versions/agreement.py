@@ -1,9 +1,8 @@
-"""Determines which values a client and a server can exchange if their versions of a method differ.
+"""Checks whether a client and a server can communicate when they have different versions of a method."""
 
-Neither side is known to be newer. Arguments are compared from the client to the server, and results from the server to
-the client; the opposite direction of each does not matter. Changes from an old to a new version are judged in
-`compatibility`.
-"""
+# Neither side is known to be newer. Arguments are compared from the client to the server, and results from the server
+# to the client; the opposite direction of each does not matter. Changes from an old to a new version are judged in
+# `compatibility`.
 
 from __future__ import annotations
 

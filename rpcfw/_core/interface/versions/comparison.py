@@ -64,7 +64,8 @@ class Comparison:
             old: The type in the old version.
             new: The type in the new version.
             path: The location of the declaration.
-            none_suffices: Whether messages remain usable if None is the only value that the receiver can decode.
+            none_suffices: Whether two types count as partly compatible if None is the only value that they have in
+                common.
         """
         found = _Differences()
         self._types(old, new, path, found, none_suffices=none_suffices)
@@ -243,12 +244,9 @@ def _enums(old: Schema, new: Schema, path: str, found: _Differences, always: boo
 
 
 def _tags(old: Schema, new: Schema) -> Drift | None:
-    """Compare the msgspec tags of the old and new versions of a class.
-
-    Return None if there is no difference to report.
-
-    A class that is sent as a map can still be decoded if the tag field is missing or unexpected.
-    """
+    """Compare the msgspec tags of two versions of a class, and return the difference or None."""
+    # Return None if there is no difference to report.
+    # A class that is sent as a map can still be decoded if the tag field is missing or unexpected.
     tags: list[Any] = [old.get("tag"), new.get("tag")]
     if tags[0] == tags[1]:
         return None

@@ -1,9 +1,8 @@
-"""A difference between two versions of an interface, and its effect on messages in each direction.
+"""Classes that describe a difference between two versions of an interface and its effect on compatibility."""
 
-A change can break only one direction, so each is evaluated separately. `compatibility` reports differences between
-an old and a new version; `agreement` reports them between a client and a server, of which neither is known to be newer.
-The `comparison` and `members` modules detect the differences.
-"""
+# A change can break only one direction, so each is evaluated separately. `compatibility` reports differences between an
+# old and a new version; `agreement` reports them between a client and a server, of which neither is known to be newer.
+# The `comparison` and `members` modules detect the differences.
 
 from __future__ import annotations
 
@@ -62,7 +61,10 @@ class Drift:
 
     @property
     def level(self) -> Level:
-        """The severity: "breaking" if existing messages fail, or "warning" if only new kinds of messages can fail."""
+        """The severity of the change, such as "breaking" or "warning".
+
+        A change is breaking if it makes existing messages fail. It is a warning if only new kinds of messages can fail.
+        """
         if self.forward.fit is not Fit.ALL or self.backward.fit is Fit.NONE or self.at_least == "breaking":
             return "breaking"
         return "warning" if self.backward.fit is Fit.SOME else self.at_least

@@ -20,7 +20,7 @@ SortedOut = tuple[list[tuple[Schema, Schema]], list[Schema], list[Schema]]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Owner:
-    """Describes the method whose parameters, or the class whose fields, are being compared between two versions.
+    """The method or class that is being compared between two versions of an interface.
 
     Attributes:
         path: The name of the method or class, used as a prefix for parameter and field names.

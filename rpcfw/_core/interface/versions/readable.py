@@ -21,11 +21,9 @@ _ARRAYS: Final = ("array", "set", "tuple")
 
 
 def fit_of(writer: Schema, reader: Schema, definitions: tuple[Definitions, Definitions]) -> Fit:
-    """Determine whether all, some or none of the values of the sender's type are valid for the receiver's type.
-
-    The two types must be of different kinds. The contents of containers are not compared, so a dict is treated as a
-    possible match for a class, and a list as a possible match for a tuple.
-    """
+    """Return whether the receiver's type accepts all, some or none of the values of the sender's type."""
+    # The two types must be of different kinds. The contents of containers are not compared, so a dict is treated as a
+    # possible match for a class, and a list as a possible match for a tuple.
     if reader["kind"] == "any":
         return Fit.ALL
     if writer["kind"] == "any":

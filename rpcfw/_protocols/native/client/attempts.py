@@ -16,7 +16,7 @@ class Unsent(RpcError):
     The client resends the call once.
 
     Attributes:
-        has_waited: whether the call was queued on the connection. If so, resending it does not use up its one resend.
+        has_waited: whether the call was waiting in the connection's queue. Such a call can be resent more than once.
     """
 
     has_waited = False
@@ -37,9 +37,9 @@ class Repeater(Protocol):
 def next_attempt(
     call: Call, recover: Recover | None, above: Repeater | None, began: float, error: BaseException
 ) -> Awaitable[Any] | None:
-    """Return an awaitable that resends a failed call or passes its error to the `recover` callback.
+    """Return an awaitable that handles a failed call, either by resending it or by calling `recover`.
 
-    Returns None if the error should be raised to the caller instead.
+    Return None if the error should be raised to the caller.
     """
     if not isinstance(error, RpcError):
         return None
@@ -59,7 +59,8 @@ _KEY_ON_THE_WIRE, _MEMORY_ON_THE_WIRE = KEY.encode(), MEMORY.encode()
 
 
 def has_key(metadata: bytes) -> bool:
-    """Return whether encoded request metadata contains an idempotency key or a server's idempotency cache ID."""
+    """Return whether a request's metadata contains idempotency information."""
+    # This is either an idempotency key or the ID of a server's idempotency cache.
     return _KEY_ON_THE_WIRE in metadata or _MEMORY_ON_THE_WIRE in metadata
 
 

@@ -1,9 +1,8 @@
-"""Binds a call's method to the server's method of the same name, and checks that the two are compatible.
+"""Looks up a client's methods on the server, and checks that their definitions are compatible."""
 
-Different fingerprints are not necessarily an error, because the two sides may still understand each other. In that case
-the client requests the server's schema, once per service. A method is only rejected if none of its calls can work, and
-this happens before the first call is sent.
-"""
+# Different fingerprints are not necessarily an error, because the two sides may still understand each other. In that
+# case the client requests the server's schema, once per service. A method is only rejected if none of its calls can
+# work, and this happens before the first call is sent.
 
 from __future__ import annotations
 
@@ -113,10 +112,8 @@ class Binder:
         return entry.id, DriftedCodec(codec_of(spec), agreement)
 
     def is_settled(self, spec: MethodSpec) -> bool:
-        """Return whether the result of a method's compatibility check can be cached.
-
-        The result is False if the server rejected the credentials that were sent with the schema request.
-        """
+        """Return whether the result of a method's compatibility check can be cached."""
+        # The result is False if the server rejected the credentials that were sent with the schema request.
         return spec.service not in self._refused_at
 
     def _entry(self, spec: MethodSpec, hello: Hello) -> MethodEntry:

@@ -41,9 +41,10 @@ class CallQueue:
         return 0 if self._waiting else max(0, self._left())
 
     async def turn(self, call: Call) -> bool:
-        """Wait until the connection is below its limit on concurrent calls.
+        """Wait in the queue until the connection can accept another call.
 
-        Return True if the call must now be sent immediately, or False if it should be sent on another connection.
+        Return True if the call can be sent on this connection, in which case it must be sent immediately. Return False
+        if it should use another connection.
 
         Raises:
             RpcError: RESOURCE_EXHAUSTED if the queue is full, or DEADLINE_EXCEEDED if the deadline passes first.

@@ -35,8 +35,8 @@ class Channel(Pool, RetryableHandler):
     the backoff has elapsed.
 
     Attributes:
-        last_end: why the most recently retired connection stopped accepting calls.
-        is_lost: whether the most recently retired connection was lost rather than drained.
+        last_end: the reason why a connection was last removed from the pool.
+        is_lost: whether that connection was lost, as opposed to closed gracefully.
         sole: the open connection if the pool size is 1 and that connection accepts calls, or None otherwise.
     """
 
@@ -106,7 +106,8 @@ class Channel(Pool, RetryableHandler):
         return self._call_when_connected(call, recover, error.message)
 
     async def _call_when_connected(self, call: Call, recover: Recover | None, unsent: str = "") -> Any:
-        """Make a call once a connection is available. `unsent` is the reason why an earlier attempt was not sent."""
+        """Wait for a connection, and then send the call."""
+        # `unsent` is the reason why an earlier attempt was not sent.
         began = asyncio.get_running_loop().time()
         try:
             while True:
@@ -177,11 +178,9 @@ class Channel(Pool, RetryableHandler):
         return min(ready, key=lambda other: other.pending) if connection.is_full else connection
 
     async def _spread(self, call: Call, first: ClientConnection) -> ClientConnection:
-        """Start filling the connection pool, and return the least busy open connection.
-
-        If `first` already has calls in progress, wait briefly for the new connections to open. The wait is roughly as
-        long as the previous connection took to open.
-        """
+        """Open more connections in the background, and return the least busy open connection."""
+        # If `first` already has calls in progress, wait briefly for the new connections to open. The wait is roughly as
+        # long as the previous connection took to open.
         loop = asyncio.get_running_loop()
         if self._filling is None and loop.time() >= self.retry_at and not self._closed:
             self._filling = loop.create_task(self._fill(), context=contextvars.Context())

@@ -119,7 +119,8 @@ class PendingCalls(Caller):
     def _reply_and_admit(
         self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview
     ) -> None:
-        """Handle a reply and start queued calls. This method is used instead of `_reply` while calls are queued."""
+        """Handle a reply, and then start any queued calls that can now be sent."""
+        # This method replaces `_reply` while calls are queued.
         self._reply(flags, method, stream, extra, body)
         self._queue.admit()
         if not self._queue:

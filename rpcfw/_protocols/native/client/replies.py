@@ -1,7 +1,6 @@
-"""Completes calls whose reply carries an error, metadata, a multipart body or the end of a stream.
+"""Handles replies that are more than a simple result, such as errors and replies with metadata."""
 
-`pending_calls` decodes ordinary unary results.
-"""
+# Multipart bodies and the end of a stream are handled here too. `pending_calls` decodes ordinary unary results.
 
 from __future__ import annotations
 
@@ -40,12 +39,9 @@ class ReplySource(Protocol):
 
 
 def settle(pending: Pending, flags: int, body: bytes | memoryview, connection: ReplySource) -> None:
-    """Complete a call's future from a reply, which holds a result, an error or the end of a stream.
-
-    The reply may also carry metadata.
-
-    If the metadata exceeds the connection's `max_metadata_bytes`, it is not decoded and the call fails.
-    """
+    """Set the result or exception of a call's future from the server's reply."""
+    # A reply holds a result, an error or the end of a stream, and may also carry metadata. If the metadata exceeds
+    # `max_metadata_bytes`, it is not decoded and the call fails.
     future, codec, call = pending
     session = connection.session
     if flags & UNKEPT:

@@ -1,8 +1,8 @@
-"""Sends requests on a client connection: checks a call, encodes its arguments and writes the frame.
+"""Validates, encodes and sends the requests of a client connection."""
 
-Every call goes through `ClientRequests.call`. `begin` sends small unary requests, either here or in the compiled core,
-and `call_with_checks` sends all others. `pending_calls` handles the replies, and `streams` handles stream items.
-"""
+# Every call goes through `ClientRequests.call`. `begin` sends small unary requests, either here or in the compiled
+# core, and `call_with_checks` sends all others. `pending_calls` handles the replies, and `streams` handles stream
+# items.
 
 from __future__ import annotations
 
@@ -75,19 +75,18 @@ class ClientRequests(PendingCalls):
         above: Repeater | None = None,
         counted: CountedCalls | None = None,
     ) -> Any:
-        """Make a call and return its result or an async iterator of items.
+        """Make a call and return its result, or an async iterator if the result is a stream.
 
         If the call is cancelled, the server is notified immediately.
-
-        Retries and metrics are passed in as arguments, because wrapping this coroutine in another one would be too
-        slow.
 
         Args:
             call: the call to make.
             recover: called to handle the error if the call fails with an RpcError.
-            above: resends the call if it did not run.
+            above: the object that resends the call if the server did not run it.
             counted: records the call and its outcome in the metrics.
         """
+        # Retries and metrics are passed in as arguments, because wrapping this coroutine in another one would be too
+        # slow.
         clock = self.clock if counted is None else counted.clock
         stream, began = self.next_stream, clock()
         future = self.begin(call, began)
@@ -261,7 +260,7 @@ class ClientRequests(PendingCalls):
             self._look_at = min(self.next_stream + queue.free, MAX_STREAM_ID)
 
     def _require_checks(self) -> None:
-        """Disable the fast path for the next call, so that it checks for backpressure and the concurrency limit."""
+        """Force the next call to check for backpressure and the concurrency limit before it is sent."""
         self._look_at = 0
 
     async def _bind(self, call: Call) -> Bound:

@@ -1,9 +1,8 @@
-"""Manages the streams of a client's calls. Each stream opens and closes with its call.
+"""Sends and receives the items of a client's streaming calls."""
 
-A separate task sends the outgoing items.
-
-`native.streams` implements batching and flow control. `pending_calls` tracks the calls themselves.
-"""
+# Each stream opens and closes with its call.
+# A separate task sends the outgoing items.
+# `native.streams` implements batching and flow control. `pending_calls` tracks the calls themselves.
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""The Python side of the compiled fast path for small unary requests.
+"""Python support code for the C extension's request handler, which processes small unary requests."""
 
-The C extension decodes a request, runs its handler and sends a small result. Otherwise it calls `_SlowPath`, which
-ends the call with the same `ServerExchange` and `Dispatcher` methods that `Dispatcher.run` uses.
-"""
+# The C extension decodes a request, runs its handler and sends a small result. Otherwise it calls `_SlowPath`, which
+# ends the call with the same `ServerExchange` and `Dispatcher` methods that `Dispatcher.run` uses.
 
 from __future__ import annotations
 
@@ -24,11 +23,9 @@ from rpcfw._protocols.native.wire.frames import TICKS_PER_S
 
 
 def compiled_requests(connection: ServerRequests) -> Any:
-    """Return the compiled handler for a connection's REQUEST frames, or None if the fast path cannot be used.
-
-    The fast path cannot be used on a simulated loop, which starts handlers itself, or if an observer needs the `Call`
-    object of every call.
-    """
+    """Return the C extension's request handler for a connection, or None if it cannot be used."""
+    # The fast path cannot be used on a simulated loop, which starts handlers itself, or if an observer needs the `Call`
+    # object of every call.
     loop, observers = connection._loop, connection.dispatcher.observers
     if choice.compiled is None or hasattr(loop, "start_task") or may_nest():
         return None
@@ -56,12 +53,10 @@ def compiled_requests(connection: ServerRequests) -> Any:
 
 
 class _SlowPath:
-    """The Python callbacks that the compiled extension uses for the parts of a call it cannot handle itself.
+    """The Python callbacks that the C extension invokes for work that it cannot do itself."""
 
-    Attributes:
-        is_timed: whether the core records the start time of every call. This is true if an observer needs the duration
-            even of calls that it otherwise skips.
-    """
+    # is_timed: whether the core records the start time of every call. This is true if an observer needs the duration
+    #     even of calls that it otherwise skips.
 
     __slots__ = ("_connection", "_observers", "is_timed")
 
@@ -110,13 +105,10 @@ class _SlowPath:
         error: BaseException | None,
         begun: tuple[float, int],
     ) -> None:
-        """Finish a call that the compiled extension cannot reply to, such as one that failed or has a large result.
-
-        This runs in the handler's task and context.
-
-        `body` is the encoded result, or None if encoding failed. `begun` holds the start time, if `is_timed`, and the
-        size of the arguments.
-        """
+        """Finish a call that the C extension cannot complete, for example because it failed or its result is large."""
+        # This runs in the handler's task and context.
+        # `body` is the encoded result, or None if encoding failed. `begun` holds the start time, if `is_timed`, and the
+        # size of the arguments.
         connection, exchange = self._connection, _exchange_of(call)
         context, exchange.context = exchange.context, None
         if exchange.stream not in connection._exchanges:  # the handler never suspended
@@ -142,10 +134,8 @@ class _SlowPath:
                 connection.dispatcher.finish(exchange)
 
     def _observe(self, call: Call, began: float, size: int) -> CountedCall:
-        """Return the `Observation` that records a call for metrics and logs, creating it if necessary.
-
-        This does not increment the counter of started calls, because the C extension has already done so.
-        """
+        """Return the `Observation` that reports a call to the observers, creating it if necessary."""
+        # This does not increment the counter of started calls, because the C extension has already done so.
         exchange, observers = _exchange_of(call), self._observers
         seen = exchange.observation
         if not isinstance(seen, CountedCall):

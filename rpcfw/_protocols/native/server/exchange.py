@@ -37,11 +37,9 @@ from rpcfw.errors import Code, RpcError
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MethodTable:
-    """A server's methods, indexed by the numbers sent in the handshake.
+    """A server's methods, indexed by the numbers sent in the handshake."""
 
-    Attributes:
-        compiled: the unary methods by number, for the compiled core. Other entries are None.
-    """
+    # compiled: the unary methods by number, for the compiled core. Other entries are None.
 
     entries: Sequence[ServedMethod | None]
     hello: Hello
@@ -76,7 +74,7 @@ class ServerExchange(ServerContext, eq=False):
     Attributes:
         stream: the stream ID.
         silent: whether the client expects no reply, because the call is one-way or was cancelled.
-        context: the handler's context. Only set if the compiled core runs the handler and has notified observers.
+        context: the `contextvars` context of the handler. It is only set for observed calls that the C extension runs.
     """
 
     connection: Connection

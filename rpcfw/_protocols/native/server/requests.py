@@ -1,7 +1,7 @@
-"""Converts the requests on a server connection into calls and passes them to `Dispatcher.run`.
+"""Receives the requests on a server connection, and passes them to the dispatcher as calls.
 
-Requests over a limit are rejected before any work is done. A handler counts until it exits, even if its stream was
-reset. This protects against attacks like HTTP/2 Rapid Reset.
+Requests that exceed a limit are rejected before any work is done. A cancelled call counts towards the limits until its
+handler exits, which protects against attacks like HTTP/2 Rapid Reset.
 """
 
 from __future__ import annotations
@@ -93,12 +93,10 @@ class ServerRequests:
         return self._rested_at if self._compiled is None else max(self._compiled.last, self._rested_at)
 
     def expect_late(self) -> None:
-        """Make upcoming handlers start one event loop iteration later than usual.
-
-        This is called when the connection has been silent for a while. After a network stall, a request and its
-        cancellation (a RESET frame) may arrive together. The delay lets the server process the cancellation before the
-        handler starts.
-        """
+        """Delay the start of the next handlers by one event loop iteration, so that cancellations are seen first."""
+        # This is called when the connection has been silent for a while. After a network stall, a request and its
+        # cancellation (a RESET frame) may arrive together. The delay lets the server process the cancellation before
+        # the handler starts.
         self._start_task = self._start_later
         if self._compiled is not None:
             self._compiled.paused = True
@@ -205,10 +203,8 @@ class ServerRequests:
     def _refuse(
         self, flags: int, stream: int, error: RpcError, asked: ServedMethod | str, metadata: bytes
     ) -> None:
-        """Reject a request.
-
-        `asked` is the method that the client requested, or just its name if the method does not exist.
-        """
+        """Reject a request with an error reply."""
+        # `asked` is the requested method, or only its name if the method does not exist.
         if flags & ONEWAY:
             is_known = not isinstance(asked, str)
             path = asked if isinstance(asked, str) else asked.codec.path
@@ -233,11 +229,9 @@ class ServerRequests:
         exchange.orphaned = True
 
     def _check_streams(self, flags: int) -> None:
-        """Raise RpcError if a new request would exceed the connection's limit on concurrent calls.
-
-        Up to `max_streams` extra calls are allowed if they expect no reply. The client cannot count such calls toward
-        the limit, because it does not know when their handlers finish.
-        """
+        """Raise RpcError if a new request would exceed the connection's limit on concurrent calls."""
+        # Up to `max_streams` extra calls are allowed if they expect no reply. The client cannot count such calls toward
+        # the limit, because it does not know when their handlers finish.
         most, silent = self._max_streams, self._silent
         if len(self._exchanges) - min(silent, most) >= most or (flags & ONEWAY and silent >= most):
             message = f"this connection has reached its limit of {most:,} concurrent calls"

@@ -1,8 +1,7 @@
-"""Opens the streams of a server's calls, and passes the client's items and flow control credit to them.
+"""Sends and receives the items of a server's streaming calls."""
 
-`native.streams` implements the sender and receiver. Both belong to the call's `ServerExchange` and are closed when the
-call ends.
-"""
+# `native.streams` implements the sender and receiver. Both belong to the call's `ServerExchange` and are closed when
+# the call ends.
 
 from __future__ import annotations
 

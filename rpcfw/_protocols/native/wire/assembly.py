@@ -18,8 +18,9 @@ class Assembly:
         total: the size of the message.
         body: the buffer, or None if there was no memory for it.
         filled: the number of bytes received so far.
-        held: the number of bytes counted against the budget. A lazily allocated buffer only counts its filled part.
-        unallocated: whether the message was discarded because the system, rather than the budget, ran out of memory.
+        held: the number of bytes reserved from the memory budget. For a lazily allocated buffer, this is the number of
+            bytes received.
+        unallocated: whether the message was discarded because the operating system could not allocate the buffer.
     """
 
     __slots__ = ("body", "filled", "held", "total", "unallocated")
@@ -101,9 +102,10 @@ class Assemblies:
         return assembly
 
     def place(self, stream: int, kind: int, length: int) -> tuple[memoryview, int]:
-        """Return the buffer slice for a message's next chunk, and the number of leading bytes of the chunk to skip.
+        """Return the buffer that the next chunk of a message should be read into.
 
-        Raises ProtocolError if the frame has the wrong length.
+        The result also includes the number of bytes to skip at the start of the chunk. Raises ProtocolError if the
+        chunk has the wrong length.
         """
         assembly = self.by_stream[stream]
         left = assembly.total - assembly.filled

@@ -21,10 +21,9 @@ _MAX_MEMORY_CHARS = 64
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MethodEntry:
-    """A method listed in the server's handshake.
+    """A method listed in the server's handshake."""
 
-    `places` is a fingerprint of the names of the fields that are encoded by position.
-    """
+    # `places` is a fingerprint of the names of the fields that are encoded by position.
 
     id: int
     fingerprint: str
@@ -33,11 +32,11 @@ class MethodEntry:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Hello:
-    """The handshake message, in which each side states its limits and the server lists its methods.
+    """The handshake message that a client and a server exchange when they connect."""
 
-    `services` maps each service name to its version and its methods by name, and is empty for a client. `memory` is the
-    ID of the server's idempotency cache, if it has one.
-    """
+    # Each side states its limits, and the server also lists its methods.
+    # `services` maps each service name to its version and its methods by name, and is empty for a client. `memory` is
+    # the ID of the server's idempotency cache, if it has one.
 
     settings: ConnectionLimits
     services: Mapping[str, tuple[str, Mapping[str, MethodEntry]]] = dataclasses.field(default_factory=dict)

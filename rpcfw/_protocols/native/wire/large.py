@@ -1,8 +1,7 @@
-"""Buffers for large bodies. They are allocated at their final size, so received data is not copied again.
+"""Receive buffers for large messages, allocated at their full size to avoid copying."""
 
-A body that ends with a binary value may be received in two parts: the prefix, and the value as `bytes`. If the value is
-declared as `bytes`, the caller receives it without a copy.
-"""
+# A body that ends with a binary value may be received in two parts: the prefix, and the value as `bytes`. If the value
+# is declared as `bytes`, the caller receives it without a copy.
 
 from __future__ import annotations
 
@@ -43,9 +42,10 @@ class LargeBody:
             first: the bytes received so far. They are not copied into the buffer.
             taken: whether to allocate the memory up front, which is much faster.
             may_part: whether the body may be received in parts.
-            of_arguments: whether the body holds arguments rather than a result. If a result is a map, its parts may
-                have to be joined again. Joining is too slow for a lazily allocated body, which can have any size.
+            of_arguments: whether the body contains the arguments of a call, as opposed to its result.
         """
+        # If a result is a map, its parts may have to be joined again. Joining is too slow for a lazily allocated body,
+        # which can have any size.
         self.head = b""
         self.taken = size if taken else 0
         self._store: _Store | None = None
@@ -60,10 +60,8 @@ class LargeBody:
             self.view = memoryview(_allocators()[1](size)) if taken else lazy_buffer(size)
 
     def whole(self) -> memoryview:
-        """Return a memoryview of the received data. Do not write to the buffer after calling this.
-
-        If `head` is set, the view is backed by a `bytes` object.
-        """
+        """Return a memoryview of the received data. Do not write to the buffer afterwards."""
+        # If `head` is set, the view is backed by a `bytes` object.
         if self._store is None:
             return self.view
         self.view.release()  # BytesIO returns a copy while a view exists
@@ -71,11 +69,10 @@ class LargeBody:
 
 
 class _Store(io.BytesIO):
-    """A `BytesIO` that ignores the `BufferError` raised by closing it while a `memoryview` of it still exists.
+    """A `BytesIO` that ignores the `BufferError` raised by closing it while a `memoryview` of it still exists."""
 
-    If the buffer and the view are dropped with their connection, the garbage collector may close the buffer while the
-    view still exists.
-    """
+    # If the buffer and the view are dropped with their connection, the garbage collector may close the buffer while the
+    # view still exists.
 
     __slots__ = ()
 
@@ -115,12 +112,10 @@ def _unfilled() -> _Allocators | None:
 
 
 def _keep_memory() -> None:
-    """Make the C library retain freed memory for reuse by large messages.
-
-    glibc derives its trim threshold from the largest block that was mapped and freed. Without this call, glibc shrinks
-    the heap whenever two megabytes are free at its end. The next message then causes a fault for every page, which is
-    slower than copying it. The block allocated here is never touched, so it uses no memory.
-    """
+    """Make the C library retain freed memory for reuse by large messages."""
+    # glibc derives its trim threshold from the largest block that was mapped and freed. Without this call, glibc
+    # shrinks the heap whenever two megabytes are free at its end. The next message then causes a fault for every page,
+    # which is slower than copying it. The block allocated here is never touched, so it uses no memory.
     bytearray(_KEPT_BYTES)
 
 

@@ -1,9 +1,8 @@
-"""Splits incoming bytes into frames, and reads large bodies directly into their final buffers.
+"""Splits incoming bytes into frames, and reads large bodies directly into their final buffers."""
 
-Like h11's reader, it performs no I/O: the caller reads into `target()` and reports how many bytes arrived. Each frame
-goes to the handler for its type, and every size is checked before memory is allocated. `assembly` joins chunked
-messages, and `budget` tracks memory. Exact-size buffers avoid copies, which would otherwise dominate the time.
-"""
+# Like h11's reader, it performs no I/O: the caller reads into `target()` and reports how many bytes arrived. Each frame
+# goes to the handler for its type, and every size is checked before memory is allocated. `assembly` joins chunked
+# messages, and `budget` tracks memory. Exact-size buffers avoid copies, which would otherwise dominate the time.
 
 from __future__ import annotations
 
@@ -68,8 +67,8 @@ class FrameReader(Splitter):
         max_hello_bytes: a lower size limit for the first frame, which comes from an unknown peer.
 
     Attributes:
-        parts: set this to receive a large REQUEST or REPLY in parts if it ends with a binary value. Such a frame has
-            the PARTED flag and the `bytes` of that value as its body.
+        parts: whether to read the binary value at the end of a large message into a separate buffer. If so, the frame
+            gets the PARTED flag, and its body contains only that value.
         head: the bytes before the binary value of the current PARTED frame.
         error: the peer's protocol violation, if any. Earlier frames remain valid, and nothing after it is read.
     """
@@ -249,10 +248,8 @@ class FrameReader(Splitter):
         return assembly is not None and assembly.body is not None and bool(assembly.body.head)
 
     def _reach_ahead(self, stream: int, size: int) -> None:
-        """Extend the next socket read to include the header of the following frame, which saves a system call.
-
-        The header is read into the message buffer, where it is later overwritten by the next chunk.
-        """
+        """Extend the next socket read to include the header of the following frame, which saves a system call."""
+        # The header is read into the message buffer, where it is later overwritten by the next chunk.
         assembly = self._assemblies[stream]
         if assembly.body is None:
             return
@@ -262,11 +259,9 @@ class FrameReader(Splitter):
             self._body, self._direct_end, self._ahead = assembly.body.view[start:end], end - start, True
 
     def _received_direct(self, size: int, handlers: OnFrames) -> int:
-        """Process bytes that were read for a large frame.
-
-        The bytes are normally read directly into the frame's buffer. The end of the frame and any frames after it may
-        be read into the shared read buffer instead.
-        """
+        """Process bytes that were read for a large frame."""
+        # The bytes are normally read directly into the frame's buffer. The end of the frame and any frames after it may
+        # be read into the shared read buffer instead.
         body, filled = self._body, self._body_filled
         assert body is not None
         after = b""
@@ -307,11 +302,10 @@ class FrameReader(Splitter):
         return large
 
     def _destination(self, header: _Header, first: bytes | memoryview) -> tuple[memoryview, int]:
-        """Return the buffer to read a frame's body into, and the number of bytes to skip at the start of `first`.
-
-        If the frame is part of a chunked message, the buffer is a slice of that message's buffer. Otherwise a new
-        buffer is allocated.
-        """
+        """Return the buffer that the body of a frame should be read into."""
+        # The result also includes the number of bytes to skip at the start of `first`.
+        # If the frame is part of a chunked message, the buffer is a slice of that message's buffer. Otherwise a new
+        # buffer is allocated.
         length, kind, flags, _, stream, extra = header
         if kind == CHUNK and stream not in self._assemblies:
             self._messages.begin(stream, extra, first, may_part=self.parts)

@@ -1,9 +1,8 @@
-"""Flow control for streams: credit limits how much a sender may send ahead of the consumer.
+"""Flow control for streams, which limits how far a sender can get ahead of the receiver."""
 
-An item costs its encoded size plus `ITEM_OVERHEAD`, so that neither large items nor many tiny ones can exhaust the
-receiver's memory. This follows HPACK's entry size (RFC 7541, section 4.1). A sender may send while its credit is above
-zero. One batch may overdraw it, so that an item larger than the window can still be sent.
-"""
+# An item costs its encoded size plus `ITEM_OVERHEAD`, so that neither large items nor many tiny ones can exhaust the
+# receiver's memory. This follows HPACK's entry size (RFC 7541, section 4.1). A sender may send while its credit is
+# above zero. One batch may overdraw it, so that an item larger than the window can still be sent.
 
 from __future__ import annotations
 
@@ -37,7 +36,7 @@ class SendWindow:
 
 
 class ReceiveWindow:
-    """The receiver's side of a stream's flow control. Tracks the sender's remaining credit and the credit to return."""
+    """Tracks how many bytes a stream's sender may still send, and decides when to allow more."""
 
     __slots__ = ("consumed", "credit", "size")
 

@@ -232,10 +232,8 @@ def _test_of(item: pytest.Function) -> Callable[..., Any]:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Fail a test that has the `seeds` marker but does not use the `simulation` fixture.
-
-    Tests that use none of rpcfw's fixtures are not checked.
-    """
+    """Fail a test that has the `seeds` marker but does not use the `simulation` fixture."""
+    # Tests that use none of rpcfw's fixtures are not checked.
     marked = any(mark.name == _MARK for mark in item.own_markers)
     if not marked or not isinstance(item, pytest.Function) or _runs_per_seed(item):
         return
