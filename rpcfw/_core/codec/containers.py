@@ -33,7 +33,7 @@ class ContainersError(ValueError):
 
 @remembered
 def holds_many(declared: Any) -> bool:
-    """Return whether a type is a variable-length collection of other collections, such as `list[list[int]]`."""
+    """Return whether a type, such as `list[list[int]]`, allows an unlimited number of nested lists or maps."""
     within: list[Any] = []
 
     def walk(part: Any) -> bool:

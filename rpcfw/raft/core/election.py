@@ -72,7 +72,7 @@ class Election:
     def recovering(self) -> Mapping[str, int]:
         """The voters that may have lost their data and whose votes are needed to win the election.
 
-        The result maps each of these voters to its recovery ID.
+        The result maps each of these voters to its recovery number.
         """
         return {} if self._has_majority else self._recovering
 

@@ -22,7 +22,7 @@ class Leadership:
 
     Args:
         recovering: the voters that may have lost their data and whose votes were needed to win the election, mapped to
-            their recovery IDs.
+            their recovery numbers.
 
     Attributes:
         progress: the replication progress of each member, including this node.

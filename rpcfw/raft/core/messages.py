@@ -127,7 +127,7 @@ class Heartbeat:
     recently the follower acknowledged its leadership.
 
     Attributes:
-        recovered: the ID of the follower's recovery from data loss, sent when that recovery is complete.
+        recovered: the number that identifies the follower's recovery from data loss, sent when it is complete.
     """
 
     term: int

@@ -285,7 +285,7 @@ class _Check:
                 )
 
     def _check_parts(self, key: Key, record: _KeyRecord, place: dict[Hashable, int]) -> None:
-        """Check that a read includes all of the elements that a transaction appended, in their original order."""
+        """Check that each transaction's appends are read in order, and that it does not read them in advance."""
         for number, elements in record.appends.items():
             places = [place.get(element, len(place)) for element in elements]
             if places != sorted(places):
