@@ -132,8 +132,8 @@ class BlockingClient:
             self._pid = os.getpid()
         elif self._pid != os.getpid():
             raise _misused(
-                "this client was used before a fork and belongs to the parent process; "
-                "create a new client in each process"
+                "this client was used before a fork and cannot be used in the child process; create a new client "
+                "in each process"
             )
 
     def _running_loop(self) -> asyncio.AbstractEventLoop:

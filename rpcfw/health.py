@@ -56,7 +56,9 @@ class Health:
         """
         status = self.status(service)
         if status is Status.SERVICE_UNKNOWN:
-            raise RpcError(Code.NOT_FOUND, f"there is no service {service!r}; available: {self._known()}")
+            raise RpcError(
+                Code.NOT_FOUND, f"unknown service {service!r}; available services: {self._known()}"
+            )
         return status
 
     async def watch(self, service: str = "") -> AsyncIterator[Status]:
@@ -105,7 +107,7 @@ class Health:
         if status not in (Status.SERVING, Status.NOT_SERVING):
             raise ValueError(f"status must be Status.SERVING or Status.NOT_SERVING, got {status!r}")
         if service and service not in self._statuses:
-            raise KeyError(f"there is no service {service!r} on this server; available: {self._known()}")
+            raise KeyError(f"unknown service {service!r} on this server; available services: {self._known()}")
         for name in [service] if service else [*self._statuses]:
             self._statuses[name] = Status(status)
         self._changed.notify()

@@ -69,7 +69,9 @@ async def test_asking_about_a_service_that_is_not_there_names_those_that_are(pla
 
 async def test_what_is_set_must_be_a_service_and_a_status_of_its_own() -> None:
     health = Health(["shop.Orders"])
-    with pytest.raises(KeyError, match=r"no service 'shop\.Tea' on this server; available: shop\.Orders"):
+    with pytest.raises(
+        KeyError, match=r"unknown service 'shop\.Tea' on this server; available services: shop\.Orders"
+    ):
         health.set("shop.Tea", Status.SERVING)
     with pytest.raises(ValueError, match=r"must be Status\.SERVING or Status\.NOT_SERVING"):
         health.set("shop.Orders", Status.SERVICE_UNKNOWN)

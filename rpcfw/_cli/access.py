@@ -76,7 +76,7 @@ class ServerOptions:
         named = [url for url in (place, self.endpoint, self.registry) if url]
         if len(named) > 1:
             both = " and ".join(repr(without_password(url)) for url in named)
-            raise CommandError(f"multiple servers specified ({both}); use only one of them", Exit.USAGE)
+            raise CommandError(f"multiple servers specified ({both}); specify only one", Exit.USAGE)
         specified = plain_url(named[0]) if named else _of_environment(prefers_registry=prefers_registry)
         url = specified or (DEFAULT_REGISTRY if prefers_registry else DEFAULT_ENDPOINT)
         sent = read_metadata(self.metadata, self.token_file)

@@ -80,7 +80,7 @@ def _token(file: Path | None) -> tuple[dict[str, str], list[str]]:
     token = token.strip().removeprefix(_BEARER).strip()
     if not token or len(token.split()) > 1:
         what = "contains whitespace" if token else "is empty"
-        raise CommandError(f"{where} {what}; it must contain only a token", Exit.USAGE)
+        raise CommandError(f"{where} {what}; expected a single token", Exit.USAGE)
     return {AUTHORIZATION: f"{_BEARER}{token}"}, options
 
 

@@ -119,7 +119,9 @@ class ValueReader:
         for text, item in value.items():
             key = text if keys["kind"] == "any" else self.from_text(text, keys, f"a key of {path}")
             if key in read:
-                raise ValueProblem(f"{path}: the key {text!r} duplicates the key {key!r}; remove one of them")
+                raise ValueProblem(
+                    f"{path}: duplicate key {text!r} (parsed as {key!r}); remove one of the entries"
+                )
             read[key] = self.from_json(item, schema["values"], f"{path}.{text}")
         return read
 
@@ -170,8 +172,8 @@ class ValueReader:
                 values.append(self.from_json(field["default"], field["type"], f"{path}.{name}"))
             else:
                 raise ValueProblem(
-                    f"{path}: the field {name!r} must be specified because {definition['name']} is serialized "
-                    "as an array and its schema has no usable default for that field"
+                    f"{path}: the field {name!r} must be specified; {definition['name']} is serialized as an array, "
+                    "so a field can only be omitted if the schema provides its default value"
                 )
         return values
 

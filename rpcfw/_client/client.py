@@ -288,8 +288,9 @@ def _stack(
         return chain(middleware, bottom)
     if any(isinstance(inner, Retry) for wrap in middleware for inner in getattr(wrap, "scoped", ())):
         raise ValueError(
-            "cannot wrap Retry in only_for(), because that would disable retries for all other methods; use "
-            'retry=Retry(per_method={"shop.Orders": 5}), or pass retry=None if this is intended'
+            "cannot wrap Retry in only_for(), because that would disable retries for all other methods. To "
+            'configure retries per method, use retry=Retry(per_method={"shop.Orders": 5}). To disable them for the '
+            "other methods, also pass retry=None"
         )
     with retries_in_stack() as found:
         handler = chain([*middleware, Retry(rng=rng) if retry is UNSET else retry], bottom)
@@ -298,8 +299,8 @@ def _stack(
     if retry is UNSET:
         return chain(middleware, bottom)
     raise ValueError(
-        "Retry was passed in both the retry and middleware arguments, which would multiply the number of attempts; "
-        "remove it from the middleware list"
+        "Retry was passed in both the retry and middleware arguments; remove it from the middleware list to avoid "
+        "nested retries"
     )
 
 

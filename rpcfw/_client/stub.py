@@ -218,7 +218,8 @@ def make_stub(interface: Callable[..., S], client: Caller) -> S:
     if isinstance(declared, str):
         raise InterfaceError(
             f"stub({declared!r}): expected the interface class, not its name; use "
-            f"stub({declared.rpartition('.')[2] or 'Interface'}); to call methods by name, use rpcfw.generic"
+            f"stub({declared.rpartition('.')[2] or 'Interface'}) instead, or use rpcfw.generic to call methods by "
+            "name"
         )
     if not isinstance(declared, type):
         name = type(declared).__name__
@@ -288,7 +289,7 @@ def bind_arguments(method: MethodSpec, arguments: tuple[Any, ...], named: dict[s
     for parameter in method.parameters:
         if parameter.name not in given:
             if parameter.default is REQUIRED:
-                raise TypeError(f"{method.path} is missing the argument {parameter.name!r}")
+                raise TypeError(f"{method.path} is missing the required argument {parameter.name!r}")
             given[parameter.name] = parameter.default
     return tuple(given[name] for name in names)
 

@@ -256,7 +256,7 @@ def chain(middleware: Sequence[Middleware], handler: Handler) -> Handler:
         name = getattr(wrap, "__qualname__", type(wrap).__qualname__)
         if not callable(handler):
             raise TypeError(
-                f"the middleware {name} returned {handler!r}, not a handler; is a `return` missing?"
+                f"the middleware {name} returned {handler!r}, not a handler; did you forget a `return` statement?"
             )
         if returns_nothing(handler):
             if not inspect.iscoroutinefunction(handler):
@@ -372,5 +372,6 @@ def check_timeout(timeout_s: float | None, what: str, *, may_have_passed: bool =
     has_passed = timeout_s == 0 or (-MAX_TIMEOUT_S < timeout_s < 0 and timeout_s % 1 != 0)
     if not (may_have_passed and has_passed):
         raise ValueError(
-            f"{what}: timeout_s={timeout_s!r} must be more than 0 and at most {MAX_TIMEOUT_S:.0f} seconds, or None"
+            f"{what}: timeout_s must be None or a positive number of at most {MAX_TIMEOUT_S:.0f} seconds, got "
+            f"{timeout_s!r}"
         )

@@ -26,7 +26,7 @@ def pack_metadata(metadata: Metadata) -> bytes:
     for name, value in metadata.items():
         if not isinstance(name, str) or not name or name != name.lower():
             raise RpcError(
-                Code.INVALID_ARGUMENT, f"metadata name {name!r} must be a non-empty lower-case string"
+                Code.INVALID_ARGUMENT, f"metadata key must be a non-empty lowercase string, got {name!r}"
             )
         if not isinstance(value, str | bytes):
             raise RpcError(

@@ -40,7 +40,7 @@ class Reflection:
         spec = self._specs.get(service)
         if spec is None:
             known = ", ".join(sorted(self._specs))
-            raise RpcError(Code.NOT_FOUND, f"there is no service {service!r}; available: {known}")
+            raise RpcError(Code.NOT_FOUND, f"unknown service {service!r}; available services: {known}")
         return dict(service_schema(spec))
 
     @local

@@ -64,7 +64,8 @@ async def entered(source: LifespanSource, patience_s: Callable[[], float]) -> As
         if isinstance(manager, _Once) and not hasattr(manager, "args"):
             name = _name(manager)
             raise RuntimeError(
-                f"{name}() can only be entered once; pass the function instead: `lifespan={name}`"
+                f"the context manager returned by {name}() can only be entered once; pass the function instead: "
+                f"`lifespan={name}`"
             )
         value = await manager.__aenter__()
     except Exception as error:

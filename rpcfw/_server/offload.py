@@ -240,9 +240,9 @@ async def _in_process(executors: Executors, where: _Where, data: bytes, path: st
         executors.replace(pool)
         raise RpcError(
             Code.UNAVAILABLE,
-            f"{path}: a worker process terminated unexpectedly; the next call starts a new pool. The process may have "
-            "been killed, run out of memory or called os._exit(), or the main script may be missing an "
-            "`if __name__ == '__main__':` guard",
+            f"{path}: a worker process terminated unexpectedly. It may have been killed, run out of memory or "
+            "called os._exit(). Also check that the main script has an `if __name__ == '__main__':` guard. The "
+            "next call starts a new process pool",
         ) from error
 
 

@@ -190,15 +190,15 @@ class ServiceRegistration:
         server = self._server
         if not server.endpoints:
             raise ValueError(
-                f"{server!r} is not serving yet: start the server first, for example with "
-                "`async with server, rpcfw.register(server, registry)`"
+                f"{server!r} is not serving yet; start the server before registering it, as in `async with server, "
+                "rpcfw.register(server, registry)`"
             )
         endpoints = self._endpoints or server.endpoints
         for endpoint in endpoints:
             if endpoint.host in _WILDCARDS and endpoint.scheme in NETWORK_SCHEMES:
                 raise ValueError(
-                    f"{endpoint.address} is a wildcard address that clients cannot connect to: "
-                    f"set a reachable address with advertise=, such as {endpoint.scheme}://10.0.0.5:{endpoint.port}"
+                    f"{endpoint.address} is a wildcard address that clients cannot connect to; use the advertise "
+                    f"argument to set a reachable address, such as {endpoint.scheme}://10.0.0.5:{endpoint.port}"
                 )
         started_at = wall_clock()
         return tuple(
@@ -245,13 +245,13 @@ def register(
     """
     if not isinstance(server, ListeningServer):
         raise TypeError(
-            f"{server!r} is not a server: create a server with `rpcfw.serve` first, for example "
-            "`async with rpcfw.serve(...) as server, rpcfw.register(server, registry)`"
+            f"{server!r} is not a server; pass the result of `rpcfw.serve()`, as in `async with rpcfw.serve(...) as "
+            "server, rpcfw.register(server, registry)`"
         )
     _check_types(weight, labels)
     if weight is not None and weight < 0:
         raise ValueError(
-            f"weight must be non-negative, got {weight!r}; the default is 100, and a server with weight 0 gets no calls"
+            f"weight must be non-negative, got {weight!r} (the default is 100; use 0 to receive no calls)"
         )
     given = [advertise] if isinstance(advertise, str | Endpoint) else advertise
     endpoints = [Endpoint.parse(endpoint) for endpoint in given]
@@ -273,4 +273,6 @@ def _check_types(weight: object, labels: object) -> None:
         isinstance(part, str) for pair in labels.items() for part in pair
     )
     if labels is not None and not is_text:
-        raise TypeError(f'labels={labels!r} must be a mapping of strings to strings, such as {{"zone": "a"}}')
+        raise TypeError(
+            f'labels must be a mapping of strings to strings, such as {{"zone": "a"}}, got {labels!r}'
+        )

@@ -55,7 +55,7 @@ def serve_methods(
     for implementation, spec in served:
         if spec.name in services:
             raise InterfaceError(
-                f"two implementations provide the service {spec.name!r}; rename one of the services"
+                f"the service name {spec.name!r} is used by two implementations; rename one of the services"
             )
         methods: dict[str, MethodEntry] = {}
         for method, handler in handlers_of(implementation, spec, executors).items():
@@ -96,13 +96,13 @@ def _check_idempotency_cache(middleware: Sequence[Middleware]) -> None:
         for each in getattr(wrap, "scoped", (wrap,)):  # set by `only_for`
             if each is not wrap and isinstance(each, IdempotencyCache):
                 raise ValueError(
-                    "middleware: only_for(..., IdempotencyCache()) is not supported, because clients assume that the "
-                    "cache covers the whole server; use IdempotencyCache() directly, "
-                    "which ignores calls without a key"
+                    "IdempotencyCache cannot be wrapped in only_for(), because clients assume that it covers the "
+                    "whole server; add IdempotencyCache() directly to the middleware list. It only affects calls "
+                    "that have an idempotency key"
                 )
             if remembers and callable(getattr(each, "admit", None)):
                 name = type(each).__name__
                 raise ValueError(
-                    f"middleware: IdempotencyCache must come after {name}, or it would return cached results "
-                    f"to unauthenticated callers; use [{name}(...), IdempotencyCache()]"
+                    f"IdempotencyCache must come after {name} in the middleware list, or it would return cached "
+                    f"results to unauthenticated callers; use [{name}(...), IdempotencyCache()]"
                 )

@@ -208,8 +208,8 @@ class Server:
         """
         if (listen or share_ports) and self.endpoints:
             raise ValueError(
-                f"cannot change the endpoints of {self!r} because it is already listening; "
-                "provide a server that has not been started"
+                f"cannot change the endpoints of {self!r} because it is already listening; use a server that has "
+                "not been started yet"
             )
         if observers:
             self._observe(observers)

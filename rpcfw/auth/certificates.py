@@ -34,7 +34,7 @@ class ClientCertificates:
         self._roles: dict[str, frozenset[str]] = {}
         for name, given in (roles or {}).items():
             if isinstance(given, str):
-                raise TypeError(f"roles[{name!r}]={given!r} must be a list, not a string: use [{given!r}]")
+                raise TypeError(f"roles[{name!r}] must be a list, not a string; use [{given!r}] instead")
             self._roles[name] = frozenset(given)
 
     def __call__(self, call: Call) -> Principal | None:

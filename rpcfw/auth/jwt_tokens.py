@@ -286,7 +286,7 @@ def _check_claim(claims: Mapping[str, Any], path: str, accepted: list[Any]) -> N
     if isinstance(found, str) and path in _SCOPES:
         found = found.split()
     if not any(value in accepted for value in _as_list(found)):
-        raise refused(f"the token's claim {path!r} has a value that this server does not accept")
+        raise refused(f"the token's {path!r} claim has a value that this server does not accept")
 
 
 def _expired() -> RpcError:

@@ -55,15 +55,13 @@ class VerifyingKey:
 def check_algorithms(algorithms: Sequence[str]) -> tuple[str, ...]:
     """Validate the algorithms and return them as a tuple. Raises ValueError if they are unsafe."""
     if isinstance(algorithms, str):
-        raise TypeError(
-            f'algorithms={algorithms!r} must be a list, not a string: use algorithms=["{algorithms}"]'
-        )
+        raise TypeError(f'algorithms must be a list, not a string; use algorithms=["{algorithms}"] instead')
     chosen = frozenset(algorithms)
     if not chosen or not (chosen <= ASYMMETRIC or chosen <= SYMMETRIC):
         raise ValueError(
-            f"algorithms must be either asymmetric ({', '.join(sorted(ASYMMETRIC))}) or symmetric "
-            f"({', '.join(sorted(SYMMETRIC))}), got {[*algorithms]!r}; "
-            "mixing both kinds would allow a public key to be used as a secret"
+            f"algorithms must be either all asymmetric ({', '.join(sorted(ASYMMETRIC))}) or all symmetric "
+            f"({', '.join(sorted(SYMMETRIC))}), got {[*algorithms]!r}; mixing both kinds would allow a public key "
+            "to be used as a secret"
         )
     return tuple(algorithms)
 
@@ -90,8 +88,8 @@ def read_keys(given: Key, algorithms: Sequence[str]) -> list[VerifyingKey]:
         )
     if not found:
         raise ValueError(
-            f"no usable key for {' or '.join(algorithms)}: pass a PEM public key or certificate, a JSON Web Key "
-            "Set, or for HS256 a secret of at least 32 bytes; to read keys from a file, pass a pathlib.Path"
+            f"no usable key for {' or '.join(algorithms)}; expected a PEM public key, a PEM certificate, a JSON Web "
+            "Key Set or an HS256 secret of at least 32 bytes. To read keys from a file, pass a pathlib.Path"
         )
     for problem in problems:
         logger.warning("ignoring a key that is too short: %s", problem)

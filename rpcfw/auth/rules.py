@@ -40,9 +40,7 @@ def requires(*roles: str) -> AccessRule:
     """
     for role in roles:
         if not isinstance(role, str) or not role:
-            raise InterfaceError(
-                f"requires({role!r}): a role must be a non-empty string, as in @requires('admin')"
-            )
+            raise InterfaceError(f"a role must be a non-empty string, as in @requires('admin'), got {role!r}")
     return AccessRule(roles)
 
 

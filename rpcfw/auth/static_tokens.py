@@ -50,7 +50,7 @@ class StaticTokens:
             ):  # do not show the value: it may be a token, if key and value were swapped
                 kind = type(principal).__name__
                 raise TypeError(
-                    f"tokens: expected a Principal as the value, got {kind}; for example {_EXAMPLE}"
+                    f"each value in tokens must be a Principal, got {kind}; for example, {_EXAMPLE}"
                 )
         self._known = _by_hash(tokens)
         self._file: FollowedFile[Mapping[str, Principal]] | None = None

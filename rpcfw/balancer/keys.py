@@ -53,7 +53,7 @@ def by_metadata(name: str) -> Key:
     """
     check_text(name, "name", 'by_metadata("session")')
     if not name or name != name.lower():
-        raise ValueError(f"metadata name must be a non-empty lowercase string, got {name!r}")
+        raise ValueError(f"metadata key must be a non-empty lowercase string, got {name!r}")
 
     def key(call: Call) -> bytes | None:
         value = call.metadata.get(name)

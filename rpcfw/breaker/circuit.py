@@ -44,8 +44,8 @@ class Recovery:
     def __post_init__(self) -> None:
         if not 0 < self.open_s <= self.max_open_s < math.inf:
             raise ValueError(
-                "open_s must be positive and max_open_s must be a finite number no less than open_s, "
-                f"got open_s={self.open_s!r} and max_open_s={self.max_open_s!r}"
+                "open_s and max_open_s must be finite and satisfy 0 < open_s <= max_open_s, got "
+                f"open_s={self.open_s!r} and max_open_s={self.max_open_s!r}"
             )
         if self.probes < 1:
             raise ValueError(f"probes must be at least 1, got {self.probes!r}")

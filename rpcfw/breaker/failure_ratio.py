@@ -45,7 +45,8 @@ class FailureRatio(Circuit):
             raise ValueError(f"ratio must be greater than 0 and at most 1, got {ratio!r}")
         if min_calls < 1 or (last is not None and not 1 <= min_calls <= last):
             raise ValueError(
-                f"min_calls must be at least 1 and must not exceed last, got {min_calls=} and {last=}"
+                "min_calls must be at least 1 and must not exceed the window size (`last`), got "
+                f"min_calls={min_calls!r} and last={last!r}"
             )
         self._ratio = ratio
         self._min_calls = min_calls

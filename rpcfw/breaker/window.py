@@ -60,7 +60,7 @@ class CallsWindow:
 
     def __init__(self, size: int) -> None:
         if size < 1:
-            raise ValueError(f"last (the number of calls in the window) must be at least 1, got {size!r}")
+            raise ValueError(f"the window size (`last`) must be at least 1, got {size!r}")
         self._outcomes = bytearray(size)
         self._at = 0
         self._calls = 0

@@ -79,8 +79,8 @@ class OutlierRules:
             raise ValueError(f"slow_least_s must be a non-negative number, got {self.slow_least_s!r}")
         if not 0 < self.ejection_s <= self.max_ejection_s < math.inf:
             raise ValueError(
-                "ejection_s must be positive and max_ejection_s must be a finite number no less than ejection_s, "
-                f"got ejection_s={self.ejection_s!r} and max_ejection_s={self.max_ejection_s!r}"
+                "ejection_s and max_ejection_s must be finite and satisfy 0 < ejection_s <= max_ejection_s, got "
+                f"ejection_s={self.ejection_s!r} and max_ejection_s={self.max_ejection_s!r}"
             )
         if self.success_rate_stdev is not None and not self.success_rate_stdev > 0:
             raise ValueError(

@@ -104,8 +104,8 @@ class Gradient:
             )
         if not tolerance >= 1 or not target_lag_s > 0 or not probe_s > 0:
             raise ValueError(
-                "tolerance must be at least 1, and target_lag_s and probe_s must be positive, "
-                f"got {tolerance=}, {target_lag_s=} and {probe_s=}"
+                f"expected tolerance >= 1, target_lag_s > 0 and probe_s > 0, got tolerance={tolerance!r}, "
+                f"target_lag_s={target_lag_s!r} and probe_s={probe_s!r}"
             )
         self.min_limit = min_limit
         self.max_limit = max_limit

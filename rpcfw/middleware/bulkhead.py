@@ -78,9 +78,9 @@ class Bulkhead:
             if not slots.enter(priority):
                 raise refusal(
                     call,
-                    f"too many concurrent calls to {service}: {slots.running:,} are in progress and the service "
-                    f"may use {slots.limit:,} of {self._max_running:,} slots; retry later or on another server, "
-                    "or increase the service's share in Bulkhead",
+                    f"too many concurrent calls to {service}: {slots.running:,} are in progress, and the service is "
+                    f"limited to {slots.limit:,} of {self._max_running:,} slots. Try again later, use another "
+                    "server, or increase the service's share in Bulkhead",
                 )
             try:
                 result = await handler(call)

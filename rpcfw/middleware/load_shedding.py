@@ -58,8 +58,8 @@ class LoadShedding:
             if probe and not expectation.allows_probe(began_at):
                 raise refusal(
                     call,
-                    f"only {max(0.0, remaining_s):.3g} s remain until the deadline, but the method's median "
-                    f"duration is {expected_s:.3g} s; increase the timeout or try another server",
+                    f"the deadline expires in {max(0.0, remaining_s):.3g} s, but the method's median duration is "
+                    f"{expected_s:.3g} s; increase the timeout or try another server",
                 )
             try:
                 result = await handler(call)

@@ -43,21 +43,21 @@ class Propagate:
     def __init__(self, *names: str) -> None:
         if not names:
             raise ValueError(
-                'Propagate() requires at least one metadata name, as in Propagate("user", "tenant")'
+                'Propagate() requires at least one metadata key, as in Propagate("user", "tenant")'
             )
         for name in names:
             check_text(name, "names", 'Propagate("user", "tenant")')
             if not name or name != name.lower():
                 raise ValueError(
-                    f"metadata name must be a non-empty lowercase string, got {name!r}"
+                    f"metadata key must be a non-empty lowercase string, got {name!r}"
                     + (f"; use {name.lower()!r} instead" if name else "")
                 )
             if name.startswith(":"):
                 fix = "; use PropagatePriority()" if name == ":priority" else ""
-                raise ValueError(f"metadata name {name!r} is reserved by rpcfw and cannot be propagated{fix}")
+                raise ValueError(f"metadata key {name!r} is reserved by rpcfw and cannot be propagated{fix}")
             if name == ON_BEHALF_OF:
                 raise ValueError(
-                    f"cannot propagate {name!r} because unauthenticated callers could impersonate any user; "
+                    f"cannot propagate {name!r}: forwarding it unchecked would let a caller impersonate any user; "
                     "use rpcfw.auth.OnBehalf() to forward the authenticated user"
                 )
         self._names = frozenset(names)

@@ -76,7 +76,8 @@ class _Scoped:
 def _marked(kind: type[Marker], methods: Sequence[str]) -> Callable[[MethodSpec], bool]:
     if methods:
         raise TypeError(
-            f"cannot use methods={methods!r} with the marker class {kind.__name__}; pass an interface or omit methods"
+            f"the methods argument cannot be used with a marker class ({kind.__name__}); omit it, or pass an "
+            "interface instead"
         )
     return lambda method: method.marker(kind) is not None
 

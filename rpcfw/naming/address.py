@@ -19,7 +19,7 @@ def endpoints_of(url: str) -> tuple[list[Endpoint], str, float]:
     if "@" in parts.netloc:
         raise ValueError("a registry URL cannot contain a user name; authenticate with TLS (ca, cert, key)")
     if options.get("tls", "1") not in ("0", "1"):
-        raise ValueError(f"{url!r}: tls={options['tls']!r} must be 1 or 0")
+        raise ValueError(f"{url!r}: the tls option must be 0 or 1, got {options['tls']!r}")
     labels = {name: options[name] for name in _TLS if name in options}
     is_tls = options.get("tls", "1" if labels else "0") == "1"
     if labels and not is_tls:

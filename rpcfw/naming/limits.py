@@ -57,7 +57,7 @@ def check_words(what: str, words: Iterable[str], most: int) -> None:
         if not 0 < len(word) <= most or not word.isprintable():
             raise RpcError(
                 Code.INVALID_ARGUMENT,
-                f"{what} {word[:60]!r} must be printable text of 1 to {most} characters",
+                f"{what} must consist of 1 to {most} printable characters, got {word[:60]!r}",
             )
 
 

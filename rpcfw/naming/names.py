@@ -95,7 +95,8 @@ class Binding:
         if not isinstance(self._target, Server):
             if self._spec is None:
                 raise ValueError(
-                    f"an interface is required to bind {self._target}; for example, `bind(url, endpoint, Orders)`"
+                    f"an interface is required to bind {self._target}; pass it as the third argument, as in "
+                    "`bind(url, endpoint, Orders)`"
                 )
             return Registration(self._spec.name, Endpoint.parse(self._target), self._spec.version)
         server = self._target
@@ -226,7 +227,9 @@ async def lookup(
 def _open_registry(url: str, transports: Mapping[str, Transport] | None = None) -> tuple[NamingRegistry, str]:
     endpoints, name, timeout_s = endpoints_of(url)
     if not name:
-        raise ValueError(f"{url!r} has no name in its path; expected a URL like rpcfw://10.0.0.5:7400/orders")
+        raise ValueError(
+            f"{url!r} has no name in its path; expected a URL such as rpcfw://10.0.0.5:7400/orders"
+        )
     try:
         check_words("name", [name], MAX_NAME)
     except RpcError as error:

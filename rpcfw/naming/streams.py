@@ -113,8 +113,8 @@ class Streams:
         if self._open.total() >= bounds.max_streams or self._open[client] >= share:
             raise RpcError(
                 Code.RESOURCE_EXHAUSTED,
-                f"too many open watches and sessions: {client} has {self._open[client]:,} (limit {share:,}), "
-                f"and the registry has {self._open.total():,} in total (limit {bounds.max_streams:,})",
+                f"too many open watches and sessions: {self._open[client]:,} from {client} (limit {share:,}) and "
+                f"{self._open.total():,} from all clients (limit {bounds.max_streams:,})",
                 executed=False,
             )
         self._open[client] += 1

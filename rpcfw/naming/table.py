@@ -180,7 +180,8 @@ class LeaseTable:
             self._leases[lease_id] = lease
             raise RpcError(
                 Code.ABORTED,
-                f"stale request: sequence number {number} is lower than the lease's current number {lease.number}",
+                f"stale request: sequence number {number} is lower than the lease's current sequence number "
+                f"{lease.number}",
             )
         self._leases[lease_id] = lease
         lease.number, lease.ends_at = number, now + self._lease_s

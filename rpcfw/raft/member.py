@@ -294,7 +294,7 @@ def _validate_voters(address: str, voters: Iterable[str]) -> tuple[str, ...]:
         rpcfw.Endpoint.parse(each)
     if found and address not in found:
         raise ValueError(
-            f"voters must include this member's address {address}, got {list(found)}; "
-            "omit voters to join a running cluster"
+            f"voters must include this member's address {address}, got {list(found)}; to join a running cluster, "
+            "omit the voters argument"
         )
     return found

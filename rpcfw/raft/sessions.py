@@ -113,7 +113,7 @@ class Sessions:
             raise _forgotten(f"client {client} is unknown or its session has expired")
         self._clients[client] = known
         if number <= known.forgotten:
-            raise _forgotten(f"the outcome of command {number} of client {client} has expired")
+            raise _forgotten(f"the result of command {number} from client {client} is no longer stored")
         if number in known.outcomes:
             return self._outcome(known.outcomes[number])
         return self._run(known, number, command[1 + _PLACE.size :])

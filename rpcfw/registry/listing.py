@@ -79,13 +79,15 @@ def _table(service: str, table: Mapping[str, Any]) -> tuple[str, object]:
         )
     version = table.get("version", "")
     if not isinstance(version, str):
-        raise ListingError(service, f'version {version!r} must be a string, such as "1.0"', "version")
+        raise ListingError(service, f'version must be a string such as "1.0", got {version!r}', "version")
     return version, table.get("endpoints", ())
 
 
 def _endpoints(service: str, urls: object) -> tuple[Endpoint, ...]:
     if isinstance(urls, str | bytes) or not isinstance(urls, Iterable):
-        raise ListingError(service, f'{urls!r} must be a list of URLs, such as ["tcp://10.0.0.1:7000"]', urls)
+        raise ListingError(
+            service, f'expected a list of URLs such as ["tcp://10.0.0.1:7000"], got {urls!r}', urls
+        )
     endpoints: dict[str, Endpoint] = {}
     for url in urls:
         try:

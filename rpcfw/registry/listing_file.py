@@ -60,8 +60,8 @@ def _services(path: str, text: str, content: Any) -> dict[str, Any]:
     written = members.get("format", 0)
     if not isinstance(written, int) or written > FORMAT:
         raise ListingFileError(
-            f"{path}, line {_line(text, 'format')}: the file was written by a newer rpcfw "
-            f"(format version {written!r}, but the latest supported version is {FORMAT}); upgrade rpcfw"
+            f"{path}, line {_line(text, 'format')}: the file was written by a newer version of rpcfw (format "
+            f"version {written!r}, but the latest supported version is {FORMAT}); upgrade rpcfw"
         )
     services = members.get("services")
     if not isinstance(services, dict):

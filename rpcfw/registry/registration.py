@@ -97,8 +97,8 @@ class Registration:
             raise ValueError(f"invalid registration: {error}") from None
         if wire.format > FORMAT:
             raise ValueError(
-                f"the registration was written by a newer rpcfw (format version {wire.format}, "
-                f"but the latest supported version is {FORMAT}); upgrade rpcfw"
+                f"the registration was written by a newer version of rpcfw (format version {wire.format}, but the "
+                f"latest supported version is {FORMAT}); upgrade rpcfw"
             )
         if not wire.service:
             raise ValueError("invalid registration: the service name is missing")

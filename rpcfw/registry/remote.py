@@ -93,9 +93,7 @@ class EntryReader:
         try:
             registration = from_network(value)
             if registration.service != service or registration.key != key:
-                raise ValueError(
-                    f"the key does not match the stored registration, which is for {registration.key}"
-                )
+                raise ValueError(f"the registration for {registration.key} is stored under the wrong key")
         except ValueError as error:
             self._log_once(key, str(error))
             return None
@@ -166,7 +164,6 @@ def seconds(url: str, name: str, text: str) -> float:
         value = 0.0
     if not 0 < value <= 86_400:
         raise ValueError(
-            f"{without_password(url)!r}: {name}={text!r} must be a number of seconds, "
-            "greater than 0 and at most 86400"
+            f"{without_password(url)!r}: {name} must be a positive number of at most 86400 seconds, got {text!r}"
         )
     return value

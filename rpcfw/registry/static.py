@@ -95,7 +95,7 @@ def named(listing: Listing) -> frozenset[str]:
     if not listing.names_all:
         raise RpcError(
             Code.UNIMPLEMENTED,
-            "cannot list services because the registry has endpoints that are not assigned to a named service; "
-            "query a server directly",
+            "cannot list services because some endpoints in the registry have no service name; query a server "
+            "directly",
         )
     return listing.services()

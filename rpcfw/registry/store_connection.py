@@ -115,4 +115,4 @@ def _reason(error: OSError) -> str:
 
 def _no_password() -> str:
     # Without this, OpenSSL would prompt for the password at the terminal.
-    raise OSError("the key is encrypted")
+    raise OSError("the private key is encrypted")

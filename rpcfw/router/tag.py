@@ -31,7 +31,7 @@ class ByTag:
         check_text(metadata, "metadata", 'ByTag("tag")')
         check_text(label, "label", '"tag"')
         if not metadata or metadata != metadata.lower():
-            raise ValueError(f"metadata name must be a non-empty lowercase string, got {metadata!r}")
+            raise ValueError(f"metadata key must be a non-empty lowercase string, got {metadata!r}")
         self._metadata = metadata
         self._label = label
         self._fallback = fallback

@@ -41,9 +41,11 @@ class ByVersion:
         if metadata is not None:
             check_text(metadata, "metadata", '"x-version"')
         if metadata is not None and (not metadata or metadata != metadata.lower()):
-            raise ValueError(f"metadata name must be a non-empty lowercase string, got {metadata!r}")
+            raise ValueError(f"metadata key must be a non-empty lowercase string, got {metadata!r}")
         if not version and metadata is None:
-            raise ValueError('ByVersion() requires a version or a metadata name, as in ByVersion("2")')
+            raise ValueError(
+                'ByVersion() requires either the version or the metadata argument, for example ByVersion("2")'
+            )
         self._version = version
         self._metadata = metadata
         self._by_version = Derived(_by_prefix)

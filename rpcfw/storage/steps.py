@@ -151,7 +151,7 @@ class SteppedStorage:
 def _checked(name: str) -> str:
     if not _NAME.fullmatch(name):
         raise ValueError(
-            f"{name!r} is not a valid file name; use at most 200 letters, digits, dots, underscores "
-            "or hyphens, and do not start with a dot"
+            f"{name!r} is not a valid file name; it must consist of 1 to 200 letters, digits, dots, underscores or "
+            "hyphens, and must not start with a dot"
         )
     return name

@@ -342,7 +342,8 @@ class Host:
     def _check_outside(self, life: Life, what: str) -> None:
         if current_host() is life:
             raise RuntimeError(
-                f"{self.name} cannot {what} itself: call {what}() from outside the host, such as from the scenario"
+                f"{self.name} cannot {what} itself; call {what}() from outside the host, for example in the "
+                "scenario function"
             )
 
 

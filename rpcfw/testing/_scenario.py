@@ -174,6 +174,6 @@ def _import(where: str) -> ModuleType:
     found = Path(module.__file__ or "").resolve()
     if path is not None and found not in (path, path / "__init__.py"):
         raise ScenarioError(
-            f"{where} cannot be imported: the name {name} conflicts with {found}; rename the file"
+            f"{where} cannot be imported: the module name {name} is already used by {found}; rename the file"
         )
     return module

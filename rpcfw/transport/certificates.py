@@ -88,11 +88,11 @@ class TlsConfig:
         ):
             object.__setattr__(self, name, value)
         if self.key is not None and self.certificate is None:
-            raise ValueError(f"key={str(self.key)!r} requires a certificate: set cert= as well")
+            raise ValueError(f"key={str(self.key)!r} requires a certificate; set the cert option as well")
         if self.require_client_certificate and self.ca is None:
             # With the system's roots, anybody with a public web certificate would be accepted.
             raise ValueError(
-                "verify_client requires ca=, the root certificate that signs the client certificates"
+                "verify_client requires a CA certificate to verify clients against; set the ca option"
             )
 
     @classmethod
@@ -105,10 +105,10 @@ class TlsConfig:
         labels = endpoint.labels
         for name in labels:
             if meant := _intended_option(name):
-                raise ValueError(f"{endpoint.address}: {name}= is not a TLS option; did you mean {meant}=?")
+                raise ValueError(f"{endpoint.address}: {name!r} is not a TLS option; did you mean {meant!r}?")
         verify_client = labels.get("verify_client", "0")
         if verify_client not in _SWITCH:
-            raise ValueError(f"{endpoint.address}: verify_client={verify_client!r} must be 1 or 0")
+            raise ValueError(f"{endpoint.address}: verify_client must be 0 or 1, got {verify_client!r}")
         try:
             return cls(
                 certificate=_path(labels.get("cert")),
@@ -156,7 +156,9 @@ class FollowingContext(ssl.SSLContext):
             ValueError: If a server has no certificate.
         """
         if side == "server" and config.certificate is None:
-            raise ValueError("a TLS server requires a certificate: set cert= and key= to PEM files")
+            raise ValueError(
+                "a TLS server requires a certificate; set the cert and key options to the paths of PEM files"
+            )
         self._config = config
         self._side = side
         self._files = [path for path in (config.certificate, config.key, config.ca) if path is not None]
@@ -312,5 +314,5 @@ def _must_be_readable(*paths: Path) -> None:
 def _no_password() -> str:
     # Without this, OpenSSL would prompt at the terminal and block the loop.
     raise OSError(
-        errno.EINVAL, "the private key is encrypted: use an unencrypted key file that only this user can read"
+        errno.EINVAL, "the private key is encrypted; use an unencrypted key file and restrict its permissions"
     )

@@ -161,7 +161,9 @@ class MemoryLink(asyncio.Transport):
         if low is None:
             low = high // 4
         if not high >= low >= 0:
-            raise ValueError(f"high ({high}) must be >= low ({low}), and low must be >= 0")
+            raise ValueError(
+                f"write buffer limits must satisfy high >= low >= 0, got high={high} and low={low}"
+            )
         self._high, self._low = high, low
         if self._peer._inbox_bytes > high:
             self._pause_writing()

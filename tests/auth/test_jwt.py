@@ -144,7 +144,7 @@ async def test_a_secret_checks_tokens_but_never_beside_public_keys():
 
 @pytest.mark.parametrize("algorithms", [["none"], [], ["ES256", "none"]])
 def test_an_algorithm_that_checks_nothing_cannot_be_chosen(algorithms: list[str]):
-    with pytest.raises(ValueError, match=r"must be either asymmetric .* or symmetric"):
+    with pytest.raises(ValueError, match=r"must be either all asymmetric .* or all symmetric"):
         JwtTokens(pem(OURS), algorithms=algorithms, **RULES)
 
 

@@ -156,7 +156,7 @@ async def test_a_login_for_some_methods_is_none_for_the_others():
 @pytest.mark.parametrize("owner", ["deployer", {"name": "deployer", "roles": []}])
 def test_tokens_without_a_principal_are_refused_where_they_are_given(owner: Any):
     with pytest.raises(
-        TypeError, match=f"expected a Principal as the value, got {type(owner).__name__}"
+        TypeError, match=f"each value in tokens must be a Principal, got {type(owner).__name__}"
     ) as caught:
         StaticTokens({ADA: owner})
     assert ADA not in str(caught.value)

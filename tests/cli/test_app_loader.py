@@ -237,7 +237,7 @@ async def test_a_server_that_names_no_port_has_the_usual_one_where_its_module_is
         ("two.py", "two has 2 servers, one and other; specify one of them, such as two:one"),
         ("broken.py", "broken.py:2: ZeroDivisionError: division by zero"),
         ("needs.py", "needs.py:1: ModuleNotFoundError: No module named 'not_installed_at_all'"),
-        ("json.py", "the module name json conflicts with"),
+        ("json.py", "the module name json is already used by"),
     ],
 )
 async def test_what_cannot_be_served_is_told_with_the_fix(tmp_path: Path, target: str, said: str) -> None:

@@ -341,7 +341,11 @@ def test_the_report_for_people_is_aligned(bench: Bench) -> None:
             "too many arguments in '[1, 2, 3]': expected at most 2, got 3; method signature: add(first",
         ),
         (["shop.Counter.add", "[1"], 2, "invalid JSON '[1'"),
-        (["shop.Counter.add", "[1]", "--args", "{}"], 2, "cannot pass arguments both in --args and as '[1]'"),
+        (
+            ["shop.Counter.add", "[1]", "--args", "{}"],
+            2,
+            "cannot combine --args with the JSON arguments '[1]'",
+        ),
         (["shop.Counter.add", '["x"]'], 4, "INVALID_ARGUMENT: shop.Counter/add: first: expected `int`"),
         (["shop.Counter.add", '["x"]', "--processes", "2"], 4, "INVALID_ARGUMENT: shop.Counter/add: first"),
         (
@@ -354,7 +358,7 @@ def test_the_report_for_people_is_aligned(bench: Bench) -> None:
             2,
             "'counter:Sale' is not a class decorated",
         ),
-        (["shop.Counter.add", "[1]", "--interface", "Counter"], 2, "use module:Class"),
+        (["shop.Counter.add", "[1]", "--interface", "Counter"], 2, "expected MODULE:CLASS"),
         (
             ["rpcfw.Health.check", "--interface", "counter:Counter"],
             2,

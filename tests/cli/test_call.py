@@ -263,8 +263,11 @@ def test_an_undeclared_error_exits_with_1_and_shows_no_traceback_of_ours(at_shop
         (["shop.Orders.get", '{"order": 7}'], "unknown parameter 'order'"),
         (["shop.Orders.get", "[7"], "invalid JSON '[7'"),
         (["shop.Orders.get", "[7]", "color=red"], "'[7]': expected key=value"),
-        (["shop.Orders.get", "[7]", "--args", "{}"], "cannot pass arguments both in --args and as '[7]'"),
-        (["shop.Orders.place", 'item={"sku": "x", "sku": "y"}'], "'sku' appears twice; keep one of them"),
+        (["shop.Orders.get", "[7]", "--args", "{}"], "cannot combine --args with the JSON arguments '[7]'"),
+        (
+            ["shop.Orders.place", 'item={"sku": "x", "sku": "y"}'],
+            "the key 'sku' appears twice; remove the duplicate",
+        ),
         (["shop.Orders.place", "item={“sku”: 1}"], 'replace the typographic quote “ with "'),
         (["shop.Orders.get", "--args", '{"order_id": 1, "order_id": 2}'], "'order_id' appears twice"),
         (

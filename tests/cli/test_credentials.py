@@ -87,7 +87,7 @@ def test_a_command_line_to_copy_has_the_file_of_the_token_and_no_secret(
     [
         (["-m", "authorization: Bearer sesame"], "invalid --metadata 'authoriz...': expected key=value"),
         (["-m", "authorization=@nowhere"], "--metadata authorization=@nowhere: no such file"),
-        (["--token-file", "empty"], "--token-file empty is empty; it must contain only a token"),
+        (["--token-file", "empty"], "--token-file empty is empty; expected a single token"),
         (["--token-file", "two"], "--token-file two contains whitespace"),
     ],
 )

@@ -115,7 +115,7 @@ async def test_wrong_arguments_and_the_wrong_kind_of_call_are_mistakes_of_the_pr
     stub = await generic_stub(client, "shop.Stock")
     with pytest.raises(TypeError, match="no parameter 'itm'"):
         stub.call("take", itm={})
-    with pytest.raises(TypeError, match="is missing the argument 'item'"):
+    with pytest.raises(TypeError, match="is missing the required argument 'item'"):
         stub.call("take")
     with pytest.raises(TypeError, match=r"use `\.stream\('watch'"):
         stub.call("watch", count=1)

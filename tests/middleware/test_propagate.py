@@ -100,7 +100,7 @@ async def test_metadata_that_cannot_be_read_is_not_handed_on() -> None:
 @pytest.mark.parametrize(
     ("names", "words"),
     [
-        ((), "requires at least one metadata name"),
+        ((), "requires at least one metadata key"),
         (("User",), "lowercase string, got 'User'; use 'user' instead"),
         ((":key",), "':key' is reserved by rpcfw"),
         ((":priority",), "use PropagatePriority"),

@@ -110,7 +110,8 @@ def test_retries_in_two_places_are_refused(middleware: list[rpcfw.Middleware]) -
 
 def test_retries_for_some_calls_only_do_not_cost_the_others_theirs() -> None:
     with pytest.raises(
-        ValueError, match=r'use retry=Retry\(per_method={"shop.Orders": 5}\), or pass retry=None'
+        ValueError,
+        match=r'use retry=Retry\(per_method={"shop.Orders": 5}\)\. To disable .* also pass retry=None',
     ):
         rpcfw.connect("mem://x", middleware=[only_for(Hello, Retry(5))])
 

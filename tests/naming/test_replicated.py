@@ -326,7 +326,7 @@ def test_what_a_newer_version_has_written_stops_a_member_and_is_not_passed_over(
     machine = RegistryMachine()
     for command in (encode(Lead(0.0, 5.0, RegistryLimits(), FORMAT + 1)), b"\x81\xa4type\xa5merge"):
         for _ in range(2):
-            with pytest.raises(ValueError, match=r"newer rpcfw|this version of rpcfw cannot read"):
+            with pytest.raises(ValueError, match=r"newer version of rpcfw|this version of rpcfw cannot read"):
                 machine.apply(command)
         with pytest.raises(ValueError, match="rpcfw"):
             machine.save()

@@ -171,11 +171,23 @@ async def test_what_is_not_known_any_more_is_not_remembered(virtual_clock: Virtu
     [
         (("a", 1, ["{}"], []), Code.INVALID_ARGUMENT, "invalid registration"),
         (("a", 1, ["x" * 5000], []), Code.INVALID_ARGUMENT, "5,000 bytes, which exceeds the limit of 4,096"),
-        (("", 1, [], []), Code.INVALID_ARGUMENT, "lease '' must be printable text of 1 to 64"),
-        (("x" * 65, 1, [], []), Code.INVALID_ARGUMENT, "must be printable text"),
-        (("a", 1, [], [Claim("a\nb", 1, text())]), Code.INVALID_ARGUMENT, r"name 'a\\nb' must be printable"),
+        (
+            ("", 1, [], []),
+            Code.INVALID_ARGUMENT,
+            "lease must consist of 1 to 64 printable characters, got ''",
+        ),
+        (("x" * 65, 1, [], []), Code.INVALID_ARGUMENT, "printable characters"),
+        (
+            ("a", 1, [], [Claim("a\nb", 1, text())]),
+            Code.INVALID_ARGUMENT,
+            r"name must .* printable characters, got 'a\\nb'",
+        ),
         (("a", 1, [], [Claim("a", 1, "{}")]), Code.INVALID_ARGUMENT, "invalid registration"),
-        (("a", 1, [text(service="x" * 201)], []), Code.INVALID_ARGUMENT, "service 'x+' must be printable"),
+        (
+            ("a", 1, [text(service="x" * 201)], []),
+            Code.INVALID_ARGUMENT,
+            "service must .* printable characters, got 'x+'",
+        ),
         (
             ("a", 1, [text()] * (MAX_AT_ONCE + 1), []),
             Code.RESOURCE_EXHAUSTED,

@@ -82,7 +82,9 @@ def test_what_has_been_forgotten_is_refused_rather_than_run_again():
     sessions.apply(Sessions.once(quiet, 1, b"1"))
     for number in range(1, 200):
         sessions.apply(Sessions.once(busy, number, b"0"))
-    with pytest.raises(rpcfw.RpcError, match="outcome of command 99 of client 2 has expired") as caught:
+    with pytest.raises(
+        rpcfw.RpcError, match="result of command 99 from client 2 is no longer stored"
+    ) as caught:
         sessions.apply(Sessions.once(busy, 99, b"0"))
     assert caught.value.details == {"outcome": "unknown"}
     assert sessions.apply(Sessions.once(quiet, 1, b"1")) == 99

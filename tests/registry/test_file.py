@@ -167,13 +167,17 @@ async def test_a_link_that_is_turned_to_another_file_is_followed(
             '[services]\n* = ["tcp://x:1"]\n',
             'line 2: Invalid statement; quote the name: "*" = ["tcp://x:1"]',
         ),
-        ("s.json", '{"services": {\n"a": [],\n"a": []}}', "line 3: 'a' appears twice; keep one of them"),
+        (
+            "s.json",
+            '{"services": {\n"a": [],\n"a": []}}',
+            "line 3: the key 'a' appears twice; remove the duplicate",
+        ),
         ("s.toml", '[services]\n"a" = []\n"a " = []\n', "a: this service is listed twice"),
         ("s.toml", "[Services]\n", "line 1: 'Services' is not a valid key; expected 'services'"),
         (
             "s.toml",
             "format = 2\n[services]\n",
-            "line 1: the file was written by a newer rpcfw (format version 2",
+            "line 1: the file was written by a newer version of rpcfw (format version 2",
         ),
         (
             "s.toml",

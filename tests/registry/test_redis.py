@@ -242,7 +242,7 @@ async def test_a_password_is_never_told(place: ServerPlace, redis: Redis) -> Non
     [
         ("redis://127.0.0.1/0?ttl=3", "unknown option ttl"),
         ("redis://127.0.0.1/shop", "the path must be a database number"),
-        ("redis://127.0.0.1/0?lease_s=-1", "lease_s='-1' must be a number of seconds"),
+        ("redis://127.0.0.1/0?lease_s=-1", "lease_s must be a positive number .* seconds, got '-1'"),
         ("redis://127.0.0.1/0?ca=ca.pem", "ca requires TLS"),
     ],
 )

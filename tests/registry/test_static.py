@@ -57,9 +57,7 @@ async def test_a_list_of_urls_offers_every_service_with_weights_and_labels() -> 
             "tcp://10.0.0.1:7000?weight=3&zone=a",
             "unix:///run/shop.sock",
         ]
-    with pytest.raises(
-        RpcError, match=r"cannot list services because .* not assigned to a named service"
-    ) as caught:
+    with pytest.raises(RpcError, match=r"cannot list services because .* have no service name") as caught:
         await registry.services()
     assert caught.value.code is Code.UNIMPLEMENTED
     await registry.close()

@@ -350,7 +350,7 @@ async def test_an_interface_that_this_host_has_not_is_a_problem() -> None:
     [
         ("zeroconf://eth0", "interface must be 'all' or a local IP address"),
         ("zeroconf://0.0.0.0", "use zeroconf://all"),
-        ("zeroconf://127.0.0.1:5353", "a port, path or user name is not allowed"),
+        ("zeroconf://127.0.0.1:5353", "must not contain a port, a path or a user name"),
         ("zeroconf://?ttl_s=600", "must be between 1 and 120 seconds"),
         ("zeroconf://?group=" + "x" * 64, "must be at most 63 bytes long"),
         ("zeroconf://?lease_s=3", "unknown option lease_s"),

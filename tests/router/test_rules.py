@@ -85,7 +85,7 @@ def test_a_call_may_ask_for_another_version_where_that_is_allowed() -> None:
 
 
 def test_a_version_that_admits_all_is_told() -> None:
-    with pytest.raises(ValueError, match="requires a version"):
+    with pytest.raises(ValueError, match="requires either the version or the metadata argument"):
         ByVersion()
 
 

@@ -75,15 +75,15 @@ def with_a_new_kind() -> Schema:
 @pytest.mark.parametrize(
     ("document", "unknown"),
     [
-        ({"format": 2, "services": []}, "it uses format 2, but the latest supported format is 1"),
-        ({"format": "next", "services": []}, "it uses format 'next'"),
+        ({"format": 2, "services": []}, "format version 2, but the latest supported version is 1"),
+        ({"format": "next", "services": []}, "format version 'next'"),
         (with_a_new_call(), "shop.Orders.get has the unsupported call kind 'broadcast'"),
         (with_a_new_kind(), "shop.Orders.get uses the unsupported type 'matrix'"),
     ],
 )
 def test_a_schema_file_of_a_newer_version_is_refused_as_such(document: Schema, unknown: str) -> None:
     with pytest.raises(
-        SchemaFileError, match=r"^the file was written by a newer rpcfw: .*; update rpcfw$"
+        SchemaFileError, match=r"^the file was written by a newer version of rpcfw \(.*\); upgrade rpcfw$"
     ) as caught:
         read_schemas(written(document))
     assert unknown in str(caught.value)
@@ -116,7 +116,7 @@ def test_a_history_of_a_newer_version_is_refused_as_such(tmp_path: Path) -> None
     path = tmp_path / "history.jsonl"
     path.write_text((FORMAT_0 / "history.jsonl").read_text() + '{"format": 2, "who": "c1"}\n')
     with pytest.raises(
-        HistoryError, match="line 8: this history was written by a newer rpcfw: its format is 2"
+        HistoryError, match="line 8: this history was written by a newer version of rpcfw .format version 2"
     ):
         History.load(path)
 
@@ -132,7 +132,7 @@ def test_a_registration_without_a_format_is_read_and_one_with_it_says_the_same()
 
 
 def test_a_registration_of_a_newer_version_is_refused_as_such() -> None:
-    with pytest.raises(ValueError, match=r"written by a newer rpcfw \(format version 2,"):
+    with pytest.raises(ValueError, match=r"written by a newer version of rpcfw \(format version 2,"):
         Registration.from_json(written({"service": "shop.Orders", "endpoint": "tcp://x:1", "format": 2}))
 
 
@@ -141,7 +141,8 @@ def test_what_a_server_announces_on_the_network_has_not_changed() -> None:
     assert txt_of(SERVER, "lab") == txt
     assert registration_of(txt, ipaddress.ip_address("10.0.0.1"), 7000, "lab") == SERVER
     with pytest.raises(
-        ValueError, match=r"TXT record version '2' \(expected '1'\); the record was written by a newer rpcfw"
+        ValueError,
+        match=r"TXT record version '2' \(expected '1'\); the record was written by a newer version of rpcfw",
     ):
         registration_of(
             txt.replace(b"txtvers=1", b"txtvers=2"), ipaddress.ip_address("10.0.0.1"), 7000, "lab"

@@ -263,7 +263,7 @@ def test_an_object_that_outlives_its_host_can_neither_write_nor_send(how: str) -
         loop = asyncio.get_running_loop()
         link, _ = await loop.create_datagram_endpoint(Listener, remote_addr=("test", 7000))
         for disk, old_link in kept:
-            with pytest.raises(OSError, match="is stale because its host has crashed or stopped"):
+            with pytest.raises(OSError, match="is no longer valid because its host has crashed or stopped"):
                 disk.open("ghost")
             old_link.sendto(b"ghost")
         kept.append((host.disk, link))

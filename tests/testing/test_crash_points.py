@@ -163,5 +163,5 @@ def test_a_seed_lets_some_crashes_wait_for_points() -> None:
 
 
 def test_only_a_crash_waits_for_a_point() -> None:
-    with pytest.raises(ValueError, match="only crash faults accept a point"):
+    with pytest.raises(ValueError, match="point can only be set for crash faults"):
         Schedule.parse("1 s  pause  n1  for 2 s  at after vote")

@@ -423,7 +423,10 @@ def test_of_very_many_anomalies_a_person_is_shown_the_first() -> None:
             Operation("a", "txn", None, [["w", "x", 1]], [["w", "x", 1]], "ok", 0, 1),
             "['w', 'x', 1] is not a valid step",
         ),
-        (Operation("a", "txn", None, [["r", "x", None]], None, "ok", 0, 1), "its 1 steps with the reads"),
+        (
+            Operation("a", "txn", None, [["r", "x", None]], None, "ok", 0, 1),
+            "its 1 steps, including the values",
+        ),
         (Operation("a", "txn", None, [["r", "x", None]], [["r", "y", []]], "ok", 0, 1), "has ('r', 'y', ())"),
         (Operation("a", "append", "x", [5], None, "fail", 0, 1), "each append must use a unique element"),
     ],

@@ -393,7 +393,7 @@ def test_a_busy_wait_at_one_instant_is_told() -> None:
         while True:
             await asyncio.sleep(0)
 
-    with pytest.raises(DeadlockError, match=r"is in a busy wait(.|\n)*Task-1"):
+    with pytest.raises(DeadlockError, match=r"stuck in a busy loop(.|\n)*Task-1"):
         run(main)
 
 
@@ -403,7 +403,7 @@ def test_a_timer_that_is_always_due_at_once_is_a_busy_wait() -> None:
         while True:
             await asyncio.sleep(1e-18)  # no float tells this from now
 
-    with pytest.raises(DeadlockError, match="is in a busy wait"):
+    with pytest.raises(DeadlockError, match="stuck in a busy loop"):
         run(main)
 
 

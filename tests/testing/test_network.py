@@ -735,7 +735,7 @@ def test_conditions_out_of_range_say_so() -> None:
     for name, value in wrong.items():
         with pytest.raises(ValueError, match=name):
             Conditions(**{name: value})
-    with pytest.raises(ValueError, match="median_s must be positive"):
+    with pytest.raises(ValueError, match="median_s must be a finite, positive number"):
         Latency(0)
     network = Network(random.Random(SEED))
     assert isinstance(network.host("orders"), NetHost)

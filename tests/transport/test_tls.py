@@ -363,7 +363,7 @@ async def test_an_encrypted_key_is_refused_and_asks_nobody_for_its_password(serv
         serialization.BestAvailableEncryption(b"secret"),
     )
     put(server.key, encrypted)
-    with pytest.raises(OSError, match="the private key is encrypted: use an unencrypted key"):
+    with pytest.raises(OSError, match="the private key is encrypted; use an unencrypted key"):
         await TlsTransport(server).listen(Endpoint.parse(ANY_PORT), Recorder)
 
 
@@ -375,17 +375,17 @@ async def test_a_used_port_is_told_as_without_tls(meet: Meet, server: TlsConfig)
 
 @pytest.mark.one_loop
 async def test_settings_that_cannot_be_meant_are_refused() -> None:
-    with pytest.raises(ValueError, match=r"key='k\.pem' requires a certificate: set cert="):
+    with pytest.raises(ValueError, match=r"key='k\.pem' requires a certificate; set the cert option"):
         TlsConfig(key=Path("k.pem"))
     with pytest.raises(TypeError, match=r"ca=b'ca\.pem' is not a file path"):
         TlsConfig(ca=b"ca.pem")  # type: ignore[arg-type]
-    with pytest.raises(ValueError, match="verify_client requires ca="):
+    with pytest.raises(ValueError, match="verify_client requires a CA certificate .*; set the ca option"):
         TlsConfig(require_client_certificate=True)
-    with pytest.raises(ValueError, match=r"tls://h:1: verify_client='maybe' must be 1 or 0"):
+    with pytest.raises(ValueError, match=r"tls://h:1: verify_client must be 0 or 1, got 'maybe'"):
         TlsConfig.from_endpoint(Endpoint.parse("tls://h:1?verify_client=maybe"))
     with pytest.raises(ValueError, match=r"tls://h:1: key='k' requires a certificate"):
         TlsConfig.from_endpoint(Endpoint.parse("tls://h:1?key=k"))
-    with pytest.raises(ValueError, match="a TLS server requires a certificate: set cert= and key="):
+    with pytest.raises(ValueError, match="a TLS server requires a certificate; set the cert and key options"):
         await TlsTransport().listen(Endpoint.parse(ANY_PORT), Recorder)
     with pytest.raises(RpcError, match="tls://h:1: verify_client='maybe'") as caught:
         await TlsTransport().connect(Endpoint.parse("tls://h:1?verify_client=maybe"), Recorder)

@@ -173,7 +173,9 @@ def _check(options: BenchOptions) -> None:
             raise CommandError(message, Exit.USAGE)
     if plan.rate is not None and not plan.scheduled:
         raise CommandError(
-            f"--rate {plan.rate:g} with --seconds {plan.seconds:g} would not make any calls", Exit.USAGE
+            f"--rate {plan.rate:g} with --seconds {plan.seconds:g} would not make any calls; increase the rate or "
+            "the duration",
+            Exit.USAGE,
         )
 
 

@@ -77,7 +77,7 @@ def interface_of(name: str) -> tuple[type, ServiceSpec]:
     except InterfaceError:
         pass
     raise CommandError(
-        f"--interface {name!r} is not a class decorated with @rpcfw.service: use module:Class, such as "
+        f"--interface {name!r} is not a class decorated with @rpcfw.service; expected MODULE:CLASS, for example "
         "shop.contract:Orders",
         Exit.USAGE,
     )

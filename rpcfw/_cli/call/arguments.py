@@ -55,7 +55,9 @@ def read_arguments(
     named = {} if document is None else _object(document, where)
     if len(typed) == 1 and typed[0].lstrip()[:1] in ("[", "{"):
         if document is not None:
-            raise ValueProblem(f"cannot pass arguments both in {where} and as {typed[0]!r}")
+            raise ValueProblem(
+                f"cannot combine {where} with the JSON arguments {typed[0]!r}; pass the arguments only once"
+            )
         named, typed = _whole(typed[0], list(parameters), path), ()
     found = {
         name: reader.from_json(value, _known(parameters, name, path)["type"], name)

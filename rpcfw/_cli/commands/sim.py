@@ -93,7 +93,9 @@ def run(  # noqa: PLR0913  # one parameter per option
         if seed is None:
             if trace or html is not None:
                 option = "--trace" if trace else "--html"
-                raise CommandError(f"{option} applies to a single run and requires --seed SEED", Exit.USAGE)
+                raise CommandError(
+                    f"{option} requires --seed SEED because it only applies to a single run", Exit.USAGE
+                )
             begin = first or 0
             numbers = range(begin, begin + (seeds or DEFAULT_SEEDS))
             scenarios.play_many(target, numbers, jobs=jobs, as_json=json, limit_s=limit_s)

@@ -154,8 +154,8 @@ def _import(target: str) -> ModuleType:
         name = make_importable(where)
     except FileNotFoundError:
         raise CommandError(
-            f"file not found: {str(Path(where).resolve())!r}; {target!r} is resolved relative to the current "
-            "directory",
+            f"file not found: {str(Path(where).resolve())!r} (the path in {target!r} is relative to the current "
+            "directory)",
             Exit.USAGE,
         ) from None
     try:
@@ -175,7 +175,7 @@ def _import(target: str) -> ModuleType:
     found = Path(module.__file__ or "").resolve()
     if name != where and found not in (Path(where).resolve(), Path(where).resolve() / "__init__.py"):
         raise CommandError(
-            f"cannot import {where} because the module name {name} conflicts with {found}; rename the file"
+            f"cannot import {where} because the module name {name} is already used by {found}; rename the file"
         )
     return module
 
@@ -190,10 +190,9 @@ def _served_by(module: ModuleType, where: str) -> Server | list[Any]:
         found = _services_in(module)
         if lost := dropped_settings(module):
             raise CommandError(
-                f"`rpcfw run {where}` would ignore the {lost} that {where} configures. To keep this setting, "
-                "define `server = rpcfw.serve(...)` at the top level of the module, or specify a function "
-                f"that returns the server, such as {where}:create. To run without the setting, use "
-                f"{where}:{found[0].__name__}",
+                f"`rpcfw run {where}` would ignore the {lost} configured in {where}. To keep this setting, define "
+                "`server = rpcfw.serve(...)` at the top level of the module, or specify a function that returns "
+                f"the server, such as {where}:create. To run without the setting, use {where}:{found[0].__name__}",
                 Exit.USAGE,
             )
         return found
@@ -224,8 +223,8 @@ def _services_in(module: ModuleType) -> list[Any]:
             )
     if not found:
         raise CommandError(
-            f"{module.__name__} defines no class to serve; decorate a class with `@rpcfw.service`, subclass a "
-            "generated skeleton or an interface, or specify the object to serve as MODULE:NAME",
+            f"{module.__name__} defines no class to serve. Decorate a class with `@rpcfw.service`, or subclass an "
+            "interface or a generated skeleton. To serve another object, specify it as MODULE:NAME",
             Exit.USAGE,
         )
     return list(found.values())

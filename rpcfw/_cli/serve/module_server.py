@@ -32,7 +32,7 @@ def server_of(module: ModuleType) -> tuple[str, Server] | None:
     if len(found) > 1:
         names = [name for name, _ in found.values()]
         raise CommandError(
-            f"{module.__name__} has {len(names)} servers, {' and '.join(names)}; specify one of them, such as "
+            f"{module.__name__} defines {len(names)} servers ({' and '.join(names)}); specify one of them, such as "
             f"{module.__name__}:{names[0]}",
             Exit.USAGE,
         )

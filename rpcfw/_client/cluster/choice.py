@@ -47,7 +47,8 @@ class Choice:
             if not routed:
                 raise unavailable(
                     f"{type(router).__name__} excludes all {len(nodes)} nodes of {self._service} for "
-                    f"{call.method.path}; check the router's settings and the registered labels and versions",
+                    f"{call.method.path}; check that the router's settings match the labels and versions of the "
+                    "nodes",
                     {},
                 )
             nodes = routed

@@ -70,7 +70,9 @@ class RedirectTargets:
                 )
             if len(self._channels) >= MAX_REDIRECT_TARGETS:
                 raise unavailable(
-                    f"calls were redirected to too many unknown nodes (limit: {MAX_REDIRECT_TARGETS})", {}
+                    "too many redirect targets that are not among this client's nodes (limit: "
+                    f"{MAX_REDIRECT_TARGETS})",
+                    {},
                 )
             channel = self._channels[address] = Channel(endpoint, transport, self._shared)
         return channel

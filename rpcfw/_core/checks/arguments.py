@@ -29,7 +29,9 @@ def check_object(value: object, name: str, method: str, example: str) -> None:
         fix = _as_code(value) if callable(getattr(value, method, None)) else example
         raise TypeError(f"{name}={shown(value)} is a class, not an instance; use {fix} instead")
     if not callable(getattr(value, method, None)):
-        raise TypeError(f"{name}={shown(value)} has no method {method}(); use an object such as {example}")
+        raise TypeError(
+            f"{name}={shown(value)} has no method {method}(); expected an object such as {example}"
+        )
 
 
 def check_objects(values: object, name: str, method: str, example: str) -> None:
@@ -69,7 +71,7 @@ def check_maker(value: object, name: str, method: str, example: str) -> None:
         raise TypeError(f"{name}={shown(value)} is not a factory function; use {name}={example}")
     if isinstance(value, type) and not callable(getattr(value, method, None)):
         raise TypeError(
-            f"{name}={shown(value)} has no method {method}(); use a factory such as {name}={example}"
+            f"{name}={shown(value)} has no method {method}(); expected a factory function, such as {name}={example}"
         )
     try:
         signature = signature_of(value)
@@ -149,7 +151,7 @@ def check_function(value: object, name: str, what: str, example: str) -> None:
     """Raise TypeError if `value` is not callable."""
     # `what` describes the function's argument in the error message.
     if not callable(value):
-        raise TypeError(f"{name}={shown(value)} must be a function that takes {what}; use {example}")
+        raise TypeError(f"{name} must be a function that takes {what}, got {shown(value)}; use {example}")
 
 
 def check_mapping(value: object, name: str, example: str) -> None:

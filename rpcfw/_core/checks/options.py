@@ -40,5 +40,5 @@ def _checked(name: str, value: Any, most: int | None) -> Any:
     if not isinstance(value, bool):
         check_number(value, name)
     if not value >= 0:
-        raise ValueError(f"{name}={value!r} must be 0 or more")
+        raise ValueError(f"{name} must be non-negative, got {value!r}")
     return value if most is None else most if value == math.inf else int(value)

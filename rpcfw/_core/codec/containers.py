@@ -70,8 +70,8 @@ def check_values(data: bytes | bytearray | memoryview, limit: int = MAX_MODEL_VA
     """Raise ContainersError if a msgpack message has more than `limit` values."""
     if len(data) > limit and _more_than(bytes(data), len(data), limit):
         raise ContainersError(
-            f"the message ({len(data):,} bytes) exceeds the limit of {limit:,} values for pydantic models; "
-            "use dataclasses, or send the data as a stream"
+            f"the message contains more than {limit:,} values, which is the limit for pydantic models; use "
+            "dataclasses, or send the data as a stream"
         )
 
 
@@ -81,8 +81,7 @@ def check_containers(data: bytes | bytearray | memoryview, limit: int = MAX_CONT
     suspects = len(flat) - len(flat.translate(None, _CONTAINER_BYTES))
     if suspects > limit and _more_than(flat, limit, len(flat)):
         raise ContainersError(
-            f"the message ({len(flat):,} bytes) exceeds the limit of {limit:,} lists and maps; "
-            "send the data as a stream"
+            f"the message contains more than {limit:,} lists and maps; send the data as a stream"
         )
 
 

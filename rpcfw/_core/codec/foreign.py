@@ -141,8 +141,8 @@ def holds_secrets(declared: Any) -> bool:
     for part in parts:
         if get_origin(part) is Annotated and _is_encoding(part) and holds_secrets(bare(part)):
             raise TypeError(
-                f"cannot send {part} because pydantic would mask its secret values; "
-                "declare the type without Json[...]"
+                f"cannot send {part} because pydantic would replace its secret values with asterisks; declare the "
+                "type without Json[...]"
             )
     return any(is_secret(get_origin(part) or part) for part in parts)
 
@@ -156,8 +156,8 @@ def adapter_of(declared: Any) -> Any:
         return TypeAdapter(declared)
     except PydanticUserError as error:
         raise TypeError(
-            f"{declared} contains a pydantic type, but pydantic failed to build a validator for it: "
-            f"{str(error).splitlines()[0]}; replace the unsupported type with a dataclass or a pydantic model"
+            f"pydantic failed to build a validator for {declared}: {str(error).splitlines()[0]}; replace the "
+            "unsupported type with a dataclass or a pydantic model"
         ) from error
 
 

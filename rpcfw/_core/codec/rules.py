@@ -221,6 +221,8 @@ def _own_rules(declared: Any) -> Check | None:
             steps = "".join(f"[{step!r}]" for step in problem["loc"])
             raise PlacedError(problem["msg"], f", got {problem['input']!r:.60}", steps) from None
         except TypeError as error:  # for example, a length constraint on a number
-            raise PlacedError(f"failed to apply a constraint of the declared type: {error}") from None
+            raise PlacedError(
+                f"a constraint in the type annotation cannot be applied to this value: {error}"
+            ) from None
 
     return check

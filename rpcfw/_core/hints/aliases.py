@@ -44,6 +44,6 @@ def _written(alias: Any, names: dict[str, Any]) -> Any:
                 raise UnresolvedAnnotation(
                     alias.__name__,
                     f"the type alias {alias.__name__} refers to {missing!r}, which is not defined in "
-                    f"{file_of(alias.__module__)} when the service is declared; "
-                    "define or import the name in that module",
+                    f"{file_of(alias.__module__)}; define or import the name in that module before the service is "
+                    "declared",
                 ) from None

@@ -46,15 +46,15 @@ class Scope:
                 raise UnresolvedAnnotation(
                     name,
                     f"the annotation {_shown(annotation)} refers to {error.name!r}, which is not defined in "
-                    f"{file_of(self._module)} when the service is declared; "
-                    "define or import the name in that module",
+                    f"{file_of(self._module)}; define or import the name in that module before the service is "
+                    "declared",
                 ) from None
             except ImportError as error:
                 raise UnresolvedAnnotation(
                     name,
-                    f"cannot resolve the annotation {_shown(annotation)} because the `if TYPE_CHECKING:` "
-                    f"import of {error.name!r} in {file_of(self._module)} failed: {error}; "
-                    "declare the service in a module that imports both modules",
+                    f"cannot resolve the annotation {_shown(annotation)} because the `if TYPE_CHECKING:` import of "
+                    f"{error.name!r} in {file_of(self._module)} failed: {error}; if the import is circular, declare "
+                    "the service in a separate module that imports both",
                 ) from error
             except Exception as error:
                 message = f"the annotation {_shown(annotation)} is not a valid type: {error}"

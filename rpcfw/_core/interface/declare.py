@@ -190,10 +190,10 @@ def _declare(cls: C, name: Any, version: Any, frame: FrameType) -> C:
         )
     if not isinstance(name, str) or not _NAME.fullmatch(name):
         raise InterfaceError(
-            f"{cls.__qualname__}: the service name {name!r} must be identifiers joined by dots, as in 'shop.Orders'"
+            f"{cls.__qualname__}: the service name {name!r} is invalid; expected a dotted name such as 'shop.Orders'"
         )
     if not isinstance(version, str) or not _VERSION.fullmatch(version):
-        raise InterfaceError(f"{cls.__qualname__}: version={version!r} must be a string such as '1.0'")
+        raise InterfaceError(f"{cls.__qualname__}: version must be a string such as '1.0', got {version!r}")
     namespace = namespace_of(frame)
     describer = Describer(namespace)
     methods: dict[str, MethodSpec] = {}

@@ -151,8 +151,8 @@ class Describer:
     def _set(self, arguments: tuple[Any, ...], path: str) -> Schema:
         if arguments and getattr(get_origin(arguments[0]) or arguments[0], "__hash__", None) is None:
             raise InterfaceError(
-                f"{_at(path)}set[{label(arguments[0])}] is invalid: {label(arguments[0])} is not hashable; "
-                "use list, or make the class frozen"
+                f"{_at(path)}set[{label(arguments[0])}] is invalid: {label(arguments[0])} is not hashable; use a "
+                "list instead, or make the class frozen"
             )
         return {"kind": "set", "items": self._part(arguments, 0, path)}
 
@@ -169,7 +169,9 @@ class Describer:
     def _union(self, arguments: tuple[Any, ...], path: str) -> Schema:
         members = [self.describe(argument, path) for argument in arguments]
         if object in arguments:
-            raise InterfaceError(f"{_at(path)}a union with object accepts any value; use Any instead")
+            raise InterfaceError(
+                f"{_at(path)}a union that includes `object` accepts any value; use Any instead"
+            )
         return self._join(members, path)
 
     def _join(self, members: Sequence[Schema], path: str) -> Schema:
@@ -216,8 +218,8 @@ class Describer:
         self._open.append(origin)
         if self._open.count(origin) > _MAX_NESTING:
             raise InterfaceError(
-                f"{label(origin)} expands infinitely because it refers to itself with different type "
-                "arguments; use the same type arguments in the recursive reference"
+                f"{label(origin)} refers to itself with different type arguments, which causes infinite recursion; "
+                "use the same type arguments in the recursive reference"
             )
 
     def _class(self, cls: type, arguments: tuple[Any, ...], declared: Any, path: str) -> Schema:

@@ -91,8 +91,8 @@ class Marker:
             values = json.loads(json.dumps(dataclasses.asdict(self)))  # type: ignore[call-overload]  # a dataclass
         except (TypeError, ValueError) as error:
             raise InterfaceError(
-                f"{self!r} is included in schemas, so its fields must be JSON-serializable: {error}; "
-                "change the field, or declare the marker without schema_name="
+                f"{self!r} is included in schemas, so its fields must be JSON-serializable: {error}; change the "
+                "field's value, or remove the marker's schema_name argument"
             ) from None
         return {"name": self.schema_name, "values": values}
 
@@ -150,7 +150,7 @@ def check_handled(methods: Iterable[Any], middleware: Sequence[Any]) -> None:
         for marker in method.markers:
             if marker.middleware and not isinstance(marker, handled):
                 raise InterfaceError(
-                    f"{method.path} has the marker {marker!r}, but no middleware of this server handles it; "
+                    f"{method.path} has the marker {marker!r}, but the server has no middleware that handles it; "
                     f"pass middleware=[{marker.middleware}] to the server"
                 )
 
@@ -183,9 +183,9 @@ def check_assigned(implementation: Any, attribute: str, function: Any, markers: 
         for marker in found:
             if marker.middleware and marker not in markers:
                 raise InterfaceError(
-                    f"{cls.__qualname__}.{attribute} wraps a function decorated with {marker!r}, but the "
-                    "decorator would be ignored; "
-                    f"define the method with `def {attribute}` and apply {marker!r} to it directly"
+                    f"{cls.__qualname__}.{attribute} wraps a function decorated with {marker!r}, but the decorator "
+                    f"has no effect on a wrapped function; define the method with `def {attribute}` and apply "
+                    f"{marker!r} to it directly"
                 )
 
 

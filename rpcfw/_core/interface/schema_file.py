@@ -47,8 +47,8 @@ def read_schemas(data: bytes) -> list[Schema]:
     written = document.get("format", 0) if isinstance(document, dict) else 0
     if not isinstance(written, int) or written > FORMAT:
         raise SchemaFileError(
-            f"the file was written by a newer rpcfw: it uses format {written!r}, but the latest supported "
-            f"format is {FORMAT}; update rpcfw"
+            f"the file was written by a newer version of rpcfw (format version {written!r}, but the latest "
+            f"supported version is {FORMAT}); upgrade rpcfw"
         )
     found = document.get("services", [document]) if isinstance(document, dict) else document
     if not isinstance(found, list) or not all(map(_is_service, found)):
@@ -79,8 +79,8 @@ def _completed(schema: Schema) -> Schema:
     for name, method in methods.items():
         if method["kind"] not in _CALLS:
             raise SchemaFileError(
-                f"the file was written by a newer rpcfw: {schema['service']}.{name} has the unsupported call kind "
-                f"{method['kind']!r}; update rpcfw"
+                f"the file was written by a newer version of rpcfw ({schema['service']}.{name} has the unsupported "
+                f"call kind {method['kind']!r}); upgrade rpcfw"
             )
         types = [method["parameters"], method["result"], method["raises"]]
         _reject_unknown(types, f"{schema['service']}.{name}")
@@ -100,7 +100,8 @@ def _reject_unknown(part: Any, where: str) -> None:
     kind = part.get("kind")
     if kind is not None and kind not in KINDS:
         raise SchemaFileError(
-            f"the file was written by a newer rpcfw: {where} uses the unsupported type {kind!r}; update rpcfw"
+            f"the file was written by a newer version of rpcfw ({where} uses the unsupported type {kind!r}); "
+            "upgrade rpcfw"
         )
     for name, one in part.items():
         if name != "default":  # a default is a value, and may look like a type

@@ -94,7 +94,7 @@ def _dataclass_fields(cls: type, hints: dict[str, Any]) -> Iterator[Field]:
     for name, hint in hints.items():
         if isinstance(hint, dataclasses.InitVar) or hint is dataclasses.InitVar:
             raise UnfitMessage(
-                f"its field {name!r} is an InitVar, which is not stored; make it a regular field"
+                f"field {name!r} is an InitVar, which is not stored on the instance; make it a regular field"
             )
     for field in dataclasses.fields(cls):
         if not field.init and issubclass(cls, BaseException):
@@ -141,7 +141,8 @@ def _model(cls: Any) -> Shape:
     for name, info in cls.model_fields.items():
         if info.exclude:
             raise UnfitMessage(
-                f"its field {name!r} has exclude=True, but all fields of a message are sent; remove the field"
+                f"field {name!r} has exclude=True, which is not supported because every field is serialized; remove "
+                "the field"
             )
         default = _made_by(info.default_factory) if info.default_factory else info.default
         hint = Annotated[(info.annotation, *info.metadata)] if info.metadata else info.annotation

@@ -110,8 +110,8 @@ def _parameters(declared: Declaration) -> list[inspect.Parameter]:
     is_wrapper = declared.function.__name__ != declared.attribute
     if is_wrapper and any(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in parameters):
         raise declared.fault(
-            f"{declared.function.__qualname__} takes *args or **kwargs, which hide the method's parameters; "
-            "if it is a decorator's wrapper, apply @functools.wraps(function) to it"
+            f"{declared.function.__qualname__} takes *args or **kwargs, so the method's parameters cannot be "
+            "determined; if it is a wrapper function, decorate it with @functools.wraps(function)"
         )
     first = parameters[0] if parameters else None
     if first is None or first.kind not in (first.POSITIONAL_ONLY, first.POSITIONAL_OR_KEYWORD):
@@ -164,7 +164,8 @@ def _result(declared: Declaration, hints: dict[str, Any]) -> tuple[bool, Any]:
         (type(None),),
     ):
         raise declared.fault(
-            f"a remote {label(hint)} cannot receive values from asend(); use AsyncIterator[...] instead"
+            f"{label(hint)} declares a send type, but remote streams do not support asend(); use AsyncIterator[...] "
+            "instead"
         )
     return True, _item(declared, hint)
 
@@ -206,8 +207,8 @@ def _check_options(declared: Declaration, kind: CallKind, result: Any) -> None:
         is_number = isinstance(timeout_s, int | float) and not isinstance(timeout_s, bool)
         if not is_number or not 0 < timeout_s <= MAX_TIMEOUT_S:
             raise declared.fault(
-                f"timeout_s={timeout_s!r} must be more than 0 and at most {MAX_TIMEOUT_S} seconds; "
-                "omit it to use the client's default timeout"
+                f"timeout_s must be a positive number of at most {MAX_TIMEOUT_S} seconds, got {timeout_s!r}; omit "
+                "it to use the client's default timeout"
             )
     if oneway and kind is not CallKind.UNARY:
         raise declared.fault(
@@ -229,7 +230,8 @@ def _wire_name(declared: Declaration) -> str:
         return declared.attribute
     if not _IDENTIFIER.fullmatch(name):
         raise declared.fault(
-            f"name={name!r} is not an identifier; use letters, digits and _, not starting with a digit"
+            f"name={name!r} is not an identifier; it may only contain letters, digits and underscores, and must not "
+            "start with a digit"
         )
     return name
 
@@ -264,8 +266,8 @@ def _raises(declared: Declaration) -> tuple[type[Exception], ...]:
             raise declared.fault(f"`raises` must contain only subclasses of Exception, got {error!r}")
         if error in (Exception, ServiceError) or issubclass(error, RpcError | InterfaceError):
             raise declared.fault(
-                f"`raises` cannot include {error.__name__} because it is too general; "
-                "use your own exception classes (undeclared errors are received as RpcError)"
+                f"`raises` cannot include {error.__name__} because it is too general; list your own exception "
+                "classes instead. Clients receive any other exception as RpcError"
             )
         if issubclass(error, StopIteration):
             raise declared.fault(
@@ -274,8 +276,8 @@ def _raises(declared: Declaration) -> tuple[type[Exception], ...]:
             )
         if inspect.isfunction(error.__init__) and not dataclasses.is_dataclass(error):
             raise declared.fault(
-                f"`raises` cannot include {error.__name__} because the client cannot call its custom "
-                "__init__; make it a subclass of rpcfw.ServiceError with annotated fields"
+                f"`raises` cannot include {error.__name__} because it has a custom __init__, so the client cannot "
+                "reconstruct it; make it a subclass of rpcfw.ServiceError with annotated fields"
             )
         if found.setdefault(error.__name__, error) is not error:
             raise declared.fault(

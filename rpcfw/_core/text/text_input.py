@@ -95,7 +95,7 @@ def json_of(text: str, *, parse_float: Callable[[str], Any] = float) -> Any:
     except _DuplicateKeyError as error:
         places = [*re.finditer(rf"{re.escape(json.dumps(error.name, ensure_ascii=False))}\s*:", text)]
         line = text.count("\n", 0, places[1].start()) + 1 if len(places) == 2 else 0
-        raise RepeatedNameError(f"{error.name!r} appears twice; keep one of them", line) from None
+        raise RepeatedNameError(f"the key {error.name!r} appears twice; remove the duplicate", line) from None
     except RecursionError:
         raise TextError("values are nested too deeply") from None
 

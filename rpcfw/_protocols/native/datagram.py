@@ -107,8 +107,8 @@ class DatagramChannel:
         if not spec.oneway:
             raise RpcError(
                 Code.UNIMPLEMENTED,
-                f"{spec.path} expects a reply, but {self.endpoint.address} supports only one-way calls; "
-                "use tcp:// instead",
+                f"{spec.path} expects a reply, but {self.endpoint.address} supports only one-way calls; use a "
+                "tcp:// endpoint instead",
                 executed=False,
             )
         link = await self._opened()

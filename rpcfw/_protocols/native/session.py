@@ -295,7 +295,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
     def _ping(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         if self._ping_guard is not None and not self._ping_guard.ping(self._loop.time()):
             raise ProtocolError(
-                f"too many pings: at most one every {self._ping_guard.min_interval_s:g} s is allowed"
+                f"too many pings: the minimum interval between pings is {self._ping_guard.min_interval_s:g} seconds"
             )
         load = self.load()
         self.writer.send(PONG, 0, 0, 0, extra, msgpack.packb(load) if load else b"")

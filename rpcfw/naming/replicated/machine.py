@@ -129,6 +129,6 @@ class RegistryMachine:
 def _check(number: int) -> None:
     if number > FORMAT:
         raise ValueError(
-            f"the registry's data was written by a newer rpcfw (format version {number}, "
-            f"but the latest supported version is {FORMAT}); upgrade rpcfw"
+            f"the registry's data was written by a newer version of rpcfw (format version {number}, but the latest "
+            f"supported version is {FORMAT}); upgrade rpcfw"
         )

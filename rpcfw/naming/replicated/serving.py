@@ -133,8 +133,8 @@ def own_address(
             return endpoint.address
     addresses = ", ".join(endpoint.address for endpoint in listen)
     raise ValueError(
-        f"the listen address {addresses} is not one of the peers ({known}); add it to the peers, "
-        "or set this member's address with --advertise (advertise= in Python)"
+        f"the listen address {addresses} is not one of the peers ({known}); add it to the peers, or set this "
+        "member's address with the --advertise option or the advertise argument"
     )
 
 
@@ -147,8 +147,8 @@ async def _claim(storage: Storage, own: str, peers: Sequence[str]) -> None:
     identity = msgspec.json.decode(await storage.read(_IDENTITY), type=_Identity)
     if identity.format > _FORMAT:
         raise ValueError(
-            f"the data directory was written by a newer rpcfw (format version {identity.format}, "
-            f"but the latest supported version is {_FORMAT}); upgrade rpcfw"
+            f"the data directory was written by a newer version of rpcfw (format version {identity.format}, but the "
+            f"latest supported version is {_FORMAT}); upgrade rpcfw"
         )
     if identity.address != own:
         raise ValueError(
@@ -157,6 +157,6 @@ async def _claim(storage: Storage, own: str, peers: Sequence[str]) -> None:
         )
     if identity.peers != sorted(peers):
         raise ValueError(
-            f"the data directory was created with different peers ({', '.join(identity.peers)}); use the same peers, "
-            "or start every member with a new directory (servers register again automatically)"
+            f"the data directory was created with different peers ({', '.join(identity.peers)}); use the same "
+            "peers, or start every member with a new directory. Servers will register again automatically"
         )

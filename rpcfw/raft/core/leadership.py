@@ -278,7 +278,7 @@ class Leadership:
         if not new_voters:
             raise ChangeRefused("a cluster must have at least one voter")
         if both := set(new_voters) & set(new_learners):
-            raise ChangeRefused(f"{', '.join(sorted(both))} cannot be both voter and learner")
+            raise ChangeRefused(f"{', '.join(sorted(both))} cannot be both a voter and a learner")
         if self.successor is not None:
             raise NotYet(f"{self.successor} is taking over as leader; send the request to the new leader")
         if not self._knows_commit or current.is_joint or replica.log.configuration_index > replica.commit:
@@ -296,7 +296,8 @@ class Leadership:
         new = [voter for voter in lacking if voter not in current.voters]
         if new:
             raise NotYet(
-                f"{', '.join(new)} cannot become a voter before replicating the log; add new members as learners first"
+                f"{', '.join(new)} cannot become a voter without a copy of the log; add new members as learners "
+                "first"
             )
         if len(lacking) * 2 >= len(voters):
             raise NotYet(

@@ -56,7 +56,7 @@ class DnsOptions:
                 f"scheme={self.scheme!r} is not supported with DNS; use one of {', '.join(NETWORK_SCHEMES)}"
             )
         if self.family not in _FAMILIES:
-            raise ValueError(f"family={self.family!r} must be one of {', '.join(_FAMILIES)}")
+            raise ValueError(f"family must be one of {', '.join(_FAMILIES)}, got {self.family!r}")
         if not 0 < self.min_ttl_s <= self.max_ttl_s:
             raise ValueError(
                 "expected 0 < min_ttl_s <= max_ttl_s, "

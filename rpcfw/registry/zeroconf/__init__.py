@@ -78,7 +78,7 @@ class ZeroconfRegistry:
         if not 1 <= ttl_s <= LONGEST_TTL_S:
             raise ValueError(f"ttl_s must be between 1 and {LONGEST_TTL_S:g} seconds, got {ttl_s:g}")
         if len(group.encode()) > 63:
-            raise ValueError(f"group must be at most 63 bytes long, got {group!r}")
+            raise ValueError(f"group must be at most 63 bytes long, got {len(group.encode())} bytes")
         self.problem = ""
         self._group = group
         self._ttl_s = ttl_s
@@ -111,8 +111,8 @@ class ZeroconfRegistry:
         parts, options = split_options(url, "zeroconf", _OPTIONS)
         if parts.path.strip("/") or parts.port is not None or "@" in parts.netloc:
             raise ValueError(
-                f"invalid zeroconf URL {url!r}: a port, path or user name is not allowed; "
-                "use zeroconf:// or zeroconf://10.0.0.5"
+                f"invalid zeroconf URL {url!r}: it must not contain a port, a path or a user name; use zeroconf:// "
+                "or zeroconf://10.0.0.5"
             )
         return cls(
             parts.hostname or "127.0.0.1",

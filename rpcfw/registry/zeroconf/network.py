@@ -274,7 +274,7 @@ def checked(interface: str) -> str:
         ) from None
     if address.is_unspecified:
         raise ValueError(
-            f"{interface} is not the address of a network interface; to use all interfaces, use zeroconf://all"
+            f"{interface} is not the address of a network interface; use zeroconf://all to select all interfaces"
         )
     return str(address)
 

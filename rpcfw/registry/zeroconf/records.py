@@ -76,8 +76,8 @@ def registration_of(txt: bytes, address: Address, port: int, group: str) -> Regi
     facts, labels = _facts(txt)
     if facts.get("txtvers") != "1":
         raise ValueError(
-            f"unsupported TXT record version {facts.get('txtvers')!r} (expected '1'); "
-            "the record was written by a newer rpcfw or by another program"
+            f"unsupported TXT record version {facts.get('txtvers')!r} (expected '1'); the record was written by a "
+            "newer version of rpcfw or by another program"
         )
     if facts.get("group", "") != group:
         return None

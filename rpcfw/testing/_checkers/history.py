@@ -109,8 +109,8 @@ class Operation:
             written = members.pop("format", 0)
             if not isinstance(written, int) or written > FORMAT:
                 raise HistoryError(
-                    f"this history was written by a newer rpcfw: its format is {written!r}, "
-                    f"but this version only reads formats up to {FORMAT}; update rpcfw"
+                    f"this history was written by a newer version of rpcfw (format version {written!r}, but the "
+                    f"latest supported version is {FORMAT}); upgrade rpcfw"
                 )
         if not isinstance(members, dict) or set(members) != set(FIELDS):
             names = sorted(members) if isinstance(members, dict) else type(members).__name__
@@ -253,7 +253,7 @@ def _encode(value: Any, operation: Operation) -> str:
         return json.dumps(value, allow_nan=False)
     except (TypeError, ValueError) as error:
         raise HistoryError(
-            f"the operation {operation.op!r} of {operation.client!r} is not JSON serializable: {error}"
+            f"the operation {operation.op!r} from client {operation.client!r} is not JSON serializable: {error}"
         ) from error
 
 
@@ -272,13 +272,14 @@ def _validate(operation: Operation) -> None:
     if not isinstance(operation.args, list):
         raise HistoryError(f"'args' must be a list, got {operation.args!r}")
     if not _is_time(operation.called):
-        raise HistoryError(f"'call' must be a time in seconds, got {operation.called!r}")
+        raise HistoryError(f"the 'call' field must be a timestamp in seconds, got {operation.called!r}")
     if operation.returned is None:
         if operation.status != "unknown":
             raise HistoryError(f"'status' must be 'unknown' if 'return' is null, got {operation.status!r}")
     elif not _is_time(operation.returned) or operation.returned < operation.called:
         raise HistoryError(
-            f"'return' must be a time no earlier than 'call' ({operation.called}), got {operation.returned!r}"
+            f"the 'return' field must be a timestamp no earlier than 'call' ({operation.called}), got "
+            f"{operation.returned!r}"
         )
 
 

@@ -176,7 +176,7 @@ class _Check:
                 other = record.writer.setdefault(value, number)
                 if other != number or value in own[key]:
                     raise ValueError(
-                        f"{value!r} is appended to {key!r} by {self.operations[other]} and by "
+                        f"{value!r} was appended to {key!r} twice, by {self.operations[other]} and by "
                         f"{self.operations[number]}; each append must use a unique element"
                     )
                 own[key] += (value,)

@@ -34,12 +34,15 @@ def read_steps(operation: Operation) -> list[Step]:
         return [step for step in asked if step[0] == "append"]
     if not isinstance(operation.result, list) or len(operation.result) != len(asked):
         raise ValueError(
-            f"{operation}: the result of a successful txn must be its {len(asked)} steps with the reads filled in"
+            f"{operation}: the result of a successful transaction must be a list of its {len(asked)} steps, "
+            "including the values that were read"
         )
     returned = [_step(operation, part) for part in operation.result]
     for one, other in zip(asked, returned, strict=True):
         if one[:2] != other[:2] or (one[0] == "append" and one != other):
-            raise ValueError(f"{operation}: the requested step was {one}, but the result has {other}")
+            raise ValueError(
+                f"{operation}: step {other} in the result does not match the requested step {one}"
+            )
     return [
         (name, key, _list_read(operation, value) if name == "r" else value) for name, key, value in returned
     ]

@@ -266,7 +266,8 @@ class _Mounted(Disk):
             super().check_power(name)
             raise OSError(
                 errno.EIO,
-                "this disk object is stale because its host has crashed or stopped; access host.disk again",
+                "this disk object is no longer valid because its host has crashed or stopped; get a new one from "
+                "host.disk",
                 name,
             )
 

@@ -87,11 +87,11 @@ class Fault:
             raise ValueError(f"unknown fault kind {self.kind!r}; expected one of {', '.join(_ALL_KINDS)}")
         if not 0.0 <= self.at_s < math.inf:
             raise ValueError(
-                f"at_s of a {self.kind} fault must be a finite, non-negative number, got {self.at_s!r}"
+                f"invalid {self.kind} fault: at_s must be a finite, non-negative number, got {self.at_s!r}"
             )
         if not self.at_s < self.ends_s < math.inf:
             raise ValueError(
-                f"lasts_s of a {self.kind} fault must be a finite, positive number, got {self.lasts_s!r}"
+                f"invalid {self.kind} fault: lasts_s must be a finite, positive number, got {self.lasts_s!r}"
             )
         word, low, high = _VALUES.get(self.kind, ("value", 0.0, 0.0))
         if not low <= self.value <= high or (word != "value" and not 0.0 < self.value < math.inf):
@@ -103,8 +103,8 @@ class Fault:
             raise ValueError(f"value={self.value!r} is invalid for a {self.kind} fault: {allowed}")
         if self.point and (self.kind != "crash" or self.point != " ".join(self.point.split())):
             raise ValueError(
-                f"point={self.point!r} is invalid for a {self.kind} fault: only crash faults accept a point, "
-                "and its name must consist of words separated by single spaces"
+                f"point={self.point!r} is invalid for a {self.kind} fault: point can only be set for crash faults, "
+                "and must consist of words separated by single spaces"
             )
         _check_targets(self.kind, self.targets)
 
@@ -251,7 +251,10 @@ def random_schedule(
             f"cannot generate faults of kinds {sorted(kinds)} for hosts={list(hosts)}; add more kinds or hosts"
         )
     if not 0.0 < mean_gap_s < math.inf or not 0.0 < span_s < math.inf:
-        raise ValueError(f"span_s={span_s!r} and mean_gap_s={mean_gap_s!r} must both be finite and positive")
+        raise ValueError(
+            f"span_s and mean_gap_s must be positive, finite numbers, got span_s={span_s!r} and "
+            f"mean_gap_s={mean_gap_s!r}"
+        )
     limit = len(hosts) if at_most is None else at_most
     if limit < 1:
         raise ValueError(f"at_most must be at least 1, got {at_most!r}")
@@ -297,7 +300,7 @@ def _check_targets(kind: Kind, targets: Targets) -> None:
     if kind in _EVERYWHERE:
         if targets:
             raise ValueError(
-                f"targets={targets!r} is invalid: a {kind} fault affects the whole network; pass an empty tuple"
+                f"targets must be empty because a {kind} fault affects the whole network, got {targets!r}"
             )
         return
     groups: tuple[object, ...] = targets if kind in _BETWEEN else (targets,)

@@ -308,7 +308,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
         The virtual clock is advanced slightly. If the loop has been busy for too long, `DeadlockError` is raised.
         """
         if turns >= _MAX_BUSY_TURNS:
-            raise self._deadlock(f"the loop ran {turns} iterations without waiting; a task is in a busy wait")
+            raise self._deadlock(
+                f"the loop ran {turns} iterations without waiting; a task appears to be stuck in a busy loop"
+            )
         self._now += _BUSY_S
 
     def _deadlock(self, why: str) -> DeadlockError:

@@ -40,8 +40,8 @@ class Latency:
     def __post_init__(self) -> None:
         if not (0 < self.median_s < math.inf and 0 <= self.sigma < math.inf):
             raise ValueError(
-                f"median_s must be positive and sigma non-negative, and both must be finite, got {self}; "
-                "use `latency_s=0.0` for no delay"
+                "median_s must be a finite, positive number and sigma must be a finite, non-negative number, got "
+                f"{self}; use `latency_s=0.0` for no delay"
             )
 
     def draw(self, rng: random.Random) -> float:

@@ -81,7 +81,7 @@ class SimServer(asyncio.AbstractServer):
     async def start_serving(self) -> None:
         """Start accepting connections."""
         if self._closed:
-            raise RuntimeError("the server is closed; create another one")
+            raise RuntimeError("the server is closed; create a new one")
         self._serving = True
 
     async def serve_forever(self) -> None:

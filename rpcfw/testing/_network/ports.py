@@ -43,7 +43,7 @@ class Ports(Generic[T]):
             if port not in self._owners and fits(port):
                 return port
         raise OSError(
-            errno.EADDRNOTAVAIL, "every port of the simulated host is in use; close some connections"
+            errno.EADDRNOTAVAIL, "no free ports are left on the simulated host; close some connections"
         )
 
     def release(self, port: int, owner: T) -> None:

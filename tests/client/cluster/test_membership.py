@@ -25,7 +25,8 @@ async def test_a_server_that_is_not_serving_yet_is_refused_and_can_be_registered
     registry, server = MemoryRegistry(MemoryStore()), serve()
     membership = rpcfw.register(server, registry)
     with pytest.raises(
-        ValueError, match="Server of Shop at nowhere yet> is not serving yet: start the server first"
+        ValueError,
+        match="Server of Shop at nowhere yet> is not serving yet; start the server before registering it",
     ):
         await membership.__aenter__()
     assert not membership.registered.is_set()
@@ -43,7 +44,7 @@ async def test_it_is_refused_too_where_something_is_advertised() -> None:
 
 @pytest.mark.parametrize("given", [Shop(), Shop, "tcp://127.0.0.1:7000", None])
 def test_what_is_no_server_is_refused_with_the_mend(given: Any) -> None:
-    with pytest.raises(TypeError, match=r"is not a server: create a server with `rpcfw\.serve` first"):
+    with pytest.raises(TypeError, match=r"is not a server; pass the result of `rpcfw\.serve\(\)`"):
         rpcfw.register(given, "static://10.0.0.1:1")
 
 

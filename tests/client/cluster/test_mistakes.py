@@ -46,7 +46,7 @@ MISTAKES: list[tuple[Callable[[], Any], str]] = [
     (lambda: connect(balancer=Retry), "balancer=<class Retry> is a class, not an instance; use RoundRobin()"),
     (
         lambda: connect(balancer="round_robin"),
-        "balancer='round_robin' has no method pick(); use an object such as RoundRobin()",
+        "balancer='round_robin' has no method pick(); expected an object such as RoundRobin()",
     ),
     # middleware, of clients and of servers
     (
@@ -104,7 +104,7 @@ MISTAKES: list[tuple[Callable[[], Any], str]] = [
     ),
     (
         lambda: options(breaker=RoundRobin),
-        "has no method enter(); use a factory such as breaker=ConsecutiveFailures",
+        "has no method enter(); expected a factory function, such as breaker=ConsecutiveFailures",
     ),
     (
         lambda: options(breaker=5),
@@ -150,7 +150,7 @@ MISTAKES: list[tuple[Callable[[], Any], str]] = [
     ),
     (lambda: to_any({"tcp": 7000}), "server must be an endpoint or a registry, got {'tcp': 7000}"),
     (lambda: to_any(rpcfw.Registry), "is a class, not an instance; use "),
-    (lambda: to_any(object()), "has no method watch(); use an object such as open_registry("),
+    (lambda: to_any(object()), "has no method watch(); expected an object such as open_registry("),
     (
         lambda: to_any(""),
         "'' is neither an endpoint nor a registry: the URL must start with one of tcp://, tls://",
@@ -164,7 +164,7 @@ MISTAKES: list[tuple[Callable[[], Any], str]] = [
     # stubs and routes
     (
         lambda: connect().stub("shop.Inventory"),
-        "not its name; use stub(Inventory); to call methods by name, use rpcfw.generic",
+        "not its name; use stub(Inventory) instead, or use rpcfw.generic to call methods by name",
     ),
     (lambda: route(pinned=7000), 'a URL such as "tcp://10.0.0.1:7000", got 7000'),
 ]

@@ -17,9 +17,9 @@ from rpcfw import ConnectionLimits, ConnectionOptions, Limits
         (Limits, {"idle_s": "60"}, "idle_s='60' is a string, not a number; use 60 instead"),
         (ConnectionOptions, {"keepalive_s": "60"}, "keepalive_s='60' is a string"),
         (Limits, {"max_running": None}, "max_running=None is not a number"),
-        (Limits, {"threads": -1}, "threads=-1 must be 0 or more"),
+        (Limits, {"threads": -1}, "threads must be non-negative, got -1"),
         (ConnectionOptions, {"pool_size": 0}, "pool_size must be at least 1, got 0"),
-        (Limits, {"stall_s": math.nan}, "stall_s=nan must be 0 or more"),
+        (Limits, {"stall_s": math.nan}, "stall_s must be non-negative, got nan"),
         (ConnectionLimits, {"max_streams": "5"}, "max_streams='5' is a string"),
         (
             ConnectionLimits,

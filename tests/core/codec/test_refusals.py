@@ -222,7 +222,7 @@ def test_a_type_that_cannot_travel_is_refused_when_its_plan_is_built() -> None:
     Both.__annotations__ = {"pets": list[Pet], "row": Row}
     with pytest.raises(
         TypeError,
-        match=r"pydantic failed to build a validator for it: .*Row.*replace the unsupported type with a dataclass",
+        match=r"pydantic failed to build a validator for .*: .*Row.*replace the unsupported type with a dataclass",
     ):
         plan_of(Both)
     with pytest.raises(TypeError):
@@ -262,7 +262,7 @@ MAPS_OF_LISTS = b"\xdf" + (1 << 20).to_bytes(4, "big") + ENTRIES * 16
 )
 def test_a_bomb_of_containers_is_refused_at_once_without_its_memory(declared: Any, bomb: bytes) -> None:
     reason = refusal(plan_of(declared), bomb)
-    assert "bytes) exceeds the limit of" in reason
+    assert "the message contains more than" in reason
     assert "lists and maps" in reason or "values" in reason
 
 
@@ -281,7 +281,7 @@ def test_refusing_a_bomb_takes_no_memory() -> None:
 )
 def test_a_bomb_of_nesting_is_refused_with_a_reason(declared: Any, depth: int, head: bytes) -> None:
     reason = refusal(plan_of(declared), head * depth)
-    assert "nested too deeply" in reason or "bytes) exceeds the limit of" in reason or "expected" in reason
+    assert "nested too deeply" in reason or "the message contains more than" in reason or "expected" in reason
 
 
 def test_a_million_values_that_do_not_fit_a_model_make_no_million_errors() -> None:
@@ -289,7 +289,7 @@ def test_a_million_values_that_do_not_fit_a_model_make_no_million_errors() -> No
     with measured() as grown:
         reason = refusal(plan_of(Model), bomb)
     assert (
-        "(2,000,014 bytes) exceeds the limit of 100,000 values for pydantic models; use dataclasses" in reason
+        "contains more than 100,000 values, which is the limit for pydantic models; use dataclasses" in reason
     )
     assert grown() < 3 * len(bomb)
 
@@ -366,5 +366,7 @@ def measured() -> Iterator[Callable[[], int]]:
 
 def test_a_union_with_object_is_refused_at_declaration_since_no_plan_can_be_built() -> None:
     for declared in (Line | object, list[int | object], object | None):
-        with pytest.raises(InterfaceError, match="a union with object accepts any value; use Any instead"):
+        with pytest.raises(
+            InterfaceError, match="a union that includes `object` accepts any value; use Any instead"
+        ):
             schema_of(declared)

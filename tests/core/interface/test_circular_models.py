@@ -98,7 +98,7 @@ def test_a_service_declared_while_the_import_cannot_succeed_is_told_the_file_and
     message = (
         r"Order\.customer: cannot resolve the annotation `Customer \| None` because the `if TYPE_CHECKING:` "
         r"import of 'Customer' in .*/circular/orders\.py failed: cannot import name 'Customer' .*; "
-        r"declare the service in a module that imports both modules"
+        r"if the import is circular, declare the service in a separate module that imports both"
     )
     with pytest.raises(InterfaceError, match=message):
         import_last({"orders": orders, "customers": customers})
@@ -108,7 +108,7 @@ def test_a_name_that_is_nowhere_is_told_with_the_file_that_needs_it(import_last:
     models = "@dataclasses.dataclass\nclass Order:\n    customer: Customer"
     message = (
         r"Order\.customer: .* refers to 'Customer', which is not defined in "
-        r".*/circular/models\.py when the service"
+        r".*/circular/models\.py; define or import the name"
     )
     with pytest.raises(InterfaceError, match=message):
         import_last({"models": models, "service": f"from .models import Order\n{SERVICE}"})

@@ -209,7 +209,9 @@ def test_a_marker_that_schemas_show_has_plain_values():
     class Shown(rpcfw.Marker, schema_name="shown"):
         what: object
 
-    with pytest.raises(rpcfw.InterfaceError, match=r"not JSON serializable; change the field, or declare"):
+    with pytest.raises(
+        rpcfw.InterfaceError, match=r"not JSON serializable; change the field's value, or remove"
+    ):
         Shown(object())(lambda self: None)
 
 

@@ -95,8 +95,8 @@ MISTAKES = {
             @method(name="get it")
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: name='get it' is not an identifier; use letters, digits and _, not starting with a "
-        "digit",
+        "Shop.fetch: name='get it' is not an identifier; it may only contain letters, digits and underscores, "
+        "and must not start with a digit",
     ),
     "a service's name that is not dotted identifiers": (
         """
@@ -104,7 +104,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self) -> None: ...
         """,
-        "Shop: the service name 'shop/Orders' must be identifiers joined by dots, as in 'shop.Orders'",
+        "Shop: the service name 'shop/Orders' is invalid; expected a dotted name such as 'shop.Orders'",
     ),
     "an empty version": (
         """
@@ -121,7 +121,7 @@ MISTAKES = {
             async def fetch(self, order: "NewOrder") -> None: ...
         """,
         "Shop.fetch, parameter 'order': the annotation `NewOrder` refers to 'NewOrder', which is not "
-        "defined in declared_0 when the service is declared; define or import the name in that module",
+        "defined in declared_0; define or import the name in that module before the service is declared",
     ),
     "a field whose annotation names what is not defined": (
         """
@@ -133,7 +133,7 @@ MISTAKES = {
             async def fetch(self, basket: Basket) -> None: ...
         """,
         "Shop.fetch, parameter 'basket': Basket.lines: the annotation `list[Line]` refers to 'Line', which "
-        "is not defined in declared_0 when the service is declared; define or import the name in that module",
+        "is not defined in declared_0; define or import the name in that module before the service is declared",
     ),
     "an annotation that is no expression": (
         """
@@ -190,7 +190,7 @@ MISTAKES = {
             @method(timeout_s=0)
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: timeout_s=0 must be more than 0 and at most 42949 seconds; "
+        "Shop.fetch: timeout_s must be a positive number of at most 42949 seconds, got 0; "
         "omit it to use the client's default timeout",
     ),
     "a timeout of more than the wire can carry": (
@@ -200,7 +200,7 @@ MISTAKES = {
             @method(timeout_s=50_000)
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: timeout_s=50000 must be more than 0 and at most 42949 seconds; "
+        "Shop.fetch: timeout_s must be a positive number of at most 42949 seconds, got 50000; "
         "omit it to use the client's default timeout",
     ),
     "a timeout that is text": (
@@ -210,7 +210,7 @@ MISTAKES = {
             @method(timeout_s="1")
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: timeout_s='1' must be more than 0 and at most 42949 seconds; "
+        "Shop.fetch: timeout_s must be a positive number of at most 42949 seconds, got '1'; "
         "omit it to use the client's default timeout",
     ),
     "raises without a list": (
@@ -248,7 +248,7 @@ MISTAKES = {
             async def fetch(self) -> None: ...
         """,
         "Shop.fetch: `raises` cannot include Exception because it is too general; "
-        "use your own exception classes (undeclared errors are received as RpcError)",
+        "list your own exception classes instead. Clients receive any other exception as RpcError",
     ),
     "raises RpcError": (
         """
@@ -258,7 +258,7 @@ MISTAKES = {
             async def fetch(self) -> None: ...
         """,
         "Shop.fetch: `raises` cannot include RpcError because it is too general; "
-        "use your own exception classes (undeclared errors are received as RpcError)",
+        "list your own exception classes instead. Clients receive any other exception as RpcError",
     ),
     "service above a function": (
         """
@@ -286,7 +286,8 @@ MISTAKES = {
             @method(raises=[Gone])
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: `raises` cannot include Gone because the client cannot call its custom __init__; "
+        "Shop.fetch: `raises` cannot include Gone because it has a custom __init__, "
+        "so the client cannot reconstruct it; "
         "make it a subclass of rpcfw.ServiceError with annotated fields",
     ),
     "raises an error with a field that cannot be serialized": (
@@ -409,7 +410,7 @@ MISTAKES = {
             async def watch(self) -> AsyncGenerator[int, str]:
                 yield 1
         """,
-        "Shop.watch: a remote AsyncGenerator[int, str] cannot receive values from asend(); "
+        "Shop.watch: AsyncGenerator[int, str] declares a send type, but remote streams do not support asend(); "
         "use AsyncIterator[...] instead",
     ),
     "a plain def that takes a stream": (
@@ -582,7 +583,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self, id: set[Order]) -> None: ...
         """,
-        "Shop.fetch, parameter 'id': set[Order] is invalid: Order is not hashable; use list, or make "
+        "Shop.fetch, parameter 'id': set[Order] is invalid: Order is not hashable; use a list instead, or make "
         "the class frozen",
     ),
     "a function": (
@@ -646,8 +647,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self) -> Basket: ...
         """,
-        "Shop.fetch: in the result: Basket cannot be serialized: its field 'x' is an InitVar, which is not "
-        "stored; make it a regular field",
+        "Shop.fetch: in the result: Basket cannot be serialized: field 'x' is an InitVar, which is not "
+        "stored on the instance; make it a regular field",
     ),
     "a pydantic model with an excluded field": (
         """
@@ -657,8 +658,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self) -> Basket: ...
         """,
-        "Shop.fetch: in the result: Basket cannot be serialized: its field 'where' has exclude=True, but all "
-        "fields of a message are sent; remove the field",
+        "Shop.fetch: in the result: Basket cannot be serialized: field 'where' has exclude=True, which is not "
+        "supported because every field is serialized; remove the field",
     ),
     "a pydantic model that is not complete": (
         """
@@ -737,8 +738,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: Rows[int]) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': Rows expands infinitely because it refers to itself with different type "
-        "arguments; use the same type arguments in the recursive reference",
+        "Shop.fetch, parameter 'e': Rows refers to itself with different type arguments, which causes infinite "
+        "recursion; use the same type arguments in the recursive reference",
     ),
     "a class without an end": (
         """
@@ -751,8 +752,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: Page[int]) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': Page expands infinitely because it refers to itself with different type "
-        "arguments; use the same type arguments in the recursive reference",
+        "Shop.fetch, parameter 'e': Page refers to itself with different type arguments, which causes infinite "
+        "recursion; use the same type arguments in the recursive reference",
     ),
     "a union of Structs of two layouts": (
         """

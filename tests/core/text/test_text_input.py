@@ -55,7 +55,7 @@ def test_a_text_cut_off_within_a_character_is_refused() -> None:
         ("[1,\n]", "; remove the trailing comma before ]$"),
         ("```json\n{}\n```", "; remove the Markdown code fences [(]```[)]$"),
         ("// all\n{}", "; remove the comment$"),
-        ('{"a": 1,\n"b": {"c": 2},\n"a": 3}', "^line 3: 'a' appears twice; keep one of them$"),
+        ('{"a": 1,\n"b": {"c": 2},\n"a": 3}', "^line 3: the key 'a' appears twice; remove the duplicate$"),
         ('{"a": {"b": 1, "c": 1},\n"d": {"b": 1, "b": 3}}', "^'b' appears twice"),
         ("[" * 100_000, "values are nested too deeply"),
     ],

@@ -33,7 +33,7 @@ async def test_a_service_can_have_a_share_of_its_own_and_its_refusal_names_it() 
     async with Scene(limit) as scene:
         tasks = await scene.fill(2)  # rounded up
         error = await refusal_of(scene.shop.wait())
-        assert "tests.Shop: 2 are in progress and the service may use 2 of 10 slots" in error.message
+        assert "tests.Shop: 2 are in progress, and the service is limited to 2 of 10 slots" in error.message
         assert (limit.running("tests.Shop"), limit.running("tests.Quiet")) == (2, 0)
         scene.service.gate.set()
         await asyncio.gather(*tasks)

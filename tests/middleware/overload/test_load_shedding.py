@@ -32,7 +32,7 @@ async def test_a_call_that_cannot_end_in_time_is_refused_at_once_and_never_begin
         began, runs = now(), len(scene.service.began)
         error = await refusal_of(hasty(scene, 0.5).work(1.0))
         assert (now(), len(scene.service.began)) == (began, runs)
-        assert "0.5 s remain" in error.message
+        assert "expires in 0.5 s" in error.message
         assert "median duration is 1 s" in error.message
         assert await hasty(scene, 1.5).work(1.0, "enough") == "enough"
 

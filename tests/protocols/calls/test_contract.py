@@ -118,7 +118,7 @@ async def test_defaults_keywords_and_none_are_as_in_a_local_call(served: Served)
 @pytest.mark.parametrize(
     ("arguments", "named", "complaint"),
     [
-        ((), {}, "is missing the argument 'a'"),
+        ((), {}, "is missing the required argument 'a'"),
         ((1, 2, 3), {}, "takes 2 positional arguments but 3 were given"),
         ((1,), {"a": 1}, "got multiple values for argument 'a'"),
         ((1,), {"c": 1}, "has no parameter 'c'"),

@@ -66,7 +66,7 @@ async def test_a_call_that_wants_a_reply_is_refused_with_the_mend(
     datagrams: Datagrams, kind: CallKind
 ) -> None:
     with pytest.raises(
-        RpcError, match=r"expects a reply, but udp://.* supports only one-way calls; use tcp://"
+        RpcError, match=r"expects a reply, but udp://.* supports only one-way calls; use a tcp://"
     ) as caught:
         await call(datagrams[3], kind, Step.SUCCEED)
     assert (caught.value.code, caught.value.executed) == (Code.UNIMPLEMENTED, False)

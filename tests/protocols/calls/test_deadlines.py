@@ -77,7 +77,7 @@ def test_what_is_left_of_a_time_that_is_over_is_a_passed_deadline(kind: CallKind
 @pytest.mark.parametrize("timeout_s", [-1, -1.0, -30, 50_000, float("nan"), float("-inf"), float("inf")])
 async def test_a_timeout_that_is_no_time_left_is_refused(here: Place, timeout_s: float) -> None:
     stub = here.connect(await here.serve(Service())).stub(Contract)
-    with pytest.raises(ValueError, match="must be more than 0"):
+    with pytest.raises(ValueError, match="must be None or a positive number"):
         within(stub, timeout_s)
 
 
@@ -274,7 +274,7 @@ def test_another_protocol_is_told_by_its_first_bytes_and_at_once(says: bytes) ->
     async def scenario() -> None:
         place = Place("mem")
         _, stub = await stranger(place, says)
-        with pytest.raises(RpcError, match="does not speak rpcfw: its first bytes are") as caught:
+        with pytest.raises(RpcError, match="does not speak rpcfw: the data received starts with") as caught:
             await stub.nothing()
         assert (caught.value.code, caught.value.executed) == (Code.UNAVAILABLE, False)
         assert repr(says[:16]) in caught.value.message

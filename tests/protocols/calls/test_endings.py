@@ -194,7 +194,7 @@ async def test_an_http_server_is_told_from_an_rpcfw_server() -> None:
     port = server.sockets[0].getsockname()[1]
     async with rpcfw.connect(f"tcp://127.0.0.1:{port}", middleware=[]) as client, asyncio.timeout(PATIENCE_S):
         with pytest.raises(
-            RpcError, match=r"does not speak rpcfw: its first bytes are b'HTTP/1.1 400 Bad'"
+            RpcError, match=r"does not speak rpcfw: the data received starts with b'HTTP/1.1 400 Bad'"
         ) as caught:
             await client.stub(Contract).nothing()
     assert (caught.value.code, caught.value.executed) == (Code.UNAVAILABLE, False)

@@ -212,7 +212,7 @@ async def test_a_client_that_pings_too_often_is_sent_away_with_the_reason() -> N
     for _ in range(12):
         session.beat()
         await asyncio.sleep(0.2)
-    with pytest.raises(RpcError, match="too many pings: at most one every 1 s is allowed"):
+    with pytest.raises(RpcError, match="too many pings: the minimum interval between pings is 1 s"):
         await waiting
     await service.diary.until("cancelled")
     await place.close()

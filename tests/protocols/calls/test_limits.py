@@ -218,7 +218,7 @@ async def test_too_many_chunked_messages_are_refused(opened: Opened) -> None:
     for stream in range(1, 20):
         peer.write(frame(CHUNK, 0, 0, stream, MB, bytes(10)))
     _, reason = await peer.farewell()
-    assert "more than 8 chunked messages at a time" in reason
+    assert "more than 8 chunked messages concurrently" in reason
 
 
 @pytest.mark.parametrize("extra", ["too_much", "too_little"])
@@ -416,7 +416,7 @@ async def test_a_flood_of_pings_is_sent_away(opened: Opened) -> None:
     peer = await shop.peer()
     peer.write(b"".join(frame(PING, 0, 0, 0, number) for number in range(10_000)))
     _, reason = await peer.farewell()
-    assert "too many pings: at most one every 1 s is allowed" in reason
+    assert "too many pings: the minimum interval between pings is 1 s" in reason
     assert sum(kind == PONG for kind, *_ in peer.frames) <= 11
 
 
@@ -447,13 +447,13 @@ RULES = {
     "a REPLY": (lambda peer: frame(REPLY, END, 0, 1, 0), "unexpected frame type received from the client"),
     "a stream in use": (
         lambda peer: frame(REQUEST, END, peer.method("one"), 5, 0, b"\x81\xa4step\xa4wait") * 2,
-        "stream 5 is in use",
+        "stream 5 is already in use",
     ),
     "an absurd credit": (
         lambda peer: (
             frame(REQUEST, END, peer.method("flood"), 5, 0, b"\x81\xa4size\x05") + frame(CREDIT, 0, 0, 5, U32)
         ),
-        "must not exceed 2,147,483,648",
+        "must not increase the window beyond 2,147,483,648",
     ),
     "no credit left": (
         lambda peer: (

@@ -89,7 +89,7 @@ async def test_options_add_to_the_metadata_that_a_stub_has() -> None:
         }
         assert await rpcfw.with_options(tenant, metadata={"tenant": None}).told() == {"trace": "1"}
         assert await rpcfw.with_options(tenant, metadata={}).told() == {"tenant": "acme", "trace": "1"}
-        with pytest.raises(RpcError, match="metadata name 'Tenant' must be a non-empty lower-case string"):
+        with pytest.raises(RpcError, match="metadata key must be a non-empty lowercase string, got 'Tenant'"):
             rpcfw.with_options(tenant, metadata={"Tenant": "acme"})
 
 

@@ -81,8 +81,8 @@ def check_server(call: Call, peer: str, memory: str) -> None:
     if known_to is not None and known_to != memory:
         raise RpcError(
             Code.ABORTED,
-            f"{call.method.path}: cannot determine whether the first attempt of this call succeeded: {peer} "
-            "has been restarted or replaced, or has no IdempotencyCache middleware",
+            f"{call.method.path}: cannot determine whether the first attempt of this call succeeded. Either {peer} "
+            "has been restarted or replaced, or it has no IdempotencyCache middleware",
             {"outcome": "unknown"},
             origin=Origin.CONNECTION,
         )

@@ -50,7 +50,9 @@ class CallQueue:
             RpcError: RESOURCE_EXHAUSTED if the queue is full, or DEADLINE_EXCEEDED if the deadline passes first.
         """
         if len(self._waiting) >= self._most:
-            raise self._error(Code.RESOURCE_EXHAUSTED, call, f"{self._most:,} calls are already queued")
+            raise self._error(
+                Code.RESOURCE_EXHAUSTED, call, f"the queue is full: {self._most:,} calls are already queued"
+            )
         place: asyncio.Future[bool] = self._loop.create_future()
         self._waiting[place] = call
         try:

@@ -289,8 +289,8 @@ class ClientRequests(PendingCalls):
         if size > limit:
             raise RpcError(
                 Code.RESOURCE_EXHAUSTED,
-                f"{codec.path}: the request is {size:,} bytes, which exceeds the limit of {limit:,} bytes "
-                f"set by {self.peer}; send a stream, or increase `max_message_bytes` on the server",
+                f"{codec.path}: the request is {size:,} bytes, which exceeds the limit of {limit:,} bytes set by "
+                f"{self.peer}; send the data as a stream, or increase `max_message_bytes` on the server",
                 executed=False,
             )
 

@@ -116,7 +116,7 @@ class ServerRequests:
         """Handle a REQUEST frame by starting or rejecting its call."""
         exchanges, dispatcher = self._exchanges, self.dispatcher
         if stream in exchanges:
-            raise ProtocolError(f"stream {stream} is in use; stream IDs must be strictly increasing")
+            raise ProtocolError(f"stream {stream} is already in use; stream IDs must be strictly increasing")
         entry = self._entries[method] if method < len(self._entries) else None
         metadata, name, size = b"", "", len(body)
         is_parted = is_oneway = 0

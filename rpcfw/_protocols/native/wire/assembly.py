@@ -84,7 +84,7 @@ class Assemblies:
                 f"which exceeds the limit of {self._max_message_bytes:,} bytes"
             )
         if len(self.by_stream) >= self._most:
-            raise ProtocolError(f"the peer sent more than {self._most} chunked messages at a time")
+            raise ProtocolError(f"the peer sent more than {self._most} chunked messages concurrently")
         taken = self._early.take(total, len(first))
         body = None
         try:

@@ -161,7 +161,7 @@ def unpack_error(body: bytes | memoryview) -> RpcError:
         fields = msgpack.unpackb(body, max_array_len=10_000, max_map_len=10_000)
         code, message, details = Code(fields["code"]), fields["message"], fields.get("details")
         if not isinstance(message, str) or not isinstance(details, dict | None):
-            raise ValueError("the fields of the error reply have the wrong types")
+            raise ValueError("malformed error reply: 'message' must be a string and 'details' must be a map")
         error = RpcError(
             code, message, details, origin=Origin.REMOTE, executed=fields.get("executed") is True
         )

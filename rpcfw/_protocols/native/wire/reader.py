@@ -217,7 +217,7 @@ class FrameReader(Splitter):
             return
         length, kind, _, _, _, extra = HEADER.unpack_from(data)
         if kind != HELLO or extra != MAGIC:
-            raise ProtocolError(f"the peer does not speak rpcfw: its first bytes are {data[:16]!r}")
+            raise ProtocolError(f"the peer does not speak rpcfw: the data received starts with {data[:16]!r}")
         if length > self._max_hello_bytes:
             raise ProtocolError(
                 f"the handshake is {length:,} bytes, which exceeds the limit of {self._max_hello_bytes:,} bytes"

@@ -30,8 +30,8 @@ class SendWindow:
         self.credit += credit
         if credit == 0 or self.credit > MAX_CREDIT:
             raise ProtocolError(
-                f"invalid flow control credit {credit:,}: the credit must be positive, "
-                f"and the resulting window of {self.credit:,} must not exceed {MAX_CREDIT:,}"
+                f"invalid flow control credit {credit:,}: it must be positive and must not increase the window "
+                f"beyond {MAX_CREDIT:,} bytes (the window would be {self.credit:,} bytes)"
             )
 
 

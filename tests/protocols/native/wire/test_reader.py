@@ -73,7 +73,10 @@ def test_the_largest_frame_is_read_and_one_byte_more_is_not() -> None:
     [
         (chunk(1, 4 * LIMIT + 1, b"x"), "the message is 200,001 bytes, which exceeds the limit of 200,000"),
         (chunk(1, 0xFFFF_FFFF, b"x"), "exceeds the limit"),
-        (b"".join(chunk(stream, 10, b"x") for stream in (1, 2, 3)), "more than 2 chunked messages at a time"),
+        (
+            b"".join(chunk(stream, 10, b"x") for stream in (1, 2, 3)),
+            "more than 2 chunked messages concurrently",
+        ),
         (chunk(1, 3, b"abc"), "CHUNK frame length of 3 bytes; the message has 3 bytes remaining"),
         (chunk(1, 0, b""), "CHUNK frame length of 0 bytes; the message has 0 bytes"),
         (chunk(1, 3, b"a") + chunk(1, 3, b"bcd"), "CHUNK frame length of 3 bytes; the message has 2 bytes"),

@@ -101,14 +101,14 @@ def request(method: int, stream: int, body: bytes = ARGUMENTS, flags: int = END,
         (frame(REPLY, END, 0, 1, 0), "unexpected frame type received from the client"),
         (frame(11, 0, 0, 0, 0), "received a frame of an unknown type"),
         (frame(255, 0, 0, 0, 0), "received a frame of an unknown type"),
-        (request(WAIT, 1, b"\x80") + request(WAIT, 1, b"\x80"), "stream 1 is in use"),
+        (request(WAIT, 1, b"\x80") + request(WAIT, 1, b"\x80"), "stream 1 is already in use"),
         (frame(CHUNK, 0, 0, 1, 1 << 31, b"x"), "exceeds the limit of 16,777,216"),
         (
             request(TOTAL, 1, b"\x80", 0)
             + frame(ITEMS, 0, 0, 1, 2, b"\x91" + msgpack.packb({"id": 1, "item": "x"})),
             "expected 2 items in the batch, got 1",
         ),
-        (frame(PING, 0, 0, 0, 1) * 12, "too many pings: at most one every 1 s is allowed"),
+        (frame(PING, 0, 0, 0, 1) * 12, "too many pings: the minimum interval between pings is 1 s"),
         (frame(PONG, 0, 0, 0, 1, b"\xc1"), "invalid load report in PONG frame"),
     ],
 )
