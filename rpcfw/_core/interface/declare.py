@@ -284,4 +284,4 @@ def _check_types(declared: Declaration, spec: MethodSpec, describer: Describer) 
             describer.describe_error(error_class)
         describer.finish()
     except InterfaceError as error:
-        raise declared.fault(f"in raises: {error}") from None
+        raise declared.fault(f"invalid error class in raises=[...]: {error}") from None

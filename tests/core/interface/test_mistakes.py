@@ -299,7 +299,7 @@ MISTAKES = {
             @method(raises=[Gone])
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: in raises: Gone.at: pathlib.Path cannot be serialized; use str",
+        "Shop.fetch: invalid error class in raises=[...]: Gone.at: pathlib.Path cannot be serialized; use str",
     ),
     "raises two errors of one name": (
         """
