@@ -103,7 +103,7 @@ async def test_a_value_arrives_as_it_was_written(declared: Any, text: str, expec
         (Defaults, '{"last": 1}', "the field 'salt' must be specified"),
         (Pay, '["Pay", 1, 2, 3, 4]', "has 5 items, but Pay takes at most 4"),
         (Pay, '{"type": "Wait", "amount": 1}', "Wait"),
-        (dict[int, str], '{"1": "a", "01": "b"}', "duplicate key '01' .parsed as 1."),
+        (dict[int, str], '{"1": "a", "01": "b"}', r"duplicate key '01' \(parsed as 1\)"),
         (list[bytes], r'["\ud800"]', "is not valid Unicode"),
         (float, "1e999", "outside the range of a float"),
         (Any, "[1e-999]", "outside the range of a float"),

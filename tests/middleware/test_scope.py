@@ -91,7 +91,7 @@ async def test_only_the_chosen_calls_pass_the_middleware_on_both_sides(
         (lambda: only_for(Log(), Orders), TypeError, "must be an interface or marker class"),  # type: ignore[arg-type]
         (lambda: only_for(Orders), TypeError, r"as in only_for\(Orders, my_middleware\)"),
         (lambda: only_for(Log, Log()), rpcfw.InterfaceError, "is not a service"),
-        (lambda: only_for(Audited, Log(), methods=["place"]), TypeError, "with a marker class .Audited."),
+        (lambda: only_for(Audited, Log(), methods=["place"]), TypeError, r"with a marker class \(Audited\)"),
     ],
 )
 def test_a_mistake_is_told_when_it_is_built(make: Any, error: type[Exception], words: str) -> None:

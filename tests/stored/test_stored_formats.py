@@ -116,7 +116,7 @@ def test_a_history_of_a_newer_version_is_refused_as_such(tmp_path: Path) -> None
     path = tmp_path / "history.jsonl"
     path.write_text((FORMAT_0 / "history.jsonl").read_text() + '{"format": 2, "who": "c1"}\n')
     with pytest.raises(
-        HistoryError, match="line 8: this history was written by a newer version of rpcfw .format version 2"
+        HistoryError, match=r"line 8: this history was written by a newer version of rpcfw \(format version 2"
     ):
         History.load(path)
 

@@ -379,7 +379,7 @@ async def test_settings_that_cannot_be_meant_are_refused() -> None:
         TlsConfig(key=Path("k.pem"))
     with pytest.raises(TypeError, match=r"ca=b'ca\.pem' is not a file path"):
         TlsConfig(ca=b"ca.pem")  # type: ignore[arg-type]
-    with pytest.raises(ValueError, match="verify_client requires a CA certificate .*; set the ca option"):
+    with pytest.raises(ValueError, match=r"verify_client requires a CA certificate .*; set the ca option"):
         TlsConfig(require_client_certificate=True)
     with pytest.raises(ValueError, match=r"tls://h:1: verify_client must be 0 or 1, got 'maybe'"):
         TlsConfig.from_endpoint(Endpoint.parse("tls://h:1?verify_client=maybe"))
