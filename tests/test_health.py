@@ -60,7 +60,9 @@ async def test_a_server_without_services_is_well(place: Place) -> None:
 
 async def test_asking_about_a_service_that_is_not_there_names_those_that_are(place: Place) -> None:
     server = await place.serve(Orders(), Stock())
-    with pytest.raises(rpcfw.RpcError, match=r"no service 'shop\.Tea'; available: shop\.Orders, shop\.Stock"):
+    with pytest.raises(
+        rpcfw.RpcError, match=r"unknown service 'shop\.Tea'; available services: shop\.Orders, shop\.Stock"
+    ):
         await place.connect(server).stub(Health).check("shop.Tea")
     with pytest.raises(rpcfw.RpcError) as caught:
         await place.connect(server).stub(Health).check("rpcfw.Health")

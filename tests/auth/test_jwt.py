@@ -241,7 +241,7 @@ async def test_further_claims_are_required():
     tokens = JwtTokens(pem(OURS), algorithms=["ES256"], claims=required, **RULES)
     good: dict[str, Any] = {"token_use": "access", "client_id": "app", "scope": "read write"}
     assert checked(tokens, signed(**good)).name == "ada"
-    assert "claim 'token_use' has a value" in await reason(tokens, signed(**good | {"token_use": "acc"}))
+    assert "'token_use' claim has a value" in await reason(tokens, signed(**good | {"token_use": "acc"}))
     assert "missing the 'client_id' claim" in await reason(tokens, signed(**good | {"client_id": None}))
     with pytest.raises(TypeError, match=r"claims\['client_id'\] must be a string, .* got None"):
         JwtTokens(pem(OURS), algorithms=["ES256"], claims={"client_id": None}, **RULES)

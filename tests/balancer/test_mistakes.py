@@ -15,7 +15,7 @@ MISTAKES: list[tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any], str]] 
         ConsistentHash,
         ("user_id",),
         {},
-        "key='user_id' must be a function that takes a call; use by_argument(\"user_id\")",
+        "key must be a function that takes a call, got 'user_id'; use by_argument(\"user_id\")",
     ),
     (
         ConsistentHash,

@@ -182,7 +182,7 @@ async def test_a_class_is_not_served_silently_without_the_middleware_of_its_modu
     (tmp_path / "guarded.py").write_text(GUARDED + ending)
     with pytest.raises(CommandError) as caught:
         load("guarded.py")
-    assert f"`rpcfw run guarded.py` would ignore the {place} that guarded.py configures" in str(caught.value)
+    assert f"`rpcfw run guarded.py` would ignore the {place} configured in guarded.py" in str(caught.value)
     async with load_to_serve("guarded.py:Mine", float):
         pass
     warning = f"warning: guarded.py:Mine is served without the {place} of guarded.py\n"
@@ -234,7 +234,7 @@ async def test_a_server_that_names_no_port_has_the_usual_one_where_its_module_is
         ("nowhere", "no module named 'nowhere'"),
         ("nowhere.py", "file not found"),
         ("", "'' is not a module or file name"),
-        ("two.py", "two has 2 servers, one and other; specify one of them, such as two:one"),
+        ("two.py", "two defines 2 servers (one and other); specify one of them, such as two:one"),
         ("broken.py", "broken.py:2: ZeroDivisionError: division by zero"),
         ("needs.py", "needs.py:1: ModuleNotFoundError: No module named 'not_installed_at_all'"),
         ("json.py", "the module name json is already used by"),

@@ -100,7 +100,7 @@ async def test_the_server_validates_what_is_sent(client: rpcfw.Client) -> None:
 
 
 async def test_unknown_services_and_methods_are_told_with_those_that_exist(client: rpcfw.Client) -> None:
-    with pytest.raises(rpcfw.RpcError, match=r"available: shop\.Stock"):
+    with pytest.raises(rpcfw.RpcError, match=r"available services: shop\.Stock"):
         await generic_stub(client, "shop.Stok")
     stub = await generic_stub(client, "shop.Stock")
     with pytest.raises(rpcfw.RpcError, match="available methods: take, load, watch") as caught:

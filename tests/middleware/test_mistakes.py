@@ -17,7 +17,7 @@ MISTAKES: list[tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any], str]] 
     (Failback, (), {"every_s": "5s"}, "every_s='5s' is a string, not a number; use 5"),
     (Fallback, (len,), {}, "is not a dict; use Fallback({"),
     (Fallback, ({},), {"codes": Code.UNAVAILABLE}, "use codes=[Code.UNAVAILABLE] instead"),
-    (Fallback, ({},), {"when": True}, "when=True must be a function that takes a call and its error"),
+    (Fallback, ({},), {"when": True}, "when must be a function that takes a call and its error, got True"),
     (Forking, ("2",), {}, "forks='2' is a string, not a number; use 2"),
     (Hedge, ("0.1",), {}, "after_s='0.1' is a string, not a number; use 0.1"),
     (Hedge, (), {"percentile": "95%"}, "percentile='95%' is a string, not a number; use 0.95"),

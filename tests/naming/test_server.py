@@ -137,7 +137,7 @@ async def test_a_flood_of_watches_leaves_room_for_others(virtual_clock: VirtualC
         for number in range(4):
             await anext(await stack.enter_async_context(watching(stub, f"service {number}")))
         for stream in (stub.watch("one more"), stub.session()):
-            with pytest.raises(RpcError, match="watches and sessions: mem://test has 4 ") as caught:
+            with pytest.raises(RpcError, match="watches and sessions: 4 from mem://test ") as caught:
                 await anext(stream)
             assert caught.value.code is Code.RESOURCE_EXHAUSTED
         assert await stub.services() == []

@@ -102,7 +102,11 @@ def test_outcomes_are_forgotten_one_by_one_and_over_a_gap_in_the_numbers():
     for number in (*range(1, 103), 150, 2**63):
         sessions.apply(Sessions.once(client, number, b"0"))
         oldest = max(1, number - Sessions.WINDOW + 1)
-        with pytest.raises(rpcfw.RpcError, match="has expired") if oldest > 1 else contextlib.nullcontext():
+        with (
+            pytest.raises(rpcfw.RpcError, match="no longer stored")
+            if oldest > 1
+            else contextlib.nullcontext()
+        ):
             sessions.apply(Sessions.once(client, oldest - 1 or 1, b"0"))
     restored = Sessions(Purse())
     restored.load(sessions.save())

@@ -145,8 +145,16 @@ async def test_a_link_that_is_turned_to_another_file_is_followed(
             "line 4: b: invalid endpoint 'tcp://x': missing host or port",
         ),
         ("s.toml", '[services."a"]\nendpoint = []\n', "line 2: a: 'endpoint' is not a valid key"),
-        ("s.toml", '[services."a"]\nversion = 2\n', "line 2: a: version 2 must be a string"),
-        ("s.toml", '[services]\n"a" = "tcp://x:1"\n', "line 2: a: 'tcp://x:1' must be a list of URLs"),
+        (
+            "s.toml",
+            '[services."a"]\nversion = 2\n',
+            'line 2: a: version must be a string such as "1.0", got 2',
+        ),
+        (
+            "s.toml",
+            '[services]\n"a" = "tcp://x:1"\n',
+            "line 2: a: expected a list of URLs such as [\"tcp://10.0.0.1:7000\"], got 'tcp://x:1'",
+        ),
         pytest.param("s.json", "[" * 1_000_000, "values are nested too deeply", id="nested"),
         ("s.toml", "\n\nx = '\xff'", "line 3: not UTF-8: x = '\\xff'; save it as UTF-8"),
         (

@@ -104,7 +104,10 @@ async def test_a_url_lists_addresses() -> None:
     [
         (["tcp://10.0.0.1"], "*: invalid endpoint 'tcp://10.0.0.1': missing host or port"),
         (["tcp://10.0.0.1:1", "tcp://10.0.0.1:1?weight=2"], "*: tcp://10.0.0.1:1 is listed twice"),
-        ({"shop.Orders": "tcp://10.0.0.1:7000"}, "shop.Orders: 'tcp://10.0.0.1:7000' must be a list of URLs"),
+        (
+            {"shop.Orders": "tcp://10.0.0.1:7000"},
+            "shop.Orders: expected a list of URLs such as [\"tcp://10.0.0.1:7000\"], got 'tcp://10.0.0.1:7000'",
+        ),
         ({"shop.Orders": [7000]}, "shop.Orders: invalid endpoint 7000"),
         (
             [f"mem://{number}" for number in range(4097)],

@@ -151,7 +151,7 @@ def test_a_loaded_operation_cannot_be_ended() -> None:
 def test_what_json_cannot_hold_is_named() -> None:
     history = History(Clock())
     history.begin("c1", "write", "x", [b"bytes"])
-    with pytest.raises(HistoryError, match="'write' of 'c1' is not JSON serializable"):
+    with pytest.raises(HistoryError, match="'write' from client 'c1' is not JSON serializable"):
         list(history.lines())
 
 

@@ -427,7 +427,10 @@ def test_of_very_many_anomalies_a_person_is_shown_the_first() -> None:
             Operation("a", "txn", None, [["r", "x", None]], None, "ok", 0, 1),
             "its 1 steps, including the values",
         ),
-        (Operation("a", "txn", None, [["r", "x", None]], [["r", "y", []]], "ok", 0, 1), "has ('r', 'y', ())"),
+        (
+            Operation("a", "txn", None, [["r", "x", None]], [["r", "y", []]], "ok", 0, 1),
+            "step ('r', 'y', ()) in the result does not match",
+        ),
         (Operation("a", "append", "x", [5], None, "fail", 0, 1), "each append must use a unique element"),
     ],
 )

@@ -387,7 +387,7 @@ async def test_settings_that_cannot_be_meant_are_refused() -> None:
         TlsConfig.from_endpoint(Endpoint.parse("tls://h:1?key=k"))
     with pytest.raises(ValueError, match="a TLS server requires a certificate; set the cert and key options"):
         await TlsTransport().listen(Endpoint.parse(ANY_PORT), Recorder)
-    with pytest.raises(RpcError, match="tls://h:1: verify_client='maybe'") as caught:
+    with pytest.raises(RpcError, match="tls://h:1: verify_client must be 0 or 1, got 'maybe'") as caught:
         await TlsTransport().connect(Endpoint.parse("tls://h:1?verify_client=maybe"), Recorder)
     assert caught.value.code is Code.FAILED_PRECONDITION
 
@@ -423,7 +423,7 @@ def test_unchanged_files_are_not_read_again(both_sides: TlsConfig) -> None:
 )
 def test_a_misspelt_option_is_refused_with_the_one_that_was_meant(label, meant):
     endpoint = Endpoint.parse(f"tls://127.0.0.1:0?cert=a.pem&{label}=1")
-    with pytest.raises(ValueError, match=f"{label}= is not a TLS option.* mean {meant}="):
+    with pytest.raises(ValueError, match=f"'{label}' is not a TLS option.* mean '{meant}'"):
         TlsConfig.from_endpoint(endpoint)
 
 

@@ -51,8 +51,8 @@ def test_what_is_no_server_is_refused_with_the_mend(given: Any) -> None:
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({"labels": ["zone=a"]}, r"labels=\['zone=a'\] must be a mapping of strings to strings"),
-        ({"labels": {"zone": 1}}, r"labels=\{'zone': 1\} must be a mapping of strings to strings"),
+        ({"labels": ["zone=a"]}, r"labels must be a mapping of strings to strings, .* got \['zone=a'\]"),
+        ({"labels": {"zone": 1}}, r"labels must be a mapping of strings to strings, .* got \{'zone': 1\}"),
         ({"weight": "5"}, "weight must be a non-negative integer, got '5'"),
         ({"weight": True}, "weight must be a non-negative integer, got True"),
     ],

@@ -126,8 +126,8 @@ MISTAKES: list[tuple[Callable[[], Any], str]] = [
     ),
     (lambda: options(outlier=lambda: Outlier(OutlierRules())), "use OutlierRules(), or None"),
     (lambda: options(outlier={"consecutive": 2}), "use OutlierRules(consecutive=2)"),
-    (lambda: options(on_event=[]), "on_event=[] must be a function that takes an event"),
-    (lambda: options(is_failure=True), "is_failure=True must be a function that takes an error"),
+    (lambda: options(on_event=[]), "on_event must be a function that takes an event, got []"),
+    (lambda: options(is_failure=True), "is_failure must be a function that takes an error, got True"),
     # numbers
     (lambda: connect(timeout_s="5"), "timeout_s='5' is a string, not a number; use 5"),
     (lambda: connect(timeout_s="5s"), "timeout_s='5s' is a string, not a number; use 5"),

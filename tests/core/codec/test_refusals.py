@@ -341,7 +341,7 @@ def test_containers_and_values_are_counted_exactly(value: Any) -> None:
     check_values(data, values)
     for check, count in ((check_containers, containers), (check_values, values)):
         if count:
-            with pytest.raises(ValueError, match=f"exceeds the limit of {count - 1:,} "):
+            with pytest.raises(ValueError, match=f"contains more than {count - 1:,} "):
                 check(data, count - 1)
 
 

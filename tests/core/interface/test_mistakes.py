@@ -112,7 +112,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self) -> None: ...
         """,
-        "Shop: version='' must be a string such as '1.0'",
+        "Shop: version must be a string such as '1.0', got ''",
     ),
     "an annotation that names what is not defined": (
         """

@@ -56,7 +56,7 @@ def test_a_text_cut_off_within_a_character_is_refused() -> None:
         ("```json\n{}\n```", "; remove the Markdown code fences [(]```[)]$"),
         ("// all\n{}", "; remove the comment$"),
         ('{"a": 1,\n"b": {"c": 2},\n"a": 3}', "^line 3: the key 'a' appears twice; remove the duplicate$"),
-        ('{"a": {"b": 1, "c": 1},\n"d": {"b": 1, "b": 3}}', "^'b' appears twice"),
+        ('{"a": {"b": 1, "c": 1},\n"d": {"b": 1, "b": 3}}', "^the key 'b' appears twice"),
         ("[" * 100_000, "values are nested too deeply"),
     ],
 )

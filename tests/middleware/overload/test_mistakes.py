@@ -39,7 +39,7 @@ MISTAKES: list[tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any], str]] 
         RateLimit,
         (100,),
         {"key": "caller"},
-        "key='caller' must be a function that takes a call; use per_caller",
+        "key must be a function that takes a call, got 'caller'; use per_caller",
     ),
     (RateLimit, (100,), {"max_keys": None}, "max_keys=None is not a number"),
 ]

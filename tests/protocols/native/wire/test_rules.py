@@ -533,7 +533,7 @@ async def test_an_error_that_is_a_bomb_is_refused_without_its_memory() -> None:
     host.say(frame(REPLY, END | ERROR, 0, 1, 0, bomb))
     error = await outcome(call)
     assert error.code is Code.INTERNAL
-    assert "exceeds the limit of 10,000 lists and maps" in error.message
+    assert "contains more than 10,000 lists and maps" in error.message
 
 
 async def test_a_reset_from_the_server_ends_the_call_with_its_code_and_reason() -> None:
