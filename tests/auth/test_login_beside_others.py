@@ -52,7 +52,7 @@ def test_a_server_does_not_remember_results_before_it_asks_who_calls():
     ):
         with pytest.raises(
             ValueError,
-            match=r"IdempotencyCache must come after Login, .* use \[Login\(...\), IdempotencyCache\(\)\]",
+            match=r"IdempotencyCache must come after Login in .* use \[Login\(...\), IdempotencyCache\(\)\]",
         ):
             rpcfw.serve(Cards(), middleware=middleware)
 

@@ -151,7 +151,10 @@ def test_a_replay_as_json_is_the_outcome_with_the_timeline_if_asked(rpcfw: Rpcfw
         ),
         (["cluster.py:nothing", "--seed", "1"], "scenario 'nothing' not found in cluster.py"),
         (["cluster.py:passes", "--trace"], "requires --seed SEED"),
-        (["cluster.py:passes", "--html", "x.html"], "--html applies to a single run"),
+        (
+            ["cluster.py:passes", "--html", "x.html"],
+            "--html requires --seed SEED because it only applies to a single run",
+        ),
         (["cluster.py:passes", "--seed", "1", "--seeds", "5"], "cannot be combined with --seeds"),
         (["cluster.py:passes", "--seeds", "0"], "--seeds"),
     ],

@@ -144,7 +144,11 @@ async def test_what_does_not_fit_or_is_over_a_limit_is_refused() -> None:
         ("shop.Orders/got", {}, "UNIMPLEMENTED: there is no method 'shop.Orders/got' here"),
         ("shop.Orders/get", {"with": {"number": "7"}}, "INVALID_ARGUMENT: shop.Orders/get: number"),
         ("shop.Orders/get", {"metadata": {"x": "y" * 100}}, "RESOURCE_EXHAUSTED: the metadata is 105 bytes"),
-        ("shop.Orders/get", {"metadata": {"User": "ada"}}, "INVALID_ARGUMENT: metadata name 'User' must be"),
+        (
+            "shop.Orders/get",
+            {"metadata": {"User": "ada"}},
+            "INVALID_ARGUMENT: metadata key must be a non-empty lowercase string, got 'User'",
+        ),
         ("shop.Orders/wait", {}, ""),
         (
             "shop.Orders/get",

@@ -383,7 +383,7 @@ async def test_the_same_failure_is_logged_once(
         ("dns:///shop.test:0", "port must be between 1 and 65535, got 0"),
         ("dns://ns.test/shop.test:7000", "the name server 'ns.test' must be an IP address"),
         ("dns:///shop.test:7000?scheme=unix", "scheme='unix' is not supported with DNS"),
-        ("dns:///shop.test:7000?family=5", "family='5' must be one of auto, 4, 6, any"),
+        ("dns:///shop.test:7000?family=5", "family must be one of auto, 4, 6, any, got '5'"),
         ("dns:///shop.test:7000?min_ttl_s=0", "min_ttl_s=0 and max_ttl_s=300"),
         ("dns:///shop.test:7000?min_ttl_s=soon", "min_ttl_s must be a number, got 'soon'"),
         ("dns:///shop.test:7000?timeout_s=0", "timeout_s must be a positive number, got 0"),

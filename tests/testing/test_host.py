@@ -215,7 +215,7 @@ def test_a_host_cannot_end_itself(what: str) -> None:
         simulation.host("store", main)
         await asyncio.sleep(5.0)
 
-    with pytest.raises(RuntimeError, match=f"store cannot {what} itself: call {what}"):
+    with pytest.raises(RuntimeError, match=f"store cannot {what} itself; call {what}"):
         simulate(scenario)
 
 
