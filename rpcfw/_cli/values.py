@@ -119,7 +119,9 @@ class ValueReader:
         for text, item in value.items():
             key = text if keys["kind"] == "any" else self.from_text(text, keys, f"a key of {path}")
             if key in read:
-                raise ValueProblem(f"{path}: the key {text!r} duplicates the key {key!r}; remove one of them")
+                raise ValueProblem(
+                    f"{path}: duplicate key {text!r} (parsed as {key!r}); remove one of the entries"
+                )
             read[key] = self.from_json(item, schema["values"], f"{path}.{text}")
         return read
 
@@ -152,7 +154,10 @@ class ValueReader:
         return _untyped(value, path)
 
     def _in_order(self, read: Mapping[str, Any], definition: Schema, path: str) -> list[Any]:
-        """Return the field values of a class that is serialized as an array, using defaults for skipped fields."""
+        """Convert a dict of field values to a list, for a class that is serialized as an array.
+
+        Missing fields are filled in with their defaults. Missing optional fields at the end are omitted.
+        """
         fields = [*definition["fields"]]
         while fields and fields[-1]["name"] not in read and not fields[-1]["required"]:
             fields.pop()
@@ -167,8 +172,8 @@ class ValueReader:
                 values.append(self.from_json(field["default"], field["type"], f"{path}.{name}"))
             else:
                 raise ValueProblem(
-                    f"{path}: the field {name!r} must be specified because {definition['name']} is serialized "
-                    "as an array and its schema has no usable default for that field"
+                    f"{path}: the field {name!r} must be specified; {definition['name']} is serialized as an array, "
+                    "so a field can only be omitted if the schema provides its default value"
                 )
         return values
 
@@ -202,7 +207,7 @@ class ValueReader:
         return members[0] if members else None
 
     def _is_selected(self, member: Schema, value: Any, discriminator: str) -> bool:
-        """Return whether a value's tag field selects this type in a tagged union. Types without a tag always match."""
+        """Return whether a value's tag matches a member of a tagged union. A member without a tag matches any value."""
         tags = self._values_of(member, discriminator) if member["kind"] == "ref" else []
         if not tags:
             return True

@@ -63,8 +63,8 @@ class Client:
         ```
 
     Attributes:
-        is_callers: whether to emit a `ResourceWarning` if the client is never closed. False for the clients that rpcfw
-            creates internally.
+        is_callers: whether the client was created by application code rather than by rpcfw. Such a client emits a
+            `ResourceWarning` if it is never closed.
     """
 
     def __init__(  # noqa: PLR0913  # independent options
@@ -281,16 +281,16 @@ class Client:
 def _stack(
     middleware: Sequence[Middleware], retry: Retry | UnsetType | None, bottom: Handler, rng: random.Random
 ) -> Handler:
-    """Build the middleware stack with `Retry` innermost, so that other middleware sees each call once.
-
-    If `retry` is unset, a `Retry` in `middleware` replaces the default, and an empty list disables retries.
-    """
+    """Build the client's middleware stack, with `Retry` as the innermost middleware."""
+    # Other middleware therefore sees each call once.
+    # If `retry` is unset, a `Retry` in `middleware` replaces the default, and an empty list disables retries.
     if retry is None or (retry is UNSET and not middleware):
         return chain(middleware, bottom)
     if any(isinstance(inner, Retry) for wrap in middleware for inner in getattr(wrap, "scoped", ())):
         raise ValueError(
-            "cannot wrap Retry in only_for(), because that would disable retries for all other methods; use "
-            'retry=Retry(per_method={"shop.Orders": 5}), or pass retry=None if this is intended'
+            "cannot wrap Retry in only_for(), because that would disable retries for all other methods. To "
+            'configure retries per method, use retry=Retry(per_method={"shop.Orders": 5}). To disable them for the '
+            "other methods, also pass retry=None"
         )
     with retries_in_stack() as found:
         handler = chain([*middleware, Retry(rng=rng) if retry is UNSET else retry], bottom)
@@ -299,8 +299,8 @@ def _stack(
     if retry is UNSET:
         return chain(middleware, bottom)
     raise ValueError(
-        "Retry was passed in both the retry and middleware arguments, which would multiply the number of attempts; "
-        "remove it from the middleware list"
+        "Retry was passed in both the retry and middleware arguments; remove it from the middleware list to avoid "
+        "nested retries"
     )
 
 

@@ -89,9 +89,9 @@ class EarlyMemory:
         self.taken -= size
 
     def earn(self, size: int) -> bool:
-        """Record that a complete message of `size` bytes was received.
+        """Record a received message of `size` bytes, which allows the connection to preallocate more memory.
 
-        Return True if the message was large and the connection may now preallocate bodies of the maximum size.
+        Return True if the message was large and the connection may now preallocate the maximum amount.
         """
         self._earned += size
         return size >= LARGE_BYTES and self._earned >= _MAX_PREALLOCATED_BYTES

@@ -22,7 +22,9 @@ _TIMEOUT_FACTOR = 1.25
 
 
 class LoadShedding:
-    """Middleware that rejects a call if its remaining time is less than its method's median duration.
+    """Middleware that rejects calls that are unlikely to finish before their deadline.
+
+    A call is rejected if it has less time left than the median duration of calls to the same method.
 
     The duration includes all middleware after this one, such as the queue of a `ConcurrencyLimit`. Calls that time out
     are measured too. Shedding starts once 20 recent calls have been measured, and the measurements expire after a
@@ -56,8 +58,8 @@ class LoadShedding:
             if probe and not expectation.allows_probe(began_at):
                 raise refusal(
                     call,
-                    f"only {max(0.0, remaining_s):.3g} s remain until the deadline, but the method's median "
-                    f"duration is {expected_s:.3g} s; increase the timeout or try another server",
+                    f"the deadline expires in {max(0.0, remaining_s):.3g} s, but the method's median duration is "
+                    f"{expected_s:.3g} s; increase the timeout or try another server",
                 )
             try:
                 result = await handler(call)

@@ -57,7 +57,10 @@ class _Scoped:
         self._chosen = chosen
 
     def handles_at(self, method: MethodSpec) -> Sequence[type[Marker]]:
-        """Return the marker classes (method annotations) that the wrapped middleware handles for the given method."""
+        """Return the `Marker` classes that the wrapped middleware handles.
+
+        The result is empty if the middleware does not apply to `method`.
+        """
         return [kind for wrap in self.scoped if self._chosen(method) for kind in getattr(wrap, "handles", ())]
 
     def __call__(self, handler: Handler) -> Handler:
@@ -73,7 +76,8 @@ class _Scoped:
 def _marked(kind: type[Marker], methods: Sequence[str]) -> Callable[[MethodSpec], bool]:
     if methods:
         raise TypeError(
-            f"cannot use methods={methods!r} with the marker class {kind.__name__}; pass an interface or omit methods"
+            f"the methods argument cannot be used with a marker class ({kind.__name__}); omit it, or pass an "
+            "interface instead"
         )
     return lambda method: method.marker(kind) is not None
 

@@ -180,7 +180,8 @@ class LeaseTable:
             self._leases[lease_id] = lease
             raise RpcError(
                 Code.ABORTED,
-                f"stale request: sequence number {number} is lower than the lease's current number {lease.number}",
+                f"stale request: sequence number {number} is lower than the lease's current sequence number "
+                f"{lease.number}",
             )
         self._leases[lease_id] = lease
         lease.number, lease.ends_at = number, now + self._lease_s
@@ -305,7 +306,7 @@ class LeaseTable:
             del self._names[name]
 
     def _drop_counters(self, client: str) -> None:
-        """Delete the quota usage counters of a client that no longer has anything registered."""
+        """Delete a client's quota counters once the client has nothing left in the registry."""
         for counter in (self._leases_of, self._declared_of, self._names_of):
             if not counter[client]:
                 del counter[client]

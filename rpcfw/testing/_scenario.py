@@ -120,10 +120,11 @@ def play(scenario: Scenario, seed: int) -> Played:
 
 @contextlib.contextmanager
 def many_runs() -> Iterator[Callable[[], object]]:
-    """Yield a function that runs the garbage collector, to be called between consecutive simulations.
+    """Speed up garbage collection while running many simulations.
 
-    Existing objects are excluded with `gc.freeze`, so collection stays fast in a process with many modules.
+    This context manager yields a function that collects garbage. Call it between simulations.
     """
+    # Existing objects are excluded with `gc.freeze`, so collection stays fast even if many modules are loaded.
     gc.freeze()
     try:
         yield gc.collect
@@ -150,7 +151,7 @@ def in_words(error: BaseException) -> str:
 
 
 def _fits(value: Any, module: ModuleType) -> bool:
-    """Return whether an object looks like a scenario function and is defined in the given module."""
+    """Return whether `value` is an async function that takes one argument and is defined in `module`."""
     if not inspect.iscoroutinefunction(value) or value.__module__ != module.__name__:
         return False
     return len(signature_of(value).parameters) == 1
@@ -173,6 +174,6 @@ def _import(where: str) -> ModuleType:
     found = Path(module.__file__ or "").resolve()
     if path is not None and found not in (path, path / "__init__.py"):
         raise ScenarioError(
-            f"{where} cannot be imported: the name {name} conflicts with {found}; rename the file"
+            f"{where} cannot be imported: the module name {name} is already used by {found}; rename the file"
         )
     return module

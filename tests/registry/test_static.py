@@ -57,9 +57,7 @@ async def test_a_list_of_urls_offers_every_service_with_weights_and_labels() -> 
             "tcp://10.0.0.1:7000?weight=3&zone=a",
             "unix:///run/shop.sock",
         ]
-    with pytest.raises(
-        RpcError, match=r"cannot list services because .* not assigned to a named service"
-    ) as caught:
+    with pytest.raises(RpcError, match=r"cannot list services because .* have no service name") as caught:
         await registry.services()
     assert caught.value.code is Code.UNIMPLEMENTED
     await registry.close()
@@ -106,7 +104,10 @@ async def test_a_url_lists_addresses() -> None:
     [
         (["tcp://10.0.0.1"], "*: invalid endpoint 'tcp://10.0.0.1': missing host or port"),
         (["tcp://10.0.0.1:1", "tcp://10.0.0.1:1?weight=2"], "*: tcp://10.0.0.1:1 is listed twice"),
-        ({"shop.Orders": "tcp://10.0.0.1:7000"}, "shop.Orders: 'tcp://10.0.0.1:7000' must be a list of URLs"),
+        (
+            {"shop.Orders": "tcp://10.0.0.1:7000"},
+            "shop.Orders: expected a list of URLs such as [\"tcp://10.0.0.1:7000\"], got 'tcp://10.0.0.1:7000'",
+        ),
         ({"shop.Orders": [7000]}, "shop.Orders: invalid endpoint 7000"),
         (
             [f"mem://{number}" for number in range(4097)],

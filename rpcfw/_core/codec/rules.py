@@ -48,10 +48,9 @@ def rules_of(declared: Any) -> Check | None:
 
 
 def _classes_in(declared: Any, known: list[tuple[Any, Fields]]) -> Classes:
-    """Return the top-level dataclasses and Structs in a type annotation, each mapped to its fields.
-
-    `known` accumulates all classes, including the nested ones.
-    """
+    """Find the dataclasses and Structs in a type annotation."""
+    # Returns a mapping from each outermost class to its fields. Every class found, at any depth, is also added to
+    # `known`.
     found: dict[type, Fields] = {}
     for part in parts_of(declared, inside=("typed dict", "named tuple")):
         cls = get_origin(part) or part
@@ -73,9 +72,9 @@ def _fields_in(declared: Any, known: list[tuple[Any, Fields]]) -> Fields:
 
 
 def _drop_fields_without_rules(known: list[tuple[Any, Fields]]) -> bool:
-    """Remove the fields that have no constraints or validators, so that validation can skip their values.
+    """Remove the fields that have no constraints or validators, since they do not need to be validated.
 
-    Return whether any fields remain.
+    Returns True if any fields are left.
     """
     ruled: set[int] = set()
 
@@ -123,10 +122,8 @@ def _has_rules(declared: Any) -> bool:
 
 
 def _notes(declared: Any, around: tuple[Any, ...] = ()) -> Iterator[Any]:
-    """Yield the `Annotated` metadata in a type, including that of TypedDict and NamedTuple fields.
-
-    `around` lists the enclosing aliases and classes.
-    """
+    """Yield the `Annotated` metadata of a type and of any TypedDict or NamedTuple fields in it."""
+    # `around` holds the aliases and classes that are currently being visited.
     if is_foreign(declared):  # pydantic already checked the constraints during decoding
         return
     while isinstance(declared, NewType) or is_alias(declared):
@@ -155,7 +152,9 @@ def _is_rule(note: Any) -> bool:
 
 
 class _Instance:
-    """Makes pydantic accept instances of a class without validating their fields, which are checked separately."""
+    """An annotation that makes pydantic check the class of an object without validating its fields."""
+
+    # The fields are validated separately.
 
     def __init__(self, cls: type) -> None:
         self._cls = cls
@@ -222,6 +221,8 @@ def _own_rules(declared: Any) -> Check | None:
             steps = "".join(f"[{step!r}]" for step in problem["loc"])
             raise PlacedError(problem["msg"], f", got {problem['input']!r:.60}", steps) from None
         except TypeError as error:  # for example, a length constraint on a number
-            raise PlacedError(f"failed to apply a constraint of the declared type: {error}") from None
+            raise PlacedError(
+                f"a constraint in the type annotation cannot be applied to this value: {error}"
+            ) from None
 
     return check

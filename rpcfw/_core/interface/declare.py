@@ -1,7 +1,6 @@
-"""The decorators that declare a service, and the functions that find the description of a declared class.
+"""The `@service` and `@method` decorators, and functions for inspecting the classes that they decorate."""
 
-Annotations are read once, when the class is decorated. Methods are checked in `signature`, types in `describer`.
-"""
+# Annotations are read once, when the class is decorated. Methods are checked in `signature`, types in `describer`.
 
 from __future__ import annotations
 
@@ -159,9 +158,9 @@ def spec_of(thing: Any) -> ServiceSpec:
 
 
 def specs_of(thing: Any) -> list[ServiceSpec]:
-    """Return all services of a class or instance, starting with the one that `spec_of` returns.
+    """Return a `ServiceSpec` for each service that a class or instance implements.
 
-    An interface that another one extends is not listed separately.
+    The first item is the result of `spec_of`. If one service inherits from another, only the subclass is listed.
     """
     found = {(first := spec_of(thing)).name: first}
     taken: set[type] = set()
@@ -191,10 +190,10 @@ def _declare(cls: C, name: Any, version: Any, frame: FrameType) -> C:
         )
     if not isinstance(name, str) or not _NAME.fullmatch(name):
         raise InterfaceError(
-            f"{cls.__qualname__}: the service name {name!r} must be identifiers joined by dots, as in 'shop.Orders'"
+            f"{cls.__qualname__}: the service name {name!r} is invalid; expected a dotted name such as 'shop.Orders'"
         )
     if not isinstance(version, str) or not _VERSION.fullmatch(version):
-        raise InterfaceError(f"{cls.__qualname__}: version={version!r} must be a string such as '1.0'")
+        raise InterfaceError(f"{cls.__qualname__}: version must be a string such as '1.0', got {version!r}")
     namespace = namespace_of(frame)
     describer = Describer(namespace)
     methods: dict[str, MethodSpec] = {}
@@ -285,4 +284,4 @@ def _check_types(declared: Declaration, spec: MethodSpec, describer: Describer) 
             describer.describe_error(error_class)
         describer.finish()
     except InterfaceError as error:
-        raise declared.fault(f"in raises: {error}") from None
+        raise declared.fault(f"invalid error class in raises=[...]: {error}") from None

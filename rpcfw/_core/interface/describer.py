@@ -1,8 +1,7 @@
-"""Converts declared types to schemas, and rejects types that cannot be serialized.
+"""Converts declared types to schemas, and rejects types that cannot be serialized."""
 
-`shape` finds the fields of classes, and `unions` checks that union members are distinguishable. This module imports no
-codec library, but accepts exactly the types that the codecs support.
-"""
+# `shape` finds the fields of classes, and `unions` checks that union members are distinguishable. This module imports
+# no codec library, but accepts exactly the types that the codecs support.
 
 from __future__ import annotations
 
@@ -30,11 +29,10 @@ _MAX_NESTING = 20
 
 
 class Describer:
-    """Converts Python types to JSON-compatible schemas, and collects the class definitions that they refer to.
+    """Converts Python types to JSON-compatible schemas, and collects the class definitions that they refer to."""
 
-    A class becomes an entry in `definitions`, and other types refer to it by name, so that types may be recursive. Call
-    `finish` after the last `describe`: union members can be checked only when all classes are known.
-    """
+    # A class becomes an entry in `definitions`, and other types refer to it by name, so that types may be recursive.
+    # Call `finish` after the last `describe`: union members can be checked only when all classes are known.
 
     def __init__(self, namespace: Namespace) -> None:
         self.definitions: dict[str, Schema] = {}
@@ -153,8 +151,8 @@ class Describer:
     def _set(self, arguments: tuple[Any, ...], path: str) -> Schema:
         if arguments and getattr(get_origin(arguments[0]) or arguments[0], "__hash__", None) is None:
             raise InterfaceError(
-                f"{_at(path)}set[{label(arguments[0])}] is invalid: {label(arguments[0])} is not hashable; "
-                "use list, or make the class frozen"
+                f"{_at(path)}set[{label(arguments[0])}] is invalid: {label(arguments[0])} is not hashable; use a "
+                "list instead, or make the class frozen"
             )
         return {"kind": "set", "items": self._part(arguments, 0, path)}
 
@@ -171,7 +169,9 @@ class Describer:
     def _union(self, arguments: tuple[Any, ...], path: str) -> Schema:
         members = [self.describe(argument, path) for argument in arguments]
         if object in arguments:
-            raise InterfaceError(f"{_at(path)}a union with object accepts any value; use Any instead")
+            raise InterfaceError(
+                f"{_at(path)}a union that includes `object` accepts any value; use Any instead"
+            )
         return self._join(members, path)
 
     def _join(self, members: Sequence[Schema], path: str) -> Schema:
@@ -195,11 +195,9 @@ class Describer:
         return self._expand(declared, value, path)
 
     def _expand(self, declared: Any, value: Any, path: str) -> Schema:
-        """Return an inline schema for the underlying type of an alias or wrapper.
-
-        A recursive reference, such as the inner `Json` in ``Json = int | list[Json]``, is described as `Any`. Such
-        values are still validated when they are decoded.
-        """
+        """Return the schema of the underlying type of an alias or wrapper."""
+        # A recursive reference, such as the inner `Json` in ``Json = int | list[Json]``, is described as `Any`. Such
+        # values are still validated when they are decoded.
         if declared in self._around:
             return {"kind": "any"}
         if declared in self._expanding:
@@ -220,8 +218,8 @@ class Describer:
         self._open.append(origin)
         if self._open.count(origin) > _MAX_NESTING:
             raise InterfaceError(
-                f"{label(origin)} expands infinitely because it refers to itself with different type "
-                "arguments; use the same type arguments in the recursive reference"
+                f"{label(origin)} refers to itself with different type arguments, which causes infinite recursion; "
+                "use the same type arguments in the recursive reference"
             )
 
     def _class(self, cls: type, arguments: tuple[Any, ...], declared: Any, path: str) -> Schema:

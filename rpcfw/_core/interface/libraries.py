@@ -1,8 +1,7 @@
-"""Recognizes the types of msgspec, annotated_types and pydantic without importing those libraries.
+"""Recognizes the types of msgspec, annotated_types and pydantic without importing those libraries."""
 
-An object of such a type only exists in a program that has imported the library, so `sys.modules` has it. Some types are
-allowed only inside pydantic models, because pydantic serializes them.
-"""
+# An object of such a type only exists in a program that has imported the library, so `sys.modules` has it. Some types
+# are allowed only inside pydantic models, because pydantic serializes them.
 
 from __future__ import annotations
 
@@ -44,14 +43,17 @@ _HAS_OFFSET = {"AwareDatetime": True, "NaiveDatetime": False}
 
 
 def kind_in_model(declared: type) -> str | None:
-    """Return the name that schemas use for a type inside a pydantic model, or None if the usual rules apply."""
+    """Return the schema type name, such as "str", for a field type that pydantic handles specially.
+
+    Returns None for all other types.
+    """
     if issubclass(declared, TEXT_LIKE):
         return "str"
     return kind_of_pydantic(declared)
 
 
 def kind_of_pydantic(declared: type) -> str | None:
-    """Return the name that schemas use for a type that pydantic defines, or None for any other type."""
+    """Return the schema type name for one of pydantic's own types, or None for any other type."""
     names = [base.__name__ for base in declared.__mro__ if base.__module__.startswith("pydantic.")]
     return next((_KINDS[name] for name in names if name in _KINDS), None)
 

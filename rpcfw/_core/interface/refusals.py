@@ -1,7 +1,6 @@
-"""Type names and suggested fixes for errors about types that cannot be serialized.
+"""Helpers that build the error messages for types that cannot be serialized."""
 
-Which types can be serialized is decided in `describer`.
-"""
+# The `describer` module decides which types can be serialized.
 
 from __future__ import annotations
 
@@ -52,7 +51,10 @@ def label(declared: Any) -> str:
 
 
 def full_label(declared: Any) -> str:
-    """Format a type like `label`, prefixed with its public module unless it is a built-in."""
+    """Return the name of a type, prefixed with its module name.
+
+    Private submodules are omitted from the prefix, and built-in types have no prefix.
+    """
     module = str(getattr(declared, "__module__", "builtins"))
     if not isinstance(declared, type) or module == "builtins":
         return label(declared)

@@ -145,12 +145,10 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self._schedule_keepalive()
 
     def wait_for_reader(self) -> None:
-        """Enable backpressure: stop reading from a peer that does not read its replies.
-
-        Only servers may enable this, because the two sides could otherwise deadlock. Without backpressure, queued
-        replies could exhaust memory. Large replies are not counted, because the budget limits them. If the client never
-        reads again, keepalive closes the connection.
-        """
+        """Enable backpressure, so that the server stops reading requests while the client is not reading replies."""
+        # Only servers may enable this, because the two sides could otherwise deadlock. Without backpressure, queued
+        # replies could exhaust memory. Large replies are not counted, because the budget limits them. If the client
+        # never reads again, keepalive closes the connection.
         self._waits_for_reader = True
 
     @property
@@ -231,9 +229,9 @@ class Session(Receiver, asyncio.BufferedProtocol):
 
     @property
     def head(self) -> bytes:
-        """The bytes that precede the trailing binary value of the current frame, if that value was received separately.
+        """The bytes that precede the binary value at the end of the current frame.
 
-        Such a frame has the PARTED flag.
+        This only applies to frames with the PARTED flag, whose binary value is received in a separate buffer.
         """
         return self._reader.head
 
@@ -297,7 +295,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
     def _ping(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         if self._ping_guard is not None and not self._ping_guard.ping(self._loop.time()):
             raise ProtocolError(
-                f"too many pings: at most one every {self._ping_guard.min_interval_s:g} s is allowed"
+                f"too many pings: the minimum interval between pings is {self._ping_guard.min_interval_s:g} seconds"
             )
         load = self.load()
         self.writer.send(PONG, 0, 0, 0, extra, msgpack.packb(load) if load else b"")

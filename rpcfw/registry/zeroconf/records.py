@@ -76,8 +76,8 @@ def registration_of(txt: bytes, address: Address, port: int, group: str) -> Regi
     facts, labels = _facts(txt)
     if facts.get("txtvers") != "1":
         raise ValueError(
-            f"unsupported TXT record version {facts.get('txtvers')!r} (expected '1'); "
-            "the record was written by a newer rpcfw or by another program"
+            f"unsupported TXT record version {facts.get('txtvers')!r} (expected '1'); the record was written by a "
+            "newer version of rpcfw or by another program"
         )
     if facts.get("group", "") != group:
         return None
@@ -151,6 +151,9 @@ class Announcement:
 
 
 def label_in(name: str, suffix: str) -> str:
-    """Return the single DNS label before `suffix` in a domain name, or an empty string if there is none."""
+    """Remove `suffix` from a domain name and return the remaining DNS label.
+
+    Returns an empty string if the name is not a single label followed by `suffix`.
+    """
     label = name.removesuffix(suffix)
     return label if label != name and len(label) <= 63 and "." not in label else ""

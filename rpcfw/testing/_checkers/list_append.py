@@ -1,9 +1,8 @@
-"""Checks whether list-append transactions are serializable, and explains any anomalies.
+"""Checks whether transactions that read and append to lists are serializable, and explains any anomalies."""
 
-A read returns all earlier appends in order, so the reads of a key reveal its version order. The dependencies between
-transactions are derived from that order. Based on Elle (Kingsbury and Alvaro, VLDB 2020) and Adya's thesis (1999). The
-`cycles` module finds dependency cycles, and the `transactions` module parses transactions.
-"""
+# A read returns all earlier appends in order, so the reads of a key reveal its version order. The dependencies between
+# transactions are derived from that order. Based on Elle (Kingsbury and Alvaro, VLDB 2020) and Adya's thesis (1999).
+# The `cycles` module finds dependency cycles, and the `transactions` module parses transactions.
 
 from __future__ import annotations
 
@@ -113,7 +112,9 @@ def check_list_append(history: Iterable[Operation], *, strict: bool = False) -> 
 
 @dataclass(slots=True)
 class _Read:
-    """A list that a transaction read. `whole` includes the transaction's own appends, and `version` excludes them."""
+    """The contents of a list, as read by a transaction."""
+
+    # `whole` includes the elements that the transaction appended itself, and `version` excludes them.
 
     reader: int
     version: tuple[Hashable, ...]
@@ -175,7 +176,7 @@ class _Check:
                 other = record.writer.setdefault(value, number)
                 if other != number or value in own[key]:
                     raise ValueError(
-                        f"{value!r} is appended to {key!r} by {self.operations[other]} and by "
+                        f"{value!r} was appended to {key!r} twice, by {self.operations[other]} and by "
                         f"{self.operations[number]}; each append must use a unique element"
                     )
                 own[key] += (value,)
@@ -207,7 +208,10 @@ class _Check:
                     self.committed[pending.pop(element)] = True
 
     def _find_order(self, key: Key, record: _KeyRecord) -> bool:
-        """Infer the order of a list's elements from its longest read, and return False if that read has duplicates."""
+        """Determine the order of a list's elements from the longest value that any transaction read.
+
+        Returns False if that value contains duplicate elements.
+        """
         failed = {e for e, n in record.writer.items() if self.operations[n].status == "fail"}
         clean: list[_Read] = []
         for read in record.reads:
@@ -281,7 +285,7 @@ class _Check:
                 )
 
     def _check_parts(self, key: Key, record: _KeyRecord, place: dict[Hashable, int]) -> None:
-        """Check that reads show each transaction's appends to a key in order and without gaps."""
+        """Check that each transaction's appends are read in order, and that it does not read them in advance."""
         for number, elements in record.appends.items():
             places = [place.get(element, len(place)) for element in elements]
             if places != sorted(places):
@@ -349,10 +353,9 @@ _UNREAD_LINKED = 64
 
 
 def _following(record: _KeyRecord) -> list[int]:
-    """Return, for each position in a key's list, the index of the next element that a known transaction appended.
-
-    If there is no such element, the entry is the length of the list.
-    """
+    """Build an index for finding the next list element that was appended by a known transaction."""
+    # Entry `i` is the first index, starting at `i`, of an element whose transaction is known. If there is no such
+    # element, the entry is the length of the list.
     following = [len(record.order)] * (len(record.order) + 1)
     for at in range(len(record.order) - 1, -1, -1):
         following[at] = at if record.order[at] in record.writer else following[at + 1]

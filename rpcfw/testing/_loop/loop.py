@@ -45,8 +45,8 @@ class SimLoop(SimSockets, VirtualLoop):
 
     Args:
         seed: the seed for all randomness. `rng` derives further generators from it.
-        permute: whether to shuffle the task steps and host timers that are ready in each iteration. Other callbacks
-            keep their order, as asyncio guarantees. Sets of tasks and futures also iterate in a random order.
+        permute: whether to run ready tasks and timers in a random order. This also randomizes the iteration order of
+            sets of tasks and futures. Other callbacks still run in the order that asyncio guarantees.
         limit_s: the virtual time in seconds after which the loop raises `DeadlockError`, or None for no limit. The
             limit restarts after each such error.
 
@@ -105,7 +105,7 @@ class SimLoop(SimSockets, VirtualLoop):
         return SimTask(coro, loop=self, name=name, context=context, eager_start=True)
 
     def own_context(self) -> contextvars.Context:
-        """Return a new `contextvars.Context` in which only the current simulated host is set.
+        """Return a new `contextvars.Context` that belongs to the current simulated host and is otherwise empty.
 
         Use it for objects that outlive the calling code.
         """
@@ -114,7 +114,7 @@ class SimLoop(SimSockets, VirtualLoop):
         return context
 
     def runs(self, context: contextvars.Context) -> bool:
-        """Return False if the `contextvars.Context` belongs to a simulated host that has since crashed."""
+        """Return whether code may run in the given context. This is False if its simulated host has crashed."""
         host = host_of(context)
         return host is None or not host.dead
 
