@@ -55,15 +55,13 @@ class VerifyingKey:
 def check_algorithms(algorithms: Sequence[str]) -> tuple[str, ...]:
     """Validate the algorithms and return them as a tuple. Raises ValueError if they are unsafe."""
     if isinstance(algorithms, str):
-        raise TypeError(
-            f'algorithms={algorithms!r} must be a list, not a string: use algorithms=["{algorithms}"]'
-        )
+        raise TypeError(f'algorithms must be a list, not a string; use algorithms=["{algorithms}"] instead')
     chosen = frozenset(algorithms)
     if not chosen or not (chosen <= ASYMMETRIC or chosen <= SYMMETRIC):
         raise ValueError(
-            f"algorithms must be either asymmetric ({', '.join(sorted(ASYMMETRIC))}) or symmetric "
-            f"({', '.join(sorted(SYMMETRIC))}), got {[*algorithms]!r}; "
-            "mixing both kinds would allow a public key to be used as a secret"
+            f"algorithms must be either all asymmetric ({', '.join(sorted(ASYMMETRIC))}) or all symmetric "
+            f"({', '.join(sorted(SYMMETRIC))}), got {[*algorithms]!r}; mixing both kinds would allow a public key "
+            "to be used as a secret"
         )
     return tuple(algorithms)
 
@@ -90,8 +88,8 @@ def read_keys(given: Key, algorithms: Sequence[str]) -> list[VerifyingKey]:
         )
     if not found:
         raise ValueError(
-            f"no usable key for {' or '.join(algorithms)}: pass a PEM public key or certificate, a JSON Web Key "
-            "Set, or for HS256 a secret of at least 32 bytes; to read keys from a file, pass a pathlib.Path"
+            f"no usable key for {' or '.join(algorithms)}; expected a PEM public key, a PEM certificate, a JSON Web "
+            "Key Set or an HS256 secret of at least 32 bytes. To read keys from a file, pass a pathlib.Path"
         )
     for problem in problems:
         logger.warning("ignoring a key that is too short: %s", problem)
@@ -116,7 +114,7 @@ def read_key_file(data: bytes, algorithms: Sequence[str]) -> list[VerifyingKey]:
 
 
 def _entries(given: Any) -> list[tuple[Any, Any]]:
-    """Split a key set into pairs of key id and key."""
+    """Return the keys in a key set as a list of `(key_id, key)` tuples."""
     if isinstance(given, str | bytes):
         text = _text(given)
         if blocks := [match.group() for match in _PEM.finditer(text)]:
@@ -161,7 +159,10 @@ def _without_issuers(blocks: Sequence[str]) -> list[str]:
 
 
 def _certified_key(given: Any) -> Any:
-    """Return the public key of an X.509 certificate as PEM. Anything else is returned unchanged."""
+    """Extract the public key from an X.509 certificate, in PEM format.
+
+    If the argument is not a certificate, it is returned unchanged.
+    """
     try:
         if isinstance(given, Mapping):
             if "n" in given or "x" in given:
@@ -177,9 +178,10 @@ def _certified_key(given: Any) -> Any:
 
 
 def _bound(name: str | None, given: Any, algorithms: Sequence[str]) -> tuple[VerifyingKey | None, str]:
-    """Load a JWT verification key and work out which of the allowed algorithms it supports.
+    """Load a JWT verification key and determine which of the allowed algorithms it supports.
 
-    Returns the key, or None if it is unusable, along with PyJWT's message if the key is too short.
+    Returns a tuple `(key, error)`. `key` is None if the key is unusable. `error` is PyJWT's error message if the key is
+    too short, and an empty string otherwise.
     """
     loaded: Any = None
     fitting, problem = [], ""

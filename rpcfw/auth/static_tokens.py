@@ -50,7 +50,7 @@ class StaticTokens:
             ):  # do not show the value: it may be a token, if key and value were swapped
                 kind = type(principal).__name__
                 raise TypeError(
-                    f"tokens: expected a Principal as the value, got {kind}; for example {_EXAMPLE}"
+                    f"each value in tokens must be a Principal, got {kind}; for example, {_EXAMPLE}"
                 )
         self._known = _by_hash(tokens)
         self._file: FollowedFile[Mapping[str, Principal]] | None = None
@@ -104,7 +104,7 @@ def _parse_token_file(data: bytes) -> Mapping[str, Principal]:
     try:
         written: Any = json_of(text)
     except RepeatedNameError:
-        raise ValueError("a token or a field is listed twice; remove the duplicate") from None
+        raise ValueError("the file contains a duplicate token or field name") from None
     except TextError as error:
         raise ValueError(f"invalid JSON on line {error.line}: {error.reason}") from None
     if not isinstance(written, dict) or not all(map(_is_principal, written.values())):

@@ -1,8 +1,7 @@
-"""Encodes and decodes the records of a journal segment, without I/O.
+"""Encodes and decodes the records of a journal segment, without I/O."""
 
-A segment starts with a version line. Each record has a marker, a checksum of the rest of the record, the payload
-length, the number of segment bytes that were synced when it was written, and its kind. All numbers are big-endian.
-"""
+# A segment starts with a version line. Each record has a marker, a checksum of the rest of the record, the payload
+# length, the number of segment bytes that were synced when it was written, and its kind. All numbers are big-endian.
 
 from __future__ import annotations
 
@@ -86,7 +85,10 @@ def decode(segment: bytes, name: str) -> tuple[list[Record], int]:
 
 
 def _find(segment: bytes, at: int) -> tuple[int, bytes, int] | None:
-    """Return the kind, payload and synced offset of the record at `at`, or None if it is incomplete or corrupt."""
+    """Read the journal record at offset `at`, and return a tuple `(kind, payload, synced_offset)`.
+
+    Returns None if the record is incomplete or corrupt.
+    """
     if len(segment) < at + _HEAD.size:
         return None
     marker, checksum, length, synced, kind = _HEAD.unpack_from(segment, at)

@@ -113,7 +113,7 @@ class Sessions:
             raise _forgotten(f"client {client} is unknown or its session has expired")
         self._clients[client] = known
         if number <= known.forgotten:
-            raise _forgotten(f"the outcome of command {number} of client {client} has expired")
+            raise _forgotten(f"the result of command {number} from client {client} is no longer stored")
         if number in known.outcomes:
             return self._outcome(known.outcomes[number])
         return self._run(known, number, command[1 + _PLACE.size :])
@@ -196,10 +196,9 @@ class Sessions:
 
 @dataclasses.dataclass(slots=True)
 class _Client:
-    """The stored results of one client's commands, used to answer retries.
+    """The stored results of one client's commands, used to answer retries."""
 
-    `forgotten` is the highest command number whose result has been discarded.
-    """
+    # `forgotten` is the highest command number whose result has been discarded.
 
     forgotten: int = 0
     outcomes: dict[int, bytes] = dataclasses.field(default_factory=dict)

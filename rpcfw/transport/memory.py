@@ -161,7 +161,9 @@ class MemoryLink(asyncio.Transport):
         if low is None:
             low = high // 4
         if not high >= low >= 0:
-            raise ValueError(f"high ({high}) must be >= low ({low}), and low must be >= 0")
+            raise ValueError(
+                f"write buffer limits must satisfy high >= low >= 0, got high={high} and low={low}"
+            )
         self._high, self._low = high, low
         if self._peer._inbox_bytes > high:
             self._pause_writing()
@@ -172,7 +174,7 @@ class MemoryLink(asyncio.Transport):
             self._notify(self._receiver.pause_writing)
 
     def _drained(self) -> None:
-        """Resume paused writes, or complete a pending close, now that the other end has read some buffered data."""
+        """Called after the peer has read buffered data. Resumes writing or finishes closing the link, if possible."""
         if self._writing_paused and self._peer._inbox_bytes <= self._low and not self._closing:
             self._writing_paused = False
             if self._receiver is not None:

@@ -100,7 +100,7 @@ async def test_the_server_validates_what_is_sent(client: rpcfw.Client) -> None:
 
 
 async def test_unknown_services_and_methods_are_told_with_those_that_exist(client: rpcfw.Client) -> None:
-    with pytest.raises(rpcfw.RpcError, match=r"available: shop\.Stock"):
+    with pytest.raises(rpcfw.RpcError, match=r"available services: shop\.Stock"):
         await generic_stub(client, "shop.Stok")
     stub = await generic_stub(client, "shop.Stock")
     with pytest.raises(rpcfw.RpcError, match="available methods: take, load, watch") as caught:
@@ -115,7 +115,7 @@ async def test_wrong_arguments_and_the_wrong_kind_of_call_are_mistakes_of_the_pr
     stub = await generic_stub(client, "shop.Stock")
     with pytest.raises(TypeError, match="no parameter 'itm'"):
         stub.call("take", itm={})
-    with pytest.raises(TypeError, match="is missing the argument 'item'"):
+    with pytest.raises(TypeError, match="is missing the required argument 'item'"):
         stub.call("take")
     with pytest.raises(TypeError, match=r"use `\.stream\('watch'"):
         stub.call("watch", count=1)

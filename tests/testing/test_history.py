@@ -151,7 +151,7 @@ def test_a_loaded_operation_cannot_be_ended() -> None:
 def test_what_json_cannot_hold_is_named() -> None:
     history = History(Clock())
     history.begin("c1", "write", "x", [b"bytes"])
-    with pytest.raises(HistoryError, match="'write' of 'c1' is not JSON serializable"):
+    with pytest.raises(HistoryError, match="'write' from client 'c1' is not JSON serializable"):
         list(history.lines())
 
 
@@ -164,8 +164,8 @@ def test_what_json_cannot_hold_is_named() -> None:
         (line(extra=1), "exactly the fields"),
         (line(status="done"), "'status' must be 'ok', 'fail' or 'unknown', got 'done'"),
         (line(args=1), "'args' must be a list, got 1"),
-        (line(call="now"), "'call' must be a time in seconds, got 'now'"),
-        (line(call=True), "'call' must be a time in seconds, got True"),
+        (line(call="now"), "'call' field must be a timestamp in seconds, got 'now'"),
+        (line(call=True), "'call' field must be a timestamp in seconds, got True"),
         (line(**{"return": None}), "'status' must be 'unknown' if 'return' is null, got 'ok'"),
         (line(**{"return": 0.5}), "no earlier than 'call' \\(1.0\\), got 0.5"),
     ],

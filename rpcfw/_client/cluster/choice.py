@@ -1,11 +1,9 @@
-"""Server selection for calls that need routing, circuit breaker checks or retries.
+"""Selects the server for a call, taking routers, circuit breakers and earlier attempts into account."""
 
-The candidates are filtered by the routers, the circuit breakers and the call's earlier attempts, in that order. The
-balancer then picks one of the remaining nodes.
-
-This module handles calls that are retried, routed or traced, and all calls while a breaker is not closed. If a call has
-a `CallRoute`, each decision is recorded there. `known_nodes` provides the candidates.
-"""
+# The candidates are filtered by the routers, the circuit breakers and the call's earlier attempts, in that order. The
+# balancer then picks one of the remaining nodes.
+# This module handles calls that are retried, routed or traced, and all calls while a breaker is not closed. If a call
+# has a `CallRoute`, each decision is recorded there. `known_nodes` provides the candidates.
 
 from __future__ import annotations
 
@@ -49,7 +47,8 @@ class Choice:
             if not routed:
                 raise unavailable(
                     f"{type(router).__name__} excludes all {len(nodes)} nodes of {self._service} for "
-                    f"{call.method.path}; check the router's settings and the registered labels and versions",
+                    f"{call.method.path}; check that the router's settings match the labels and versions of the "
+                    "nodes",
                     {},
                 )
             nodes = routed

@@ -1,7 +1,7 @@
-"""Connections to redirect targets: nodes that the client only knows from a server's `Redirect`.
+"""Connections to servers that a client learns about only through a `Redirect` error.
 
-`redirect_to` decides which targets are allowed. A target only receives redirected calls, and has no heartbeats or
-circuit breaker.
+The `redirect_to` option controls which servers are allowed. These servers receive only redirected calls, and are not
+monitored with heartbeats or circuit breakers.
 """
 
 from __future__ import annotations
@@ -70,7 +70,9 @@ class RedirectTargets:
                 )
             if len(self._channels) >= MAX_REDIRECT_TARGETS:
                 raise unavailable(
-                    f"calls were redirected to too many unknown nodes (limit: {MAX_REDIRECT_TARGETS})", {}
+                    "too many redirect targets that are not among this client's nodes (limit: "
+                    f"{MAX_REDIRECT_TARGETS})",
+                    {},
                 )
             channel = self._channels[address] = Channel(endpoint, transport, self._shared)
         return channel

@@ -1,9 +1,9 @@
-"""Expands type aliases for msgspec, which supports neither recursive aliases nor those from typing_extensions.
+"""Expands type aliases that msgspec does not support, such as recursive aliases."""
 
-A recursive alias is expanded for a few levels and then replaced with a placeholder class. When msgspec reaches the
-placeholder, `read_deeper` continues with a new expansion. This validates JSON-like values of any depth at msgspec's
-speed.
-"""
+# msgspec does not support the aliases of typing_extensions either.
+# A recursive alias is expanded for a few levels and then replaced with a placeholder class. When msgspec reaches the
+# placeholder, `read_deeper` continues with a new expansion. This validates JSON-like values of any depth at msgspec's
+# speed.
 
 from __future__ import annotations
 
@@ -29,10 +29,9 @@ Hook = Callable[[Any, Any], Any]
 
 
 class Deeper(metaclass=AnyInstance):
-    """A placeholder for the part of a recursive alias that has not been expanded yet.
+    """A placeholder for the part of a recursive alias that has not been expanded yet."""
 
-    Every value counts as an instance of this class, because msgspec calls `isinstance` on the decode hook's result.
-    """
+    # Every value counts as an instance of this class, because msgspec calls `isinstance` on the decode hook's result.
 
     declared: Any
 
@@ -52,10 +51,9 @@ def adapted(declared: Any) -> Any:
 
 
 def expanded(declared: Any, around: tuple[Any, ...] = ()) -> Any:
-    """Return a type with its aliases expanded and its pydantic-only types replaced by placeholders.
-
-    `around` lists the aliases that are currently being expanded.
-    """
+    """Expand the type aliases in an annotation so that msgspec can decode it."""
+    # Types that only pydantic supports are replaced with placeholder classes. `around` holds the aliases that are
+    # currently being expanded.
     if is_foreign(declared):
         return adapted(declared)
     if is_alias(declared):
@@ -96,11 +94,9 @@ def _deeper(declared: Any) -> Any:
 
 
 class _DeeperError(ValueError):
-    """A validation error in a nested part of a recursive alias. msgspec adds the field path to this error.
+    """A validation error in a nested part of a recursive alias. msgspec adds the field path to this error."""
 
-    Attributes:
-        errors: The `errors` method of pydantic's `ValidationError`, if a model was invalid.
-    """
+    # errors: The `errors` method of pydantic's `ValidationError`, if a model was invalid.
 
     def __init__(self, error: msgspec.ValidationError) -> None:
         super().__init__(str(error).replace("`$[0]", "`$"))  # remove the index of the holder's only field
@@ -108,7 +104,7 @@ class _DeeperError(ValueError):
 
 
 def read_deeper(stand_in: type[Deeper], value: Any, hook: Hook, *, str_keys: bool = False) -> Any:
-    """Validate deeply nested data against a recursive type alias, by expanding the alias further.
+    """Validate deeply nested data against a recursive type alias.
 
     Raises ValueError if the data is invalid.
     """
@@ -123,7 +119,10 @@ def read_deeper(stand_in: type[Deeper], value: Any, hook: Hook, *, str_keys: boo
 
 @functools.lru_cache(maxsize=4096)
 def _holder(declared: Any, hook: Hook) -> type[msgspec.Struct]:
-    """Wrap a type in a one-field `msgspec.Struct`, because msgspec only caches its type analysis for classes."""
+    """Wrap a type in a `msgspec.Struct` with a single field.
+
+    This improves performance, because msgspec caches type information only for classes.
+    """
     holder = msgspec.defstruct("Holder", [("value", expanded(declared))], array_like=True)
     decoder_of(holder, hook)
     return holder

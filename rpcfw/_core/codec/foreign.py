@@ -1,7 +1,6 @@
-"""Types that only pydantic can read and write, such as `SecretStr`, `HttpUrl` and `Json[...]`.
+"""Support for pydantic types, such as `SecretStr` and `HttpUrl`, when they are used outside a pydantic model.
 
-pydantic handles them as fields of a model. This module handles them everywhere else: as parameters and results, and in
-dataclasses and collections.
+This includes parameters, return values, dataclass fields and collection items.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ _TEXT_LIKE = (
 
 
 def _pydantic_names(cls: Any) -> set[str]:
-    """Return the names of the pydantic classes in a class's MRO."""
+    """Return the names of all classes in `cls.__mro__` that are defined by pydantic."""
     bases = cls.__mro__ if isinstance(cls, type) else ()
     return {base.__name__ for base in bases if base.__module__.startswith("pydantic.")}
 
@@ -94,12 +93,15 @@ def _is_encoding(part: Any) -> bool:
 
 
 def is_encoded(declared: Any) -> bool:
-    """Return whether a type is a pydantic encoded type, such as `Base64Bytes`, or a union that includes one."""
+    """Return whether a type is `Base64Bytes` or a similar pydantic type, or a union that includes such a type."""
     return _is_encoding(declared) or any(map(is_encoded, _alternatives(declared)))
 
 
 def is_foreign(declared: Any) -> bool:
-    """Return whether only pydantic can decode a type. Union members are checked, but items and fields are not."""
+    """Return whether a type requires pydantic for decoding.
+
+    For a union, each member is checked. The items of collections and the fields of classes are not checked.
+    """
     alternatives = _alternatives(declared)
     if _is_encoding(declared) or any(map(is_foreign, alternatives)):
         return True
@@ -119,7 +121,7 @@ def _alternatives(declared: Any) -> tuple[Any, ...]:
 
 @remembered
 def holds_encoded(declared: Any) -> bool:
-    """Return whether a type contains an encoded type, such as `Base64Bytes`, outside a pydantic model."""
+    """Return whether an annotation uses `Base64Bytes` or a similar pydantic type outside a pydantic model."""
     return "pydantic" in sys.modules and any(map(_is_encoding, nested_types(declared, _OUTSIDE_MODELS)))
 
 
@@ -139,8 +141,8 @@ def holds_secrets(declared: Any) -> bool:
     for part in parts:
         if get_origin(part) is Annotated and _is_encoding(part) and holds_secrets(bare(part)):
             raise TypeError(
-                f"cannot send {part} because pydantic would mask its secret values; "
-                "declare the type without Json[...]"
+                f"cannot send {part} because pydantic would replace its secret values with asterisks; declare the "
+                "type without Json[...]"
             )
     return any(is_secret(get_origin(part) or part) for part in parts)
 
@@ -154,12 +156,15 @@ def adapter_of(declared: Any) -> Any:
         return TypeAdapter(declared)
     except PydanticUserError as error:
         raise TypeError(
-            f"{declared} contains a pydantic type, but pydantic failed to build a validator for it: "
-            f"{str(error).splitlines()[0]}; replace the unsupported type with a dataclass or a pydantic model"
+            f"pydantic failed to build a validator for {declared}: {str(error).splitlines()[0]}; replace the "
+            "unsupported type with a dataclass or a pydantic model"
         ) from error
 
 
 @functools.lru_cache(maxsize=4096)
 def writer_of(cls: type) -> Callable[[Any], Any] | None:
-    """Return `str` for classes that are sent as strings, such as URLs, paths and IP addresses, or None otherwise."""
+    """Return the function that serializes instances of a class, or None if there is none.
+
+    The function is `str` for URLs, paths, IP addresses and other classes that are sent as strings.
+    """
     return str if _pydantic_names(cls) & _WRITTEN_AS_TEXT or issubclass(cls, _TEXT_LIKE) else None

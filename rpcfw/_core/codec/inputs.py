@@ -39,7 +39,10 @@ def nested_schemas(schema: Any) -> Iterator[Schema]:
 
 
 class _Walker:
-    """Copies a decoded value by walking a pydantic core schema. Subclasses define how fields are handled."""
+    """Base class for transforming decoded data according to a pydantic core schema.
+
+    It makes a recursive copy of the data. Subclasses define how the fields of each model are handled.
+    """
 
     def __init__(self, schema: Schema) -> None:
         self._schema = schema
@@ -70,7 +73,8 @@ class _Walker:
         return self._other(value)
 
     def _resolve(self, schema: Schema) -> tuple[Schema, Schema]:
-        """Unwrap a pydantic core schema, and return the innermost schema and the schema of its enclosing class."""
+        """Strip the wrappers from a pydantic core schema."""
+        # Returns the innermost schema and the schema of the class that it belongs to.
         if id(schema) not in self._resolved:
             self._resolved[id(schema)] = self._unwrap(schema)
         return self._resolved[id(schema)]
@@ -141,12 +145,11 @@ def _has_tags(schema: Schema, value: dict[Any, Any]) -> bool:
 
 
 class UnsetFields(_Walker):
-    """Validates a received pydantic model, preserving which fields the sender did not set explicitly.
+    """Validates a received pydantic model, and gives it the same `model_fields_set` as the sender's model."""
 
-    If the value of an unset field equals the receiver's default, the field is omitted, so pydantic does not validate
-    it. Any other unset field, such as an ID from a default factory, is validated and then removed from
-    `model_fields_set`.
-    """
+    # If the value of an unset field equals the receiver's default, the field is omitted, so pydantic does not validate
+    # it. Any other unset field, such as an ID from a default factory, is validated and then removed from
+    # `model_fields_set`.
 
     def __init__(
         self, schema: Schema, validate: Callable[[Any], Any], encode: Callable[[Any], bytes]
@@ -185,12 +188,10 @@ class UnsetFields(_Walker):
         return default is not None and default == self._encode(value)
 
     def _encoded_default(self, field: Schema, is_empty: bool) -> bytes | None:
-        """Return a pydantic field's serialized default, or None if the field must be validated even when unset.
-
-        Validation is required if the default is not constant, or if the field may be the discriminator of a union. A
-        custom default factory may have side effects, so it is called at most once, and only if the received value is
-        empty.
-        """
+        """Return the serialized default of a pydantic field, or None if the field must always be validated."""
+        # Validation is required if the default is not constant, or if the field may be the discriminator of a union. A
+        # custom default factory may have side effects, so it is called at most once, and only if the received value is
+        # empty.
         schema = field["schema"]
         factory = None if schema.get("default_factory_takes_data") else schema.get("default_factory")
         if _tags_of(field) or not (
@@ -263,7 +264,7 @@ class Aliases(_Walker):
 
 @functools.lru_cache(maxsize=4096)
 def _parameters_of(cls: Any) -> frozenset[str]:
-    """Return the named parameters of a model's own `__init__`."""
+    """Return the named parameters of a pydantic model's custom `__init__` method."""
     code = getattr(cls.__init__, "__code__", None)
     return frozenset(code.co_varnames[1 : code.co_argcount + code.co_kwonlyargcount] if code else ())
 
@@ -290,9 +291,10 @@ def _put(container: Any, path: list[Any], value: Any) -> Any:
 
 
 def needs_aliases(schema: Schema) -> bool:
-    """Return whether pydantic would ignore `by_name=True` for an aliased field.
+    """Return whether a model's input must use field aliases instead of field names.
 
-    This happens inside a model with a custom `__init__` and, in some pydantic versions, inside a wrap validator.
+    pydantic ignores `by_name=True` in models that have a custom `__init__`. Some versions also ignore it in wrap
+    validators.
     """
     parts = list(nested_schemas(schema))
     return any("validation_alias" in part for part in parts) and any(

@@ -24,7 +24,10 @@ class UnresolvedAnnotation(Exception):
 
 
 class Scope:
-    """The names available to a declaration's annotations. Locals are included only for declarations in a function."""
+    """The namespace in which the annotations of a class or function are evaluated.
+
+    If the class or function is defined inside another function, that function's local variables are included.
+    """
 
     def __init__(self, declared: Any, names: Mapping[str, Any], namespace: Namespace) -> None:
         self._module: str = declared.__module__
@@ -43,15 +46,15 @@ class Scope:
                 raise UnresolvedAnnotation(
                     name,
                     f"the annotation {_shown(annotation)} refers to {error.name!r}, which is not defined in "
-                    f"{file_of(self._module)} when the service is declared; "
-                    "define or import the name in that module",
+                    f"{file_of(self._module)}; define or import the name in that module before the service is "
+                    "declared",
                 ) from None
             except ImportError as error:
                 raise UnresolvedAnnotation(
                     name,
-                    f"cannot resolve the annotation {_shown(annotation)} because the `if TYPE_CHECKING:` "
-                    f"import of {error.name!r} in {file_of(self._module)} failed: {error}; "
-                    "declare the service in a module that imports both modules",
+                    f"cannot resolve the annotation {_shown(annotation)} because the `if TYPE_CHECKING:` import of "
+                    f"{error.name!r} in {file_of(self._module)} failed: {error}; if the import is circular, declare "
+                    "the service in a separate module that imports both",
                 ) from error
             except Exception as error:
                 message = f"the annotation {_shown(annotation)} is not a valid type: {error}"

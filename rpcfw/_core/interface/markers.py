@@ -1,11 +1,10 @@
-"""Markers, which are decorators that attach data to a method for middleware, routers and other tools.
+"""The `Marker` base class, for decorators that attach data such as access rules or HTTP verbs to a method.
 
-Access rules, transaction schemes and HTTP verbs are all markers. This module attaches and collects them. The code that
-reads a marker from a `MethodSpec` defines its meaning.
-
-A marker is stored both on the decorated object and in the `_Record` of the enclosing class body. The record preserves
-the marker if another decorator or a mock hides the object.
+Middleware, routers and other tools read this data from the method's `MethodSpec`.
 """
+
+# A marker is stored both on the decorated object and in the `_Record` of the enclosing class body. The record preserves
+# the marker if another decorator or a mock hides the object.
 
 from __future__ import annotations
 
@@ -92,8 +91,8 @@ class Marker:
             values = json.loads(json.dumps(dataclasses.asdict(self)))  # type: ignore[call-overload]  # a dataclass
         except (TypeError, ValueError) as error:
             raise InterfaceError(
-                f"{self!r} is included in schemas, so its fields must be JSON-serializable: {error}; "
-                "change the field, or declare the marker without schema_name="
+                f"{self!r} is included in schemas, so its fields must be JSON-serializable: {error}; change the "
+                "field's value, or remove the marker's schema_name argument"
             ) from None
         return {"name": self.schema_name, "values": values}
 
@@ -129,11 +128,9 @@ _records: weakref.WeakKeyDictionary[type, _Record] = weakref.WeakKeyDictionary()
 
 
 def markers_of(attribute: str, *classes: type, replaced: tuple[Marker, ...] = ()) -> tuple[Marker, ...]:
-    """Collect a method's `Marker` decorators from the given classes and their bases, in order of precedence.
-
-    For each marker type, markers on a method override those on a class, which override those on its bases. A method can
-    have several markers of one type. `replaced` holds the markers of a method that has since been replaced.
-    """
+    """Return the `Marker` decorators that apply to a method, including inherited ones."""
+    # For each marker type, markers on a method override those on a class, which override those on its bases. A method
+    # can have several markers of one type. `replaced` holds the markers of a method that has since been replaced.
     lineage = [ancestor for cls in classes for ancestor in inspect.getmro(cls)]
     of_methods = [_of_method(cls, attribute) for cls in lineage if attribute in vars(cls)]
     return _nearest([*of_methods, replaced, *map(_own, lineage)])
@@ -153,16 +150,15 @@ def check_handled(methods: Iterable[Any], middleware: Sequence[Any]) -> None:
         for marker in method.markers:
             if marker.middleware and not isinstance(marker, handled):
                 raise InterfaceError(
-                    f"{method.path} has the marker {marker!r}, but no middleware of this server handles it; "
+                    f"{method.path} has the marker {marker!r}, but the server has no middleware that handles it; "
                     f"pass middleware=[{marker.middleware}] to the server"
                 )
 
 
 def check_assigned(implementation: Any, attribute: str, function: Any, markers: Sequence[Marker]) -> None:
-    """Raise InterfaceError if a method defined by assignment wraps a function whose marker would be ignored.
+    """Raise InterfaceError if wrapping a function would cause one of its `Marker` decorators to be ignored.
 
-    In ``refund = cached(_refund)``, it is unclear whether an access rule on `_refund` should apply to `refund`. Only
-    markers that require middleware are checked.
+    For example, after ``refund = cached(_refund)``, an access rule on `_refund` would not apply to `refund`.
 
     Args:
         implementation: The object being served.
@@ -170,6 +166,7 @@ def check_assigned(implementation: Any, attribute: str, function: Any, markers: 
         function: The method, as stored on the class or the instance.
         markers: The markers that apply to the method.
     """
+    # Only markers that require middleware are checked.
     cls = type(implementation)
     written = {each: vars(each)[attribute] for each in cls.__mro__ if attribute in vars(each)}
     assigned = [each for owner, each in written.items() if not _layers(owner, attribute)]
@@ -186,9 +183,9 @@ def check_assigned(implementation: Any, attribute: str, function: Any, markers: 
         for marker in found:
             if marker.middleware and marker not in markers:
                 raise InterfaceError(
-                    f"{cls.__qualname__}.{attribute} wraps a function decorated with {marker!r}, but the "
-                    "decorator would be ignored; "
-                    f"define the method with `def {attribute}` and apply {marker!r} to it directly"
+                    f"{cls.__qualname__}.{attribute} wraps a function decorated with {marker!r}, but the decorator "
+                    f"has no effect on a wrapped function; define the method with `def {attribute}` and apply "
+                    f"{marker!r} to it directly"
                 )
 
 
@@ -198,13 +195,16 @@ def is_marked(cls: type, attribute: str) -> bool:
 
 
 def schema_of_markers(markers: Sequence[Marker]) -> dict[str, Any]:
-    """Return the markers entry of a method's schema, or an empty dict if no marker has a `schema_name`."""
+    """Serialize a method's `Marker` decorators for its schema, as ``{"markers": [...]}``.
+
+    Only markers that have a `schema_name` are included. If there are none, the result is an empty dict.
+    """
     shown = [marker.described() for marker in markers if marker.schema_name]
     return {"markers": shown} if shown else {}
 
 
 def _own(marked: Any) -> tuple[Marker, ...]:
-    """Return the markers set directly on a function or class, including those copied by `functools.wraps`."""
+    """Return the `Marker` decorators stored on a function or class, including any copied by `functools.wraps`."""
     holder = vars(marked) if isinstance(marked, type) else getattr(marked, "__dict__", {})
     found: tuple[Marker, ...] = holder.get(_ATTRIBUTE, ())
     return found
@@ -232,9 +232,9 @@ def _of_method(cls: type, attribute: str) -> tuple[Marker, ...]:
 
 
 def _layers(cls: type, attribute: str) -> tuple[Any, ...]:
-    """Return the chain of wrappers from a method to the function defined with ``def`` in this class.
+    """Return the wrappers that decorators have added around a method's original function.
 
-    Return an empty tuple if the wrappers do not lead to that function.
+    Return an empty tuple if the original function cannot be found.
     """
     chains = wrapped_by(vars(cls).get(attribute))
     return next((layers for layers in chains if _def_name(cls, layers[-1]) == attribute), ())
@@ -248,7 +248,7 @@ def _def_name(cls: type, function: Any) -> str:
 
 
 def _attribute_of(cls: type, marked: Any) -> str:
-    """Return the name of the method that a marked object wraps, or an empty string if the class has none."""
+    """Return the name of the method of `cls` that a decorated object wraps, or an empty string if there is none."""
     for layers in wrapped_by(marked):
         name = _def_name(cls, layers[-1])
         # The object may also refer to another method, as in `preview = public(cached(count))`.
@@ -262,7 +262,7 @@ def _wraps(method: Any, function: Any) -> bool:
 
 
 def _class_body(frame: FrameType | None) -> dict[str, Any] | None:
-    """Return the namespace of the class body that applies a marker, directly or through a decorator."""
+    """Search the call stack for the class body that is being executed, and return its namespace or None."""
     while frame is not None and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
         frame = frame.f_back
     return frame.f_locals if frame is not None and "__qualname__" in frame.f_locals else None

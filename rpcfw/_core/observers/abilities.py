@@ -18,15 +18,15 @@ def skips(observer: Observer) -> bool:
 
 
 def counts(observer: Observer) -> bool:
-    """Return whether an observer overrides `Observer.counter` in order to count calls instead of seeing each one."""
+    """Return whether an observer provides call counters by overriding `Observer.counter`."""
     return type(observer).counter is not Observer.counter
 
 
 def skips_served_of(observer: Observer) -> Callable[[bytes], bool] | None:
-    """Return the observer's `skips_served` method, which the C extension uses to decide whether to ignore a call.
-
-    Returns None if there is none, or if a subclass overrides `skip`, because the C extension would bypass the override.
-    """
+    """Return the observer's `skips_served` method, or None if that method is missing or cannot be used."""
+    # `skips_served` is a fast alternative to `skip` for the C extension.
+    # Returns None if there is none, or if a subclass overrides `skip`, because the C extension would bypass the
+    # override.
     owner = next(each for each in type(observer).__mro__ if "skip" in vars(each))
     return getattr(observer, "skips_served", None) if "skips_served" in vars(owner) else None
 

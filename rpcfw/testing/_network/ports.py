@@ -43,7 +43,7 @@ class Ports(Generic[T]):
             if port not in self._owners and fits(port):
                 return port
         raise OSError(
-            errno.EADDRNOTAVAIL, "every port of the simulated host is in use; close some connections"
+            errno.EADDRNOTAVAIL, "no free ports are left on the simulated host; close some connections"
         )
 
     def release(self, port: int, owner: T) -> None:
@@ -61,7 +61,10 @@ class Ports(Generic[T]):
         return exact or [owner for bound, owner, _ in entries if bound == ANY_ADDRESS]
 
     def clear(self) -> list[T]:
-        """Release all ports and return their owners. This does not reset the counter for allocating free ports."""
+        """Release all ports and return their owners.
+
+        The counter that is used to choose free ports is not reset.
+        """
         owners = [owner for entries in self._owners.values() for _, owner, _ in entries]
         self._owners.clear()
         return owners

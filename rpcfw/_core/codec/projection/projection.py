@@ -14,19 +14,18 @@ Predicate = Callable[[Any], bool]
 
 
 class Projection:
-    """A filter that removes undeclared fields, such as those added by a subclass, before a value is sent.
+    """A filter that removes undeclared fields, such as those added by a subclass, before a value is sent."""
 
-    Attributes:
-        predicates: Maps each class that can be encoded directly to a check that the value must pass, or to None.
-        reduce: Converts any other value to built-in types that match the declaration. Raises PlacedError.
-        form: The kind of value on the wire, used for unions.
-        items: The expected item class, if the type is a list whose items have no nested objects.
-        rows: The getter and item class of a list field, if that list holds all of the class's nested objects.
-        constants: The fields with a fixed set of values, which distinguish the members of a union.
-        names: The field names of a message class.
-        is_encoded: Whether pydantic converts all values, including scalars.
-        reads_attributes: Whether the type is a model with `from_attributes`.
-    """
+    # predicates: Maps each class that can be encoded directly to a check that the value must pass, or to None.
+    # reduce: Converts any other value to built-in types that match the declaration. Raises PlacedError.
+    # form: The kind of value on the wire, used for unions.
+    # items: The expected item class, if the type is a list whose items have no nested objects.
+    # rows: A shortcut for a class whose nested objects are all in one list field. It is a tuple of a function that
+    #     reads the field and the class of the list's items.
+    # constants: The fields with a fixed set of values, which distinguish the members of a union.
+    # names: The field names of a message class.
+    # is_encoded: Whether pydantic converts all values, including scalars.
+    # reads_attributes: Whether the type is a model with `from_attributes`.
 
     __slots__ = (
         "constants",
@@ -53,7 +52,7 @@ class Projection:
 
     @property
     def only(self) -> type | None:
-        """The only class that the declared type allows, or None if there are several or the class needs a check."""
+        """The class whose instances can be encoded without further checks, or None unless there is exactly one."""
         return (
             next((cls for cls, predicate in self.predicates.items() if predicate is None), None)
             if len(self.predicates) == 1
@@ -72,7 +71,9 @@ class Projection:
 
 
 class Everything(dict[type, Any]):
-    """A dict whose `get` always returns None. Used for `Any`, to disable the type checks before encoding."""
+    """A dict subclass whose `get` method returns None for every key."""
+
+    # It is used for values annotated as `Any`, which need no type checks before they are encoded.
 
     def get(self, key: type, default: Any = None) -> None:
         """Return None for every key."""
@@ -93,7 +94,7 @@ _SINGLE = tuple({cls for classes in SCALARS.values() for cls in classes})
 
 
 def holds_messages(declared: Any) -> bool:
-    """Return whether a type contains classes with fields, such as dataclasses, or types like `Base64Bytes`."""
+    """Return whether a type contains a dataclass or similar class, or a pydantic type like `Base64Bytes`."""
     return any(sort_of(get_origin(part) or part) for part in parts_of(declared)) or holds_encoded(declared)
 
 
@@ -121,7 +122,7 @@ Part = tuple[Callable[[Any], Any], Projection]
 
 
 def fields_predicate(parts: Sequence[Part]) -> Predicate:
-    """Return a function that tests whether the given fields of an object can all be encoded without conversion."""
+    """Return a function that checks whether an object's fields can be encoded directly, without conversion."""
 
     def predicate(value: Any) -> bool:
         for get, part in parts:

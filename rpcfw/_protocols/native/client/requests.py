@@ -1,8 +1,8 @@
-"""Sends requests on a client connection: checks a call, encodes its arguments and writes the frame.
+"""Validates, encodes and sends the requests of a client connection."""
 
-Every call goes through `PooledConnection.call`. `begin` sends small unary requests, either here or in the compiled
-core, and `call_with_checks` sends all others. `pending_calls` handles the replies, and `streams` handles stream items.
-"""
+# Every call goes through `PooledConnection.call`. `begin` sends small unary requests, either here or in the
+# compiled core, and `call_with_checks` sends all others. `pending_calls` handles the replies, and `streams` handles
+# stream items.
 
 from __future__ import annotations
 
@@ -212,7 +212,7 @@ class ClientRequests(PendingCalls):
             self._look_at = min(self.next_stream + queue.free, MAX_STREAM_ID)
 
     def _require_checks(self) -> None:
-        """Make the next call first check that the connection is writable and below its concurrency limit."""
+        """Force the next call to check for backpressure and the concurrency limit before it is sent."""
         self._look_at = 0
 
     async def _bind(self, call: Call) -> Bound:
@@ -241,8 +241,8 @@ class ClientRequests(PendingCalls):
         if size > limit:
             raise RpcError(
                 Code.RESOURCE_EXHAUSTED,
-                f"{codec.path}: the request is {size:,} bytes, which exceeds the limit of {limit:,} bytes "
-                f"set by {self.peer}; send a stream, or increase `max_message_bytes` on the server",
+                f"{codec.path}: the request is {size:,} bytes, which exceeds the limit of {limit:,} bytes set by "
+                f"{self.peer}; send the data as a stream, or increase `max_message_bytes` on the server",
                 executed=False,
             )
 

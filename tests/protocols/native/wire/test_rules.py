@@ -101,14 +101,14 @@ def request(method: int, stream: int, body: bytes = ARGUMENTS, flags: int = END,
         (frame(REPLY, END, 0, 1, 0), "unexpected frame type received from the client"),
         (frame(11, 0, 0, 0, 0), "received a frame of an unknown type"),
         (frame(255, 0, 0, 0, 0), "received a frame of an unknown type"),
-        (request(WAIT, 1, b"\x80") + request(WAIT, 1, b"\x80"), "stream 1 is in use"),
+        (request(WAIT, 1, b"\x80") + request(WAIT, 1, b"\x80"), "stream 1 is already in use"),
         (frame(CHUNK, 0, 0, 1, 1 << 31, b"x"), "exceeds the limit of 16,777,216"),
         (
             request(TOTAL, 1, b"\x80", 0)
             + frame(ITEMS, 0, 0, 1, 2, b"\x91" + msgpack.packb({"id": 1, "item": "x"})),
             "expected 2 items in the batch, got 1",
         ),
-        (frame(PING, 0, 0, 0, 1) * 12, "too many pings: at most one every 1 s is allowed"),
+        (frame(PING, 0, 0, 0, 1) * 12, "too many pings: the minimum interval between pings is 1 s"),
         (frame(PONG, 0, 0, 0, 1, b"\xc1"), "invalid load report in PONG frame"),
     ],
 )
@@ -531,7 +531,7 @@ async def test_an_error_that_is_a_bomb_is_refused_without_its_memory() -> None:
     host.say(frame(REPLY, END | ERROR, 0, 1, 0, bomb))
     error = await outcome(call)
     assert error.code is Code.INTERNAL
-    assert "exceeds the limit of 10,000 lists and maps" in error.message
+    assert "contains more than 10,000 lists and maps" in error.message
 
 
 async def test_a_reset_from_the_server_ends_the_call_with_its_code_and_reason() -> None:
