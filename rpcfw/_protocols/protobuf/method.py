@@ -2,13 +2,31 @@
 
 from __future__ import annotations
 
+import dataclasses
+import functools
 from collections.abc import Callable
 from typing import Any, Final
 
-from rpcfw._core.interface import MethodSpec
+from google.protobuf import json_format
+from google.protobuf.message_factory import GetMessageClass
 
-NO_ITEM: Final = object()
+from rpcfw._core.codec import MessageError, Plan, plan_of
+from rpcfw._core.codec.json_limits import check_json
+from rpcfw._core.interface import MethodSpec
+from rpcfw._core.method_codec import ErrorCodec, codec_of
+from rpcfw._protocols.protobuf.codec import message_codec
+from rpcfw._protocols.protobuf.converter import ABSENT, Convert, Converter
+from rpcfw._protocols.protobuf.descriptors import describe
+from rpcfw._protocols.protobuf.expansion import MessageTooLarge
+from rpcfw._protocols.protobuf.forms import Form, Forms
+from rpcfw._protocols.protobuf.messages import ProtoDescriptors
+
+__all__ = ["NO_ITEM", "MessageTooLarge", "ProtoMethod", "proto_method"]
+
+NO_ITEM: Final = ABSENT
 """Returned by `ProtoMethod.decode_item` for a message that only carries the arguments of a client stream."""
+
+_Codec = tuple[Callable[[Any], bytes], Callable[[bytes], Any]]
 
 
 class ProtoMethod:
@@ -38,23 +56,117 @@ class ProtoMethod:
     encode_result: Callable[[Any], bytes]
     decode_result: Callable[[bytes], Any]
 
+    def __init__(self, spec: MethodSpec) -> None:
+        native, forms = codec_of(spec), Forms()
+        self.descriptor, error_names = describe(spec)
+        self.path = f"/{spec.service}/{self.descriptor.name}"
+        request, response = self.descriptor.input_type, self.descriptor.output_type
+        stream, is_generated = spec.stream_parameter, spec.marker(ProtoDescriptors) is not None
+        self.has_header = stream is not None and len(spec.parameters) > 1
+        if is_generated:
+            declared = spec.parameters[0].type
+            encode, decode = _whole(request, forms.of(declared), plan_of(declared, reveal=True))
+            self.encode_item, self.decode_item = encode, decode
+            self.encode_request = (lambda _: b"") if stream else lambda arguments: encode(arguments[0])
+            self.decode_request = (lambda _: ()) if stream else lambda data: (decode(data),)
+        else:
+            self._wrap_parameters(spec, forms)
+        result = forms.of(spec.result) if is_generated else forms.result(spec.result)
+        is_whole = is_generated or bool(result.name)
+        self.encode_result, self.decode_result = (_whole if is_whole else _wrapped)(
+            response, result, native.result
+        )
+        self._errors: dict[type[Exception], tuple[str, _Codec]] = {}
+        for error in spec.raises:
+            if error in error_names:
+                message = request.file.pool.FindMessageTypeByName(error_names[error])
+                self._errors[error] = (
+                    message.full_name,
+                    _error(message, forms.error(error), native.errors[error.__name__]),
+                )
+
+    def _wrap_parameters(self, spec: MethodSpec, forms: Forms) -> None:
+        """Create the codecs of a request that has a field for each parameter."""
+        request, native = self.descriptor.input_type, codec_of(spec)
+        form = forms.arguments(each for each in spec.parameters if not each.is_stream)
+        fields = list(request.fields)[: len(form.members)]
+        encode, self.decode_request = message_codec(
+            request, form, native.arguments, lambda converter: converter.record(form, fields)
+        )
+        self.encode_request = encode
+        if (at := native.stream_index) is not None:
+            self.encode_request = lambda arguments: encode(arguments[:at] + arguments[at + 1 :])
+            item = forms.item(spec)
+            if self.has_header:
+                item.members[0] = dataclasses.replace(item.members[0], default=lambda: NO_ITEM)
+            plan = plan_of(spec.parameters[at].type, reveal=True)
+            self.encode_item, self.decode_item = _wrapped(request, item, plan)
+
     def request_from_json(self, data: bytes) -> bytes:
         """Convert a request from protobuf's JSON format to the binary format. Raises MessageError."""
-        raise NotImplementedError
+        return _from_json(self.descriptor.input_type, data)
 
     def result_to_json(self, data: bytes) -> bytes:
-        """Convert a response from protobuf's binary format to the JSON format."""
-        raise NotImplementedError
+        """Convert a response from protobuf's binary format to the JSON format. Raises MessageError."""
+        descriptor = self.descriptor.output_type
+        try:
+            message = GetMessageClass(descriptor).FromString(data)
+            return json_format.MessageToJson(
+                message, indent=None, descriptor_pool=descriptor.file.pool
+            ).encode()
+        except Exception as error:
+            raise MessageError(f"cannot convert {descriptor.full_name} to JSON: {error}") from error
 
     def encode_error(self, error: Exception) -> tuple[str, bytes]:
         """Return the full message name and the serialized fields of a declared error. Raises MessageError."""
-        raise NotImplementedError
+        for cls in type(error).__mro__:
+            if cls in self._errors:
+                name, (encode, _) = self._errors[cls]
+                return name, encode(error)
+        raise MessageError(f"{type(error).__name__} has no protobuf message in {self.path}")
 
     def decode_error(self, name: str, data: bytes) -> Exception | None:
         """Return the declared error in a message, or None if `name` is not one. Raises MessageError."""
-        raise NotImplementedError
+        return next((decode(data) for known, (_, decode) in self._errors.values() if known == name), None)
 
 
+@functools.lru_cache(maxsize=4096)
 def proto_method(spec: MethodSpec) -> ProtoMethod:
     """Return the cached protobuf codec of a method. Raises InterfaceError if protobuf cannot carry one of its types."""
-    raise NotImplementedError
+    return ProtoMethod(spec)
+
+
+def _whole(descriptor: Any, form: Form, plan: Plan) -> _Codec:
+    """Return the codec of a value that is a message."""
+    return message_codec(descriptor, form, plan, lambda converter: converter.message(form, descriptor))
+
+
+def _wrapped(descriptor: Any, form: Form, plan: Plan) -> _Codec:
+    """Return the codec of a value that is the last field of a message. A message without fields represents None."""
+
+    def build(converter: Converter) -> tuple[Convert, Convert]:
+        if not form.members:
+            return converter.message(Form("null"), descriptor)
+        return converter.wrapper(form.members[0], descriptor.fields[-1])
+
+    return message_codec(descriptor, form, plan, build)
+
+
+def _error(descriptor: Any, form: Form, native: ErrorCodec) -> _Codec:
+    """Return the codec of a declared error. The native codec reads the error's fields and creates the error."""
+    plan = Plan(
+        Any, native.encode, lambda data: native.decode(bytes(data)), lambda data: native.decode(bytes(data))
+    )
+    plain = dataclasses.replace(form, needs_plan=True)
+    return (_wrapped if native.plan is None else _whole)(descriptor, plain, plan)
+
+
+def _from_json(descriptor: Any, data: bytes) -> bytes:
+    check_json(data, has_models=False)
+    try:
+        message = GetMessageClass(descriptor)()
+        json_format.Parse(data, message, ignore_unknown_fields=True, descriptor_pool=descriptor.file.pool)
+        serialized: bytes = message.SerializeToString()
+    except Exception as error:
+        raise MessageError(f"the JSON is not a valid {descriptor.full_name} message: {error}") from None
+    return serialized

@@ -1,0 +1,420 @@
+"""Builds the functions that convert between Python values and protobuf messages, from a form and a descriptor.
+
+A writer returns what a message's constructor accepts for a field, so a nested message is a dict. A reader takes the
+value of a message's attribute. None in place of either function means that the value needs no conversion.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import operator
+import struct
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import msgspec
+from google.protobuf.message_factory import GetMessageClass
+
+from rpcfw._protocols.protobuf import well_known
+from rpcfw._protocols.protobuf.forms import Form, Member
+from rpcfw._protocols.protobuf.layout import key_type
+from rpcfw.errors import InterfaceError
+
+Convert = Callable[[Any], Any]
+Pair = tuple[Convert | None, Convert | None]
+"""A writer and a reader."""
+
+ABSENT: Final = object()
+_pack_float: Final = struct.Struct("<f").pack
+_CLASSES: Final[dict[str, tuple[type, ...]]] = {
+    "bool": (bool,), "int": (int,), "number": (int,), "float": (float,), "bytes": (bytes,), "list": (list,),
+    "map": (dict,),
+}  # fmt: skip
+
+
+class FieldError(ValueError):
+    """A value cannot be converted. `path` locates it in the message."""
+
+    def __init__(self, name: str, error: Exception | str) -> None:
+        self.path: str = f"{name}.{error.path}" if isinstance(error, FieldError) else name
+        self.problem: str = error.problem if isinstance(error, FieldError) else str(error)
+        super().__init__(f"{self.path}: {self.problem}")
+
+
+class Converter:
+    """Creates writers and readers.
+
+    Args:
+        plain: Whether the Python values are the built-in data of a decoded native message, instead of instances of the
+            declared types. The native codec then validates the data and creates the instances.
+    """
+
+    def __init__(self, *, plain: bool) -> None:
+        self._plain = plain
+        self._records: dict[tuple[Form, Any], tuple[Convert, Convert]] = {}
+
+    def record(self, form: Form, fields: Sequence[Any]) -> tuple[Convert, Convert]:
+        """Return the writer and reader of a record. An anonymous record is a tuple, unless values are plain."""
+        if len(fields) != len(form.members):
+            raise InterfaceError(
+                f"{form.name} does not match its .proto file; run `rpcfw gen --from-proto` again"
+            )
+        pairs = [self.field(member, field) for member, field in zip(form.members, fields, strict=True)]
+        names = [field.name for field in fields]
+        required = [
+            name
+            for name, member, pair in zip(names, form.members, pairs, strict=True)
+            if not member.is_nullable and pair[0] is None
+        ]
+        write = _fields_writer(names, [pair[0] for pair in pairs], _oneofs(fields), required)
+        read = _fields_reader(
+            names, [self.reader(*each) for each in zip(form.members, fields, pairs, strict=True)]
+        )
+        if self._plain:
+            return _plain_record(form, write, read)
+        if form.cls is None:
+            return write, lambda message: tuple(read(message))
+        return _dataclass_record(form, write, read)
+
+    def field(self, member: Member, field: Any) -> Pair:
+        """Return the writer and reader of a field that is present."""
+        write, read = (
+            self._repeated(member.form, field) if field.is_repeated else self.single(member.form, field)
+        )
+        if member.is_nullable and write is not None:
+            return lambda value: None if value is None else write(value), read
+        if self._plain:
+            return write or (_same if member.is_nullable else _not_none), read
+        return write, read
+
+    def reader(
+        self, member: Member, field: Any, pair: Pair
+    ) -> tuple[Convert | None, Callable[[], Any] | None]:
+        """Return the reader of a field, and a function that returns its value if it is absent."""
+        if not field.has_presence:
+            return pair[1], None
+        if member.default is None:
+            return pair[1], type(None) if member.is_nullable else _missing
+        return pair[1], (lambda: ABSENT) if self._plain else member.default
+
+    def single(self, form: Form, field: Any) -> Pair:
+        """Return the writer and reader of a singular field, or of one item of a repeated field."""
+        if field.message_type is not None:
+            return self.message(form, field.message_type)
+        if form.kind == "enum":
+            return self._enum(form, field.enum_type)
+        if form.kind == "float" and field.type == field.TYPE_FLOAT:
+            return _float32, None
+        if self._plain:
+            return (_as_bytes if form.kind == "bytes" else None), None
+        if form.kind == "number":
+            members = {member.value: member for member in form.cls}
+            read = lambda number: members[number] if number in members else form.cls(number)  # noqa: E731
+            return (None if issubclass(form.cls, int) else operator.attrgetter("value")), read
+        if form.kind == "text":
+            return _text_writer(form.cls), lambda text: msgspec.convert(text, form.cls)
+        return None, None
+
+    def message(self, form: Form, descriptor: Any) -> tuple[Convert, Convert]:
+        """Return the writer and reader of a message."""
+        if descriptor.full_name in well_known.UNTYPED:
+            return _untyped(descriptor)
+        if form.kind == "datetime":
+            return well_known.write_timestamp, well_known.read_timestamp
+        if form.kind == "timedelta":
+            return well_known.write_duration, well_known.read_duration
+        if form.kind == "null":
+            return _write_none, lambda _: None
+        if form.kind == "union":
+            return self._union(form, descriptor)
+        if form.kind != "record":
+            return self.wrapper(Member("", form), descriptor.fields[0])
+        key, records = (form, descriptor), self._records
+        if key not in records:
+            # A recursive type finds these functions while the real ones are being built.
+            records[key] = (lambda value: records[key][0](value), lambda value: records[key][1](value))
+            records[key] = self.record(form, descriptor.fields)
+        return records[key]
+
+    def wrapper(self, member: Member, field: Any) -> tuple[Convert, Convert]:
+        """Return the writer and reader of a message whose only field is the value."""
+        name, pair = field.name, self.field(member, field)
+        write, (read, absent) = (
+            pair[0] or (_same if member.is_nullable else _not_none),
+            self.reader(member, field, pair),
+        )
+        if absent is None:
+            get = operator.attrgetter(name)
+            return lambda value: {name: write(value)}, (lambda message: read(get(message))) if read else get
+        read_all = _fields_reader([name], [(read, absent)])
+        return lambda value: {name: write(value)}, lambda message: read_all(message)[0]
+
+    def _repeated(self, form: Form, field: Any) -> Pair:
+        if form.kind == "map":
+            return self._map(form, *field.message_type.fields)
+        write, read = self.single(form.parts[0], field)
+        cls = list if self._plain else form.cls
+
+        def write_list(values: Any) -> Any:
+            if type(values) is not cls and type(values) is not list:
+                raise TypeError(f"expected a list, got {type(values).__name__}")
+            return values if write is None else list(map(write, values))
+
+        # Slicing is the fastest way to copy a repeated field.
+        if read is None:
+            return write_list, operator.itemgetter(slice(None)) if cls is list else cls
+        return write_list, lambda items: cls(map(read, items[:]))
+
+    def _map(self, form: Form, _: Any, field: Any) -> Pair:
+        write, read = self.single(form.parts[1], field)
+        write_key: Convert = _same
+        read_key: Convert = _same
+        if form.parts[0].kind == "float":
+            write_key, read_key = repr, float
+        elif form.parts[0].kind == "datetime":
+            write_key = msgspec.to_builtins
+        elif key_type(form.parts[0]) == "string" and form.parts[0].kind == "enum":
+            write_key = str
+            choices = {str(value): value for value in form.parts[0].choices.values()}
+            read_key = lambda text: choices.get(text, text)  # noqa: E731
+        write_value, read_value = write or _not_none, read or _same
+        if field.message_type is not None and field.message_type.full_name not in well_known.UNTYPED:
+            cls, write_fields = GetMessageClass(field.message_type), write_value
+            write_value = lambda value: cls(**write_fields(value))  # noqa: E731
+        return (
+            lambda values: {write_key(key): write_value(value) for key, value in values.items()},
+            lambda entries: {read_key(key): read_value(entries[key]) for key in entries},
+        )
+
+    def _enum(self, form: Form, descriptor: Any) -> Pair:
+        values = [value if self._plain else form.cls(value) for value in form.choices.values()]
+        by_number = {
+            each.number: value for each, value in zip(list(descriptor.values)[1:], values, strict=True)
+        }
+        numbers = {(type(value), value): number for number, value in by_number.items()}
+
+        def write(value: Any) -> int:
+            try:
+                return numbers[type(value), value]
+            except KeyError:
+                raise ValueError(f"{value!r} is not a value of {descriptor.name}") from None
+
+        def read(number: int) -> Any:
+            try:
+                return by_number[number]
+            except KeyError:
+                raise ValueError(
+                    f"{number} is not a value of {descriptor.name}" if number else _MISSING
+                ) from None
+
+        return write, read
+
+    def _union(self, form: Form, descriptor: Any) -> tuple[Convert, Convert]:
+        parts = [part for part in form.parts if part.kind != "null"]
+        is_nullable = len(parts) < len(form.parts)
+        pairs = {
+            field.name: self.single(part, field) for part, field in zip(parts, descriptor.fields, strict=True)
+        }
+        choices = list(zip(parts, pairs, strict=True))
+
+        def write(value: Any) -> dict[str, Any]:
+            if value is None and is_nullable:
+                return {}
+            name = (
+                max(choices, key=lambda choice: _fit(choice[0], value))[1]
+                if len(parts) > 1
+                else choices[0][1]
+            )
+            return {name: (pairs[name][0] or _not_none)(value)}
+
+        def read(message: Any) -> Any:
+            name = message.WhichOneof("kind")
+            if name is not None:
+                return (pairs[name][1] or _same)(getattr(message, name))
+            if not is_nullable or message.ByteSize():
+                raise ValueError("the value is missing, or its type is not a member of the union")
+            return None
+
+        return write, read
+
+
+_MISSING: Final = "a required value is missing"
+
+
+def _missing() -> Any:
+    raise ValueError(_MISSING)
+
+
+def _same(value: Any) -> Any:
+    return value
+
+
+def _not_none(value: Any) -> Any:
+    if value is None:
+        raise TypeError("None is not allowed")
+    return value
+
+
+def _write_none(value: Any) -> dict[str, Any]:
+    if value is not None:
+        raise TypeError(f"expected None, got {type(value).__name__}")
+    return {}
+
+
+def _as_bytes(value: Any) -> Any:
+    return value.encode() if type(value) is str else _not_none(value)  # a masked secret is text
+
+
+def _float32(value: Any) -> Any:
+    _pack_float(value)  # protobuf would send infinity if the number is too large
+    return value
+
+
+def _text_writer(cls: type) -> Convert:
+    def write(value: Any) -> Any:
+        if type(value) is not cls:
+            raise TypeError(f"expected {cls.__name__}, got {type(value).__name__}")
+        return msgspec.to_builtins(value)
+
+    return write
+
+
+def _untyped(descriptor: Any) -> tuple[Convert, Convert]:
+    cls, (fill, read) = GetMessageClass(descriptor), well_known.UNTYPED[descriptor.full_name]
+
+    def write(value: Any) -> Any:
+        message = cls()
+        fill(message, value)
+        return message
+
+    return write, read
+
+
+def _fit(form: Form, value: Any) -> int:
+    """Return a score for how well plain data matches a member of a union. The best match has the highest score."""
+    if form.kind == "enum":
+        return 3 * any(type(value) is type(each) and value == each for each in form.choices.values())
+    if form.kind != "record":
+        if type(value) in _CLASSES.get(form.kind, (str, form.cls)):
+            return 2
+        return int(form.kind == "float" and type(value) is int)
+    if type(value) is not (list if form.shape.layout == "array" else dict):
+        return 0
+    if tag := form.shape.tag:
+        return 3 * ((value.get(tag[0]) if type(value) is dict else value[0]) == tag[1])
+    literals = [member for member in form.members if member.form.kind == "enum" and type(value) is dict]
+    return (
+        2
+        if all(
+            _fit(each.form, value.get(each.name)) or (value.get(each.name) is None and each.is_nullable)
+            for each in literals
+        )
+        else 1
+    )
+
+
+def _getter(names: Sequence[str]) -> Convert:
+    """Return a function that returns the named attributes of an object as a tuple."""
+    if len(names) > 1:
+        return operator.attrgetter(*names)
+    if not names:
+        return lambda _: ()
+    (name,) = names
+    return lambda value: (getattr(value, name),)
+
+
+def _oneofs(fields: Sequence[Any]) -> list[list[str]]:
+    groups = {field.containing_oneof for field in fields} - {None}
+    return [[field.name for field in group.fields] for group in groups if len(group.fields) > 1]
+
+
+def _fields_writer(
+    names: list[str], writers: list[Convert | None], oneofs: list[list[str]], required: list[str]
+) -> Convert:
+    """Return a function that converts the values of a record's fields to the keyword arguments of a message."""
+    converted = [(name, write) for name, write in zip(names, writers, strict=True) if write]
+
+    def write_fields(values: Sequence[Any]) -> dict[str, Any]:
+        fields = dict(zip(names, values))  # noqa: B905  # `strict` is slow
+        for name in required:
+            if fields[name] is None:  # protobuf would send the zero value
+                raise FieldError(name, "None is not allowed")
+        for name, write in converted:
+            try:
+                fields[name] = None if fields[name] is ABSENT else write(fields[name])
+            except Exception as error:
+                raise FieldError(name, error) from None
+        for group in oneofs:
+            if len(chosen := [name for name in group if fields[name] is not None]) > 1:
+                raise FieldError(
+                    chosen[0], f"only one field of a oneof can be set, but {chosen[1]} is also set"
+                )
+        return fields
+
+    return write_fields
+
+
+def _fields_reader(
+    names: list[str], readers: list[tuple[Convert | None, Callable[[], Any] | None]]
+) -> Convert:
+    """Return a function that returns the values of a message's fields."""
+    get = _getter(names)
+    converted = [(place, names[place], *each) for place, each in enumerate(readers) if any(each)]
+    if not converted:
+        return get
+
+    def read_fields(message: Any) -> list[Any]:
+        values = [*get(message)]
+        for place, name, read, absent in converted:
+            try:
+                if absent is not None and not message.HasField(name):
+                    values[place] = absent()
+                elif read is not None:
+                    values[place] = read(values[place])
+            except Exception as error:
+                raise FieldError(name, error) from None
+        return values
+
+    return read_fields
+
+
+def _dataclass_record(form: Form, write: Convert, read: Convert) -> tuple[Convert, Convert]:
+    cls, attributes = form.cls, [member.name for member in form.members]
+    get = _getter(attributes)
+
+    def write_dataclass(value: Any) -> Any:
+        if not isinstance(value, cls):
+            raise TypeError(f"expected {cls.__name__}, got {type(value).__name__}")
+        return write(get(value))
+
+    if any(field.kw_only for field in dataclasses.fields(cls)):
+        return write_dataclass, lambda message: cls(**dict(zip(attributes, read(message))))  # noqa: B905
+    return write_dataclass, lambda message: cls(*read(message))
+
+
+def _plain_record(form: Form, write: Convert, read: Convert) -> tuple[Convert, Convert]:
+    members, tag = form.members, form.shape.tag
+    head = [tag[1]] if tag else []
+
+    def write_map(data: Any) -> Any:
+        return write([data.get(member.name, ABSENT) for member in members])
+
+    def read_map(message: Any) -> Any:
+        pairs = zip(members, read(message), strict=True)
+        return dict([tag] if tag else []) | {
+            member.name: value for member, value in pairs if value is not ABSENT
+        }
+
+    def write_array(data: Any) -> Any:
+        return write([*data[len(head) :], *[ABSENT] * len(members)])
+
+    def read_array(message: Any) -> Any:
+        values = list(read(message))
+        while values and values[-1] is ABSENT:
+            values.pop()
+        return head + [
+            (each.default or _missing)() if value is ABSENT else value
+            for each, value in zip(members, values, strict=False)
+        ]
+
+    return (write_array, read_array) if form.shape.layout == "array" else (write_map, read_map)

@@ -1,0 +1,96 @@
+"""Finds or builds the descriptors of a service.
+
+Each service has a private descriptor pool, so its messages never conflict with those of ``_pb2`` modules.
+"""
+
+from __future__ import annotations
+
+import base64
+import functools
+import zlib
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from google.protobuf import descriptor_pool, duration_pb2, empty_pb2, struct_pb2, timestamp_pb2
+from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
+
+from rpcfw._core.interface import MethodSpec, ServiceSpec
+from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
+from rpcfw._protocols.protobuf.layout import Layout, pascal_case
+from rpcfw._protocols.protobuf.lock import Lock, lock_path
+from rpcfw._protocols.protobuf.messages import ProtoDescriptors
+from rpcfw.errors import InterfaceError
+
+_IMPORTS = {
+    each.DESCRIPTOR.name: each.DESCRIPTOR for each in (duration_pb2, empty_pb2, struct_pb2, timestamp_pb2)
+}
+
+
+def describe(method: MethodSpec) -> tuple[Any, dict[type[Exception], str]]:
+    """Return the `MethodDescriptor` of a method, and the message names of its service's declared errors."""
+    if marker := method.marker(ProtoDescriptors):
+        try:
+            return _embedded(marker.data).FindMethodByName(f"{method.service}.{method.name}"), {}
+        except KeyError:
+            raise InterfaceError(
+                f"{method.path} is not in the .proto file that its interface was generated from; "
+                "add it to that file, and run `rpcfw gen --from-proto` again"
+            ) from None
+    service = _service_of(method)
+    pool, errors = _declared(service) if service else _built([method], Lock(None))
+    return pool.FindMethodByName(f"{method.service}.{pascal_case(method.name)}"), errors
+
+
+def pool_of(layout: Layout) -> Any:
+    """Return a new descriptor pool with a layout's file. Raises InterfaceError if protobuf rejects the file."""
+    imports = [
+        FileDescriptorProto.FromString(_IMPORTS[name].serialized_pb) for name in layout.file.dependency
+    ]
+    try:
+        return _pool([*imports, layout.file])
+    except TypeError as error:
+        names = ", ".join(service.name for service in layout.file.service)
+        raise InterfaceError(f"{names} cannot be represented in protobuf: {error}") from error
+
+
+@functools.lru_cache(maxsize=1024)
+def _embedded(data: str) -> Any:
+    return _pool(FileDescriptorSet.FromString(zlib.decompress(base64.b64decode(data))).file)
+
+
+@functools.lru_cache(maxsize=1024)
+def _declared(service: ServiceSpec) -> tuple[Any, dict[type[Exception], str]]:
+    return _built(list(service.methods.values()), Lock(lock_path(service.interface)))
+
+
+def _built(methods: Sequence[MethodSpec], lock: Lock) -> tuple[Any, dict[type[Exception], str]]:
+    name = methods[0].service
+    layout = Layout(f"{name.replace('.', '/')}.proto", [name])
+    layout.add(methods, lock)
+    return pool_of(layout), layout.errors
+
+
+def _pool(files: Iterable[FileDescriptorProto]) -> Any:
+    pool: Any = descriptor_pool.DescriptorPool()
+    for file in files:
+        pool.Add(file)
+    return pool
+
+
+_services: dict[int, ServiceSpec] = {}
+"""The services found so far, by the identity of the `definitions` that all of their methods share."""
+
+
+def _service_of(method: MethodSpec) -> ServiceSpec | None:
+    """Return the service that declares a method, or None if no class declares it."""
+    key, seen = id(method.definitions), set[int]()
+    pending: list[type] = [object]
+    while pending and key not in _services:
+        cls = pending.pop()
+        service = vars(cls).get(SERVICE_ATTRIBUTE)
+        if isinstance(service, ServiceSpec) and id(next(iter(service.methods.values())).definitions) == key:
+            _services[key] = service
+        subclasses: list[type] = type.__subclasses__(cls)
+        pending += [each for each in subclasses if id(each) not in seen]
+        seen.update(map(id, subclasses))
+    return _services.get(key)

@@ -1,0 +1,226 @@
+"""Reduces declared types to the few forms that protobuf can represent.
+
+`layout` builds descriptors from the forms, and `converter` pairs the forms with descriptors to convert values.
+"""
+
+from __future__ import annotations
+
+import collections.abc
+import copy
+import dataclasses
+import enum
+import functools
+import inspect
+from collections.abc import Callable, Iterable, Iterator
+from typing import Annotated, Any, Literal, NewType, get_args, get_origin
+
+from rpcfw._core.codec.foreign import is_encoded, is_secret
+from rpcfw._core.codec.structure import LISTS, bare, is_union
+from rpcfw._core.hints import MAPS, SETS, is_alias
+from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter
+from rpcfw._core.interface.kinds import scalar_kind
+from rpcfw._core.interface.libraries import kind_in_model
+from rpcfw._core.interface.refusals import label
+from rpcfw._core.interface.shape import UNKNOWN, Field, Shape, shape_of
+from rpcfw._protocols.protobuf.messages import ProtoEnum
+
+_TEXT = ("date", "time", "decimal", "uuid")
+_IMMUTABLE = (str, bytes, int, float, type(None), enum.Enum)
+
+
+@dataclasses.dataclass(eq=False)
+class Form:
+    """The structure of a type.
+
+    Attributes:
+        kind: One of bool, int, float, str, bytes, text (sent as a string), number (an enum sent as its value),
+            datetime, timedelta, any, null, enum, list, map, union and record.
+        cls: The class of the values, if there is one.
+        name: The name of a record or an enum. It is empty for anonymous types, such as tuples and Literals.
+        parts: The item of a list, the key and value of a map, or the members of a union.
+        choices: The values of an enum, by name.
+        needs_plan: Whether only the native codec can validate and create the values.
+    """
+
+    kind: str
+    cls: Any = None
+    name: str = ""
+    parts: tuple[Form, ...] = ()
+    members: list[Member] = dataclasses.field(default_factory=list)
+    choices: dict[str, Any] = dataclasses.field(default_factory=dict)
+    shape: Shape = dataclasses.field(default_factory=lambda: Shape(()))
+    needs_plan: bool = False
+
+    @property
+    def doc(self) -> str:
+        """The docstring of a record or an enum, unless Python generated it."""
+        doc = vars(self.cls).get("__doc__") if self.name and self.cls else None
+        return "" if not doc or doc.startswith(f"{self.cls.__name__}(") else inspect.cleandoc(doc)
+
+    def walk(self) -> Iterator[Form]:
+        """Yield this form and all forms nested in it, once each."""
+        seen, pending = {self}, [self]
+        while pending:
+            form = pending.pop()
+            yield form
+            found = {*form.parts, *(member.form for member in form.members)} - seen
+            seen |= found
+            pending += found
+
+
+@dataclasses.dataclass(frozen=True)
+class Member:
+    """A field of a record.
+
+    Attributes:
+        default: Returns the value of an absent field. It is None if the field is required.
+        is_nullable: Whether None is sent by omitting the field. `form` then does not include None.
+        needs_presence: Whether an absent field differs from a field with protobuf's zero value.
+    """
+
+    name: str
+    form: Form
+    default: Callable[[], Any] | None = None
+    is_nullable: bool = False
+    needs_presence: bool = False
+
+
+class Forms:
+    """Creates the forms of types. Each class has one form, so that types can be recursive."""
+
+    def __init__(self) -> None:
+        self._classes: dict[Any, Form] = {}
+        self._aliases: list[Any] = []
+
+    def arguments(self, parameters: Iterable[Parameter]) -> Form:
+        """Return a record with a field for each parameter."""
+        return self.record(Field(each.name, each.type, each.default) for each in parameters)
+
+    def item(self, method: MethodSpec) -> Form:
+        """Return a record whose only field is an item of a method's client stream."""
+        fields = [Field(each.name, each.type) for each in method.parameters if each.is_stream]
+        has_header = len(method.parameters) > 1
+        return self.record(dataclasses.replace(field, may_be_absent=has_header) for field in fields)
+
+    def result(self, declared: Any) -> Form:
+        """Return the form of a result. A result that is not a class with fields is wrapped in an anonymous record."""
+        form = self.of(declared)
+        if form.kind == "record" and form.name:
+            return form
+        return self.record([] if form.kind == "null" else [Field("value", declared)])
+
+    def error(self, error: type[Exception]) -> Form:
+        """Return a record with the fields of a declared error, or with its `args` if it is not a dataclass."""
+        if dataclasses.is_dataclass(error):
+            return self.of(error)
+        form = self._classes.setdefault(error, self.record([Field("args", list[Any])]))
+        form.cls, form.name = error, error.__name__
+        return form
+
+    def record(self, fields: Iterable[Field]) -> Form:
+        """Return an anonymous record."""
+        return Form("record", members=[self._member(field) for field in fields])
+
+    def of(self, declared: Any) -> Form:
+        """Return the form of a type."""
+        if declared in self._aliases:  # a recursive alias, such as `Json = int | list[Json]`
+            return Form("any", needs_plan=True)
+        if is_encoded(declared) and not is_union(bare(declared)):
+            return Form("str", needs_plan=True)
+        is_indirect = is_alias(declared) or getattr(declared, "__pydantic_root_model__", False)
+        self._aliases += [declared] * is_indirect
+        form = self._bare(bare(declared))
+        if is_indirect:
+            self._aliases.pop()
+        while isinstance(declared, NewType):
+            declared = declared.__supertype__
+        form.needs_plan |= is_indirect or get_origin(declared) is Annotated
+        return form
+
+    def _bare(self, declared: Any) -> Form:
+        target, arguments = get_origin(declared) or declared, get_args(declared)
+        if kind := scalar_kind(declared):
+            is_buffer = declared in (bytearray, memoryview)
+            return Form("text" if kind in _TEXT else kind, declared, needs_plan=is_buffer)
+        if target is Literal:
+            values = [value for value in arguments if value is not None]
+            form = Form("enum", choices={repr(value): value for value in values}, needs_plan=True)
+            return _union([form] * bool(values) + [Form("null")] * (None in arguments))
+        if is_union(declared):
+            return _union([self.of(argument) for argument in arguments])
+        if target is tuple and declared is not tuple and Ellipsis not in arguments:
+            form = self.record(Field(f"item_{place}", each) for place, each in enumerate(arguments, 1))
+            return dataclasses.replace(form, cls=tuple, shape=Shape((), "array"), needs_plan=True)
+        if target is tuple or target in LISTS:
+            cls = target if target in (tuple, frozenset) else set if target in SETS else list
+            item = self.of(arguments[0] if arguments else Any)
+            return Form("list", cls, parts=(item,), needs_plan=target is collections.abc.Set)
+        if target in MAPS:
+            key, value = map(self.of, arguments or (Any, Any))
+            return Form("map", parts=(key, value), needs_plan=key.kind not in ("str", "int", "bool"))
+        if is_secret(target):
+            inner = arguments[0] if arguments else bytes if "Bytes" in target.__name__ else str
+            return dataclasses.replace(self.of(inner), needs_plan=True)
+        return self._classes.get(declared) or self._class(declared, target)
+
+    def _class(self, declared: Any, cls: Any) -> Form:
+        if issubclass(cls, enum.Flag | ProtoEnum):
+            return Form("number", cls)
+        if issubclass(cls, enum.Enum):
+            choices = {member.name: member.value for member in cls}
+            return self._classes.setdefault(cls, Form("enum", cls, cls.__name__, choices=choices))
+        shape = None if kind_in_model(cls) else shape_of(cls, get_args(declared), {})
+        if shape is None:
+            kind = kind_in_model(cls) or "str"
+            return Form("str" if kind in _TEXT else kind, needs_plan=True)
+        if shape.is_wrapper:
+            return self.of(shape.fields[0].type)
+        form = Form("record", cls, label(declared), shape=shape, needs_plan=not _is_simple_dataclass(cls))
+        self._classes[declared] = form
+        declarations = getattr(cls, "__dataclass_fields__", {})
+        outside, self._aliases = self._aliases, []
+        for field in shape.fields:
+            factory = getattr(declarations.get(field.name), "default_factory", None)
+            form.members.append(self._member(field, factory if callable(factory) else None))
+            form.needs_plan |= field.may_be_absent
+        self._aliases = outside
+        return form
+
+    def _member(self, field: Field, factory: Callable[[], Any] | None = None) -> Member:
+        form, default = self.of(field.type), field.default
+        parts = form.parts if form.kind == "union" else (form,)
+        accepts_none = any(part.kind in ("null", "any") for part in parts)
+        if accepts_none and (default is None or default is REQUIRED) and not field.may_be_absent:
+            rest = _union([part for part in parts if part.kind != "null"] or [form])
+            rest.needs_plan |= form.needs_plan
+            return Member(field.name, rest, None if default is REQUIRED else type(None), True, True)
+        if default is REQUIRED:
+            return Member(field.name, form, needs_presence=field.may_be_absent)
+        is_empty = form.kind in ("list", "map") and default is not UNKNOWN and not default
+        if factory is None:
+            factory = (
+                (lambda: default)
+                if isinstance(default, _IMMUTABLE)
+                else functools.partial(copy.deepcopy, default)
+            )
+        return Member(field.name, form, factory, needs_presence=not is_empty)
+
+
+def _union(forms: list[Form]) -> Form:
+    parts = [part for form in forms for part in (form.parts if form.kind == "union" else [form])]
+    if len(parts) == 1:
+        return parts[0]
+    if any(part.kind == "any" for part in parts):
+        return Form("any", needs_plan=True)
+    is_ambiguous = sum(part.kind != "null" for part in parts) > 1
+    return Form(
+        "union", parts=tuple(parts), needs_plan=is_ambiguous or any(form.needs_plan for form in forms)
+    )
+
+
+def _is_simple_dataclass(cls: Any) -> bool:
+    """Return whether a class is a dataclass whose generated `__init__` accepts all of its fields."""
+    if not dataclasses.is_dataclass(cls) or not all(field.init for field in dataclasses.fields(cls)):
+        return False
+    code = getattr(inspect.getattr_static(cls, "__init__"), "__code__", None)
+    return code is not None and code.co_qualname.startswith("__create_fn__")

@@ -1,0 +1,212 @@
+"""Builds the descriptor of a .proto file from Python interfaces.
+
+Fields keep the order of their form's members, because `converter` pairs the two by position.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto
+
+from rpcfw._core.interface import MethodSpec
+from rpcfw._protocols.protobuf.forms import Form, Forms, Member
+from rpcfw._protocols.protobuf.lock import Lock
+from rpcfw.errors import InterfaceError
+
+_SCALARS: Final = {
+    "bool": "bool", "int": "int64", "number": "int64", "float": "double", "str": "string", "text": "string",
+    "bytes": "bytes",
+}  # fmt: skip
+_WELL_KNOWN: Final = {
+    "datetime": ("Timestamp", "timestamp"),
+    "timedelta": ("Duration", "duration"),
+    "any": ("Value", "struct"),
+    "null": ("Empty", "empty"),
+}
+_IDENTIFIER: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+
+
+def pascal_case(name: str) -> str:
+    """Convert a name such as ``get_order`` or ``Page[Order]`` to ``GetOrder`` or ``PageOrder``."""
+    return "".join(word[0].upper() + word[1:] for word in re.findall(r"[A-Za-z0-9]+", name))
+
+
+def snake_case(name: str) -> str:
+    """Convert a name such as ``GetHTTPStatus`` to ``get_http_status``."""
+    words = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", name)
+    return "_".join(re.findall(r"[A-Za-z0-9]+", words)).lower()
+
+
+def key_type(key: Form) -> str:
+    """Return the protobuf type of a map's keys."""
+    if key.kind == "enum" and all(type(value) is int for value in key.choices.values()):
+        return "int64"
+    return _SCALARS[key.kind] if key.kind in ("bool", "int", "number") else "string"
+
+
+class Layout:
+    """Collects the services of one package, and their messages, in a file descriptor.
+
+    Attributes:
+        file: The descriptor.
+        comments: The docstrings of services, messages, enums and methods (``Service.Method``), by protobuf name.
+        errors: The full message names of the declared errors.
+    """
+
+    def __init__(self, name: str, services: Iterable[str]) -> None:
+        parts = [service.rpartition(".") for service in services]
+        self.file = FileDescriptorProto(name=name, package=parts[0][0] or None, syntax="proto3")
+        self.comments: dict[str, str] = {}
+        self.errors: dict[type[Exception], str] = {}
+        self._prefix = f".{self.file.package}." if self.file.package else "."
+        self._taken = {service for _, _, service in parts}
+        self._forms = Forms()
+        self._defined: dict[tuple[Form, Lock], str] = {}
+        self._lock, self._service = Lock(None), ""
+
+    def add(self, methods: Sequence[MethodSpec], lock: Lock, doc: str = "") -> None:
+        """Add a service. Raises InterfaceError if protobuf cannot represent it, or if the lock is out of date."""
+        self._lock, self._service = lock, methods[0].service.rpartition(".")[2]
+        service = self.file.service.add(name=self._service)
+        self.comments[service.name] = doc
+        for method in methods:
+            name = pascal_case(method.name)
+            try:
+                if not _IDENTIFIER.fullmatch(name) or not method.name.isascii():
+                    raise InterfaceError(
+                        "protobuf requires an ASCII name; set one with @rpcfw.method(name=...)"
+                    )
+                if any(other.name == name for other in service.method):
+                    raise InterfaceError(f"another method also has the gRPC name {name}; rename one of them")
+                service.method.add(name=name, **self._signature(method, name))
+            except InterfaceError as error:
+                raise InterfaceError(f"{method.path}: {error}") from None
+            raises = f"Errors: {', '.join(each.__name__ for each in method.raises)}" if method.raises else ""
+            self.comments[f"{service.name}.{name}"] = f"{method.doc}\n\n{raises}".strip()
+
+    def _signature(self, method: MethodSpec, name: str) -> dict[str, Any]:
+        for error in method.raises:
+            self.errors[error] = self._type(self._forms.error(error), "", "")[1:]
+        request = self._forms.arguments(each for each in method.parameters if not each.is_stream)
+        request.members += self._forms.item(method).members
+        result = self._forms.result(method.result)
+        return {
+            "input_type": self._type(request, f"{method.path} request", f"{name}Request"),
+            "output_type": self._type(result, f"{method.path} response", f"{name}Response"),
+            "client_streaming": method.kind.streams_in or None,
+            "server_streaming": method.kind.streams_out or None,
+        }
+
+    def _type(self, form: Form, key: str, name: str) -> str:
+        """Return the protobuf type of a form, and define it if needed.
+
+        An anonymous type is named after the place where it is used: `key` in the lock file, and `name` in the file.
+        """
+        if form.kind in _SCALARS:
+            return _SCALARS[form.kind]
+        if form.kind in _WELL_KNOWN:
+            message, file = _WELL_KNOWN[form.kind]
+            if f"google/protobuf/{file}.proto" not in self.file.dependency:
+                self.file.dependency.append(f"google/protobuf/{file}.proto")
+            return f".google.protobuf.{message}"
+        if (form, self._lock) not in self._defined:
+            key, name = form.name or key, self._unique(pascal_case(form.name) or name)
+            self._defined[form, self._lock] = self._prefix + name
+            self.comments[name] = form.doc
+            (self._enum if form.kind == "enum" else self._message)(form, key, name)
+        return self._defined[form, self._lock]
+
+    def _unique(self, name: str) -> str:
+        """Return a name that is not yet used in the package."""
+        if name in self._taken or not _IDENTIFIER.fullmatch(name):
+            name = self._service + name
+        unique, count = name, 1
+        while unique in self._taken:
+            count += 1
+            unique = f"{name}{count}"
+        self._taken.add(unique)
+        return unique
+
+    def _enum(self, form: Form, key: str, name: str) -> None:
+        numbers, unused = self._lock.numbers(key, [repr(value) for value in form.choices.values()])
+        enum = self.file.enum_type.add(name=name, reserved_range=[{"start": n, "end": n} for n in unused])
+        seen: set[str] = set()
+        for choice, number in [("UNSPECIFIED", 0), *zip(form.choices, numbers, strict=True)]:
+            label = snake_case(choice)
+            if not label or label.replace("_", "") in seen:
+                label = f"{label}_value_{number}".lstrip("_")
+            seen.add(label.replace("_", ""))
+            enum.value.add(name=self._unique(f"{snake_case(name)}_{label}".upper()), number=number)
+
+    def _message(self, form: Form, key: str, name: str) -> None:
+        message = self.file.message_type.add(name=name)
+        members = form.members if form.kind == "record" else [Member("values", form)]
+        if form.kind == "union":
+            message.oneof_decl.add(name="kind")
+            members = _alternatives(form)
+        entries = []
+        for member in members:
+            if not _IDENTIFIER.fullmatch(member.name):
+                raise InterfaceError(
+                    f"{key} has the field {member.name!r}, but protobuf requires an ASCII identifier"
+                )
+            entries.append(f"{self._field(message, member, key)} {member.name}")
+            field = message.field[-1]
+            if form.kind == "union":
+                field.oneof_index = 0
+            elif member.needs_presence:
+                field.proto3_optional, field.oneof_index = True, len(message.oneof_decl)
+                message.oneof_decl.add(name=f"{'X' * member.name.startswith('_')}_{member.name}")
+        numbers, unused = self._lock.numbers(key, entries)
+        for field, number in zip(message.field, numbers, strict=True):
+            field.number = number
+        for number in unused:
+            message.reserved_range.add(start=number, end=number + 1)
+
+    def _field(self, message: DescriptorProto, member: Member, owner: str) -> str:
+        """Add a field without a number to a message, and return its type as it appears in the lock file."""
+        form, suffix = member.form, pascal_case(member.name)
+        key, name = f"{owner}.{member.name}", message.name + suffix
+        if member.needs_presence or form.kind not in ("list", "map"):
+            _add_field(message, member.name, self._type(form, key, name))
+            return _label(form)
+        item = self._type(form.parts[-1], f"{key}[]", f"{name}Item")
+        if form.kind == "map":
+            entry_name = "".join(word[:1].upper() + word[1:] for word in member.name.split("_")) + "Entry"
+            entry = message.nested_type.add(name=entry_name, options={"map_entry": True})
+            _add_field(entry, "key", key_type(form.parts[0])).number = 1
+            _add_field(entry, "value", item).number = 2
+            item = f"{self._prefix}{message.name}.{entry.name}"
+        _add_field(message, member.name, item).label = FieldDescriptorProto.LABEL_REPEATED
+        keys = f"map {key_type(form.parts[0])} to" if form.kind == "map" else "repeated"
+        return f"{keys} {_label(form.parts[-1])}"
+
+
+def _add_field(message: DescriptorProto, name: str, type_name: str) -> FieldDescriptorProto:
+    field = message.field.add(name=name, label=FieldDescriptorProto.LABEL_OPTIONAL)
+    if type_name.startswith("."):
+        field.type_name = type_name  # the descriptor pool determines whether it is a message or an enum
+    else:
+        field.type = FieldDescriptorProto.Type.Value(f"TYPE_{type_name.upper()}")
+    return field
+
+
+def _label(form: Form) -> str:
+    """Return a name for a type that changes if the wire format of the type changes."""
+    if form.kind in _WELL_KNOWN:
+        return _WELL_KNOWN[form.kind][0]
+    return _SCALARS.get(form.kind) or form.name or ("tuple" if form.kind == "record" else form.kind)
+
+
+def _alternatives(union: Form) -> list[Member]:
+    """Return a field for each member of a union other than None, which is sent as an empty message."""
+    members: list[Member] = []
+    for part in union.parts:
+        if part.kind != "null":
+            name = f"{snake_case(_label(part))}_value"
+            count = sum(member.name.startswith(name) for member in members)
+            members.append(Member(f"{name}_{count + 1}" if count else name, part, needs_presence=True))
+    return members

@@ -1,0 +1,51 @@
+"""The classes that code generated from .proto files uses. This module does not import protobuf."""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+from typing import Self
+
+from rpcfw._core.interface import Marker
+
+
+class ProtoEnum(enum.IntEnum):
+    """Base class for enums generated from .proto files. An unknown number becomes a member named ``UNKNOWN_<n>``."""
+
+    @classmethod
+    def _missing_(cls, value: object) -> Self | None:
+        if type(value) is not int or not -(2**31) <= value < 2**31:
+            return None
+        member = int.__new__(cls, value)  # not cached, because a peer could send billions of numbers
+        member._name_, member._value_ = f"UNKNOWN_{value}", value
+        return member
+
+
+class ProtoDescriptors(Marker):
+    """Binds a generated service to the descriptors of its .proto file, which define the wire format.
+
+    Attributes:
+        data: A `FileDescriptorSet` with the file and its imports, compressed with zlib and encoded as base64.
+    """
+
+    data: str = dataclasses.field(repr=False)
+
+
+@dataclasses.dataclass(slots=True)
+class Empty:
+    """The message ``google.protobuf.Empty``."""
+
+
+@dataclasses.dataclass(slots=True)
+class AnyMessage:
+    """The message ``google.protobuf.Any``, which holds a serialized message and a URL that names its type."""
+
+    type_url: str = ""
+    value: bytes = b""
+
+
+@dataclasses.dataclass(slots=True)
+class FieldMask:
+    """The message ``google.protobuf.FieldMask``, which lists field paths such as ``author.name``."""
+
+    paths: list[str] = dataclasses.field(default_factory=list)
