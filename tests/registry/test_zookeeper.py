@@ -172,11 +172,30 @@ async def test_a_restarted_server_replaces_the_node_of_its_killed_process(
 
 
 @pytest.mark.integration
-async def test_deleted_nodes_are_created_again(place, admin, chroot):
-    async with opened(place) as server, server.register(registration()):
+async def test_deleted_nodes_are_created_and_watched_again(patient_place, admin, chroot):
+    place = patient_place
+    async with opened(place) as server, watching(place) as (_, watch), server.register(registration()):
+        await watch.until(registration())
+        await place.relay_of(server).cut()
         admin.delete(chroot, recursive=True)
-        async with watching(place) as (_, watch):
-            await watch.until(registration())
+        await watch.until()
+        await place.relay_of(server).open()
+        await watch.until(registration())
+
+
+@pytest.mark.integration
+async def test_a_new_session_replaces_the_node_of_the_previous_one(patient_place, admin, chroot):
+    place, folder = patient_place, f"{chroot}/rpcfw/{ORDERS}"
+    async with opened(place) as server, server.register(registration()):
+        old = admin.get_children(folder)
+        await place.relay_of(server).cut()
+        await soon(place, lambda: bool(server.problem), "the problem to be set")
+        client = server._session._client
+        server._session._replace.set()  # as if the session timeout had passed only on this side
+        await soon(place, lambda: server._session._client not in (None, client), "a new client")
+        await place.relay_of(server).open()
+        await soon(place, lambda: admin.get_children(folder) != old, "the node to be replaced")
+        assert len(admin.get_children(folder)) == 1
 
 
 @pytest.mark.integration
@@ -290,7 +309,7 @@ async def test_tls_verifies_both_sides(tmp_path):
         ("host?layout=curator", "unknown layout 'curator'"),
         ("host?version=1.0", "require layout=dubbo"),
         ("host?backup=other", "unknown option backup"),
-        ("host?lease_s=0", "must be a number of seconds"),
+        ("host?lease_s=0", "lease_s must be a positive number"),
     ],
 )
 def test_an_invalid_url_is_rejected_without_its_password(rest, message):

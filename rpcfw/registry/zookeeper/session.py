@@ -204,7 +204,7 @@ class Session:
         client.add_listener(notify)
         return client
 
-    def _state_changed(self, client: Any, session: tuple[int, bytes] | None, reason: str) -> None:
+    def _state_changed(self, client: Any, session: Sequence[Any] | None, reason: str) -> None:
         if client is not self._client:
             return
         if session is not None:

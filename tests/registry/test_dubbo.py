@@ -1,0 +1,194 @@
+"""Dubbo's layout in ZooKeeper, and calls in both directions with Apache Dubbo for Python."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+from urllib.parse import quote, unquote
+
+import pytest
+
+import rpcfw
+from examples.ports import free_port
+from rpcfw import Code, Endpoint, Registration, RpcError
+from rpcfw.grpc import Grpc
+from rpcfw.registry.zookeeper.layouts import DubboLayout
+from rpcfw.testing._registry.expectations import enter
+from tests.registry.servers import ZooKeeper, owned
+from tests.registry.test_zookeeper import registry_at
+
+SERVICE = "demo.Greeter"
+PATIENCE_S = 60
+
+
+@rpcfw.service(SERVICE)
+class Greeter:
+    async def hello(self, name: str) -> str:
+        return f"rpcfw greets {name}"
+
+    async def spell(self, name: str) -> AsyncIterator[str]:
+        for letter in name:
+            yield letter
+
+
+@pytest.fixture(scope="module")
+def zookeeper():
+    with owned(ZooKeeper()) as server:
+        yield server
+
+
+@pytest.fixture
+async def url(zookeeper):
+    await zookeeper.start()
+    return f"zookeeper://127.0.0.1:{zookeeper.port}"
+
+
+@contextlib.asynccontextmanager
+async def dubbo_peer(url, role):
+    """Run dubbo_peer.py, and yield its result."""
+    program = Path(__file__).with_name("dubbo_peer.py")
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, program, url, str(role), stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE
+    )
+    try:
+        async with asyncio.timeout(PATIENCE_S):
+            while not (line := await process.stdout.readline()).startswith(b"RESULT"):
+                assert line, "the Dubbo process ended without a result"
+            yield json.loads(line.removeprefix(b"RESULT"))
+    finally:
+        process.stdin.close()
+        try:
+            await asyncio.wait_for(process.communicate(), 5)
+        except TimeoutError:
+            process.kill()
+            await process.communicate()
+
+
+# ------------------------------------------------------------------------------------------------ calls
+
+
+@pytest.mark.integration
+async def test_a_dubbo_consumer_finds_and_calls_an_rpcfw_provider(url):
+    async with (
+        rpcfw.serve(Greeter(), protocols=[Grpc()]) as server,
+        rpcfw.register(server, f"{url}?layout=dubbo&root=ours") as member,
+    ):
+        await member.registered.wait()
+        async with dubbo_peer(f"{url}?group=ours", "consumer") as result:
+            assert result == ["rpcfw greets Ada", ["A", "d", "a"]]
+
+
+@pytest.mark.integration
+async def test_an_rpcfw_client_finds_and_calls_a_dubbo_provider(url):
+    async with dubbo_peer(url, free_port()), rpcfw.connect(f"{url}?layout=dubbo") as client:
+        await client.ready(Greeter)
+        greeter = client.stub(Greeter)
+        assert await greeter.hello("Ada") == "Dubbo greets Ada"
+        assert [letter async for letter in greeter.spell("Ada")] == ["A", "d", "a"]
+
+
+@pytest.mark.integration
+async def test_a_client_sends_the_providers_version_and_group(url):
+    class Echo(Greeter):
+        async def hello(self, name: str) -> str:
+            metadata = rpcfw.current_call().metadata
+            return f"{metadata['tri-service-version']} {metadata['tri-service-group']}"
+
+    url += "/headers?layout=dubbo&version=2.0.0&group=eu"
+    async with (
+        rpcfw.serve(Echo(), protocols=[Grpc()]) as server,
+        rpcfw.register(server, url) as member,
+        rpcfw.connect(url) as client,
+    ):
+        await member.registered.wait()
+        await client.ready(Greeter)
+        assert await client.stub(Greeter).hello("Ada") == "2.0.0 eu"
+
+
+# ------------------------------------------------------------------------------------------------ the layout
+
+
+@pytest.mark.integration
+async def test_two_versions_can_share_an_address_and_a_restart_replaces_only_its_own(url):
+    url += "/versions?layout=dubbo"
+    old, new = (Registration(SERVICE, Endpoint.parse(f"tcp://127.0.0.1:7001?weight={n}")) for n in (1, 2))
+    async with contextlib.AsyncExitStack() as stack:
+        registries = []
+        for version, entry in (("1", old), ("2", old), ("2", new)):
+            registries.append(await stack.enter_async_context(registry_at(f"{url}&version={version}")))
+            await stack.enter_async_context(registries[-1].register(entry))
+        seen = []
+        for registry in registries[:2]:
+            async with contextlib.aclosing(registry.watch(SERVICE)) as watch:
+                seen += [str(entry.endpoint) for entry in await anext(watch)]
+        assert seen == [
+            "grpc://127.0.0.1:7001?weight=1&tri-service-version=1",
+            "grpc://127.0.0.1:7001?weight=2&tri-service-version=2",
+        ]
+        assert await registries[0].services() == {SERVICE}
+        unversioned = await stack.enter_async_context(registry_at(url))
+        assert await unversioned.services() == set()
+
+
+def test_a_registration_is_published_as_a_triple_url():
+    layout = DubboLayout("/dubbo", version="1.0.0", group="shop/eu")
+    entry = Registration(SERVICE, Endpoint.parse("tls://[::1]:7001?weight=0&tag=gray&key=key.pem"), "2.1")
+    name = layout.name(entry, "a1")
+    assert layout.folder(SERVICE) == "/dubbo/demo.Greeter/providers"
+    assert "/" not in name
+    assert unquote(name) == (
+        "tri://[::1]:7001/demo.Greeter?interface=demo.Greeter&side=provider&version=1.0.0&group=shop/eu"
+        "&revision=2.1&weight=0&ssl-enabled=true&dubbo.tag=gray&rpcfw.id=a1"
+    )
+    found = layout.read(SERVICE, name, b"")
+    assert (found.endpoint.address, found.endpoint.weight, found.version) == ("grpcs://[::1]:7001", 0, "2.1")
+    assert found.endpoint.labels == {
+        "tag": "gray",
+        "tri-service-version": "1.0.0",
+        "tri-service-group": "shop/eu",
+    }
+
+
+@pytest.mark.parametrize(
+    ("provider", "options", "selected"),
+    [
+        ("tri://h:1/s?methods=a,b", {}, True),
+        ("dubbo://h:1/s", {}, False),
+        ("tri://h:1/s?version=1", {}, False),
+        ("tri://h:1/s", {"version": "1"}, False),
+        ("tri://h:1/s?version=1&group=a", {"version": "1"}, False),
+        ("tri://h:1/s?version=1&group=a", {"version": "*", "group": "a"}, True),
+        ("tri://h:1/s?enabled=false", {}, False),
+        ("tri://h:1/s?disabled=true", {}, False),
+        ("tri://[/s", {}, False),
+        ("not a URL", {}, False),
+    ],
+)
+def test_only_enabled_triple_providers_with_the_version_and_group_are_selected(provider, options, selected):
+    assert DubboLayout("/dubbo", **options).address(quote(provider, safe="")) == ("h:1" if selected else "")
+
+
+@pytest.mark.parametrize(
+    "provider", ["tri://h/s", "tri://h:1/s?weight=x", f"tri://h:1/s?zone={'z' * 5000}"], ids=len
+)
+def test_an_invalid_provider_is_rejected(provider):
+    with pytest.raises(ValueError, match=r"invalid endpoint|exceeds the limit"):
+        DubboLayout("/dubbo").read(SERVICE, quote(provider, safe=""), b"")
+
+
+@pytest.mark.parametrize(
+    ("options", "endpoint", "message"),
+    [
+        ("", "udp://127.0.0.1:7001", "Dubbo cannot call"),
+        ("&version=*", "tcp://127.0.0.1:7001", "only clients"),
+    ],
+)
+async def test_a_registration_that_dubbo_cannot_use_is_rejected(options, endpoint, message):
+    async with registry_at(f"zookeeper://127.0.0.1:{free_port()}?layout=dubbo{options}") as registry:
+        with pytest.raises(RpcError, match=message) as caught:
+            await enter(registry, Registration(SERVICE, Endpoint.parse(endpoint)))
+    assert caught.value.code is Code.INVALID_ARGUMENT
