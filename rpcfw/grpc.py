@@ -9,5 +9,20 @@ Example:
 from rpcfw._protocols.grpc.server.metadata import add_trailers, metadata_values, send_headers
 from rpcfw._protocols.grpc.server.protocol import Grpc
 from rpcfw._protocols.grpc.status import details_of, error_with_details
+from rpcfw._protocols.http.markers import HttpRule
+from rpcfw._protocols.protobuf.messages import AnyMessage, Empty, FieldMask, ProtoDescriptors, ProtoEnum
 
-__all__ = ["Grpc", "add_trailers", "details_of", "error_with_details", "metadata_values", "send_headers"]
+__all__ = [
+    "AnyMessage",
+    "Empty",
+    "FieldMask",
+    "Grpc",
+    "HttpRule",
+    "ProtoDescriptors",
+    "ProtoEnum",
+    "add_trailers",
+    "details_of",
+    "error_with_details",
+    "metadata_values",
+    "send_headers",
+]

@@ -27,6 +27,7 @@ from rpcfw_codegen.discover import (
     source_module,
 )
 from rpcfw_codegen.errors import CodegenError
+from rpcfw_codegen.proto.compatibility import protobuf_schema
 
 _NOT_PRODUCT: Final = {"conftest", "noxfile", "setup", "test", "tests"}
 
@@ -51,7 +52,9 @@ def services_in(text: str, directory: Path) -> list[Schema]:
             f"{text} declares no interface; specify a module or directory that contains a class "
             "decorated with @rpcfw.service"
         )
-    return [service_schema(found[name].spec) for name in sorted(found)]
+    return [
+        {**service_schema(found[name].spec), **protobuf_schema(found[name].spec)} for name in sorted(found)
+    ]
 
 
 def _interfaces(text: str, directory: Path) -> Iterator[Interface]:

@@ -13,8 +13,9 @@ from rpcfw_codegen.errors import CodegenError
 from rpcfw_codegen.generate import GeneratedFile
 
 _MARK = re.compile(
-    r'^(?:Made by `|  "x-generated-by": ")(rpcfw gen (\S+) -o [^`\n]+)(?:`\.|",)$', re.MULTILINE
+    r'^(?:(?:// )?Made by `|  "x-generated-by": ")(rpcfw gen (\S+) -o [^`\n]+)(?:`\.|",)$', re.MULTILINE
 )
+_FROM_PROTO = "Made by `rpcfw gen --from-proto "
 _HEAD_CHARACTERS = 2_000
 
 
@@ -87,7 +88,10 @@ def _read(path: Path) -> str | None:
 
 
 def _check_ours(file: GeneratedFile, present: str) -> None:
-    if not present.strip():
+    is_from_proto = all(_FROM_PROTO in text[:_HEAD_CHARACTERS] for text in (present, file.text))
+    if (
+        not present.strip() or is_from_proto or file.path.suffix == ".lock"
+    ):  # a lock file is only ever extended
         return
     target = _target_in(present)
     if target is None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,6 +22,7 @@ from rpcfw_codegen.import_stubs import stub_imports
 from rpcfw_codegen.layout import Layout
 from rpcfw_codegen.names import Place
 from rpcfw_codegen.predicates import predicates_of
+from rpcfw_codegen.proto import require_protobuf
 
 DEFAULT_WIDTH: Final = 110
 _PROJECT_MARKS = ("pyproject.toml", "setup.py", "setup.cfg", ".git")
@@ -108,6 +109,60 @@ def generate_openapi(
         document = describe(*(each.spec.interface for found in _sources(read, "").values() for each in found))
     text = json.dumps({"x-generated-by": command, **document}, indent=2, ensure_ascii=False)
     return [GeneratedFile(output / "openapi.json", f"{text}\n", command)]
+
+
+def generate_proto(target: str, output: Path) -> list[GeneratedFile]:
+    """Generate a .proto file for each protobuf package in a module or package, and the lock files of its modules.
+
+    Args:
+        target: A module name or path, relative to the current directory.
+        output: The directory for the .proto files.
+
+    Raises:
+        CodegenError: If the target cannot be imported.
+        InterfaceError: If an interface is invalid, or protobuf cannot represent it.
+    """
+    require_protobuf()
+    from rpcfw_codegen.proto.export import proto_files
+
+    directory = Path.cwd().resolve()
+    output, read = directory / output, source_module(target, directory)
+    command = f"{_command(read, output, _project_of(output) or read.root, DEFAULT_WIDTH)} --lang proto"
+    with importing_from(read.root):
+        services = [each.spec for found in _sources(read, "").values() for each in found]
+        texts = proto_files(services, output, command)
+    return [GeneratedFile(path, text, command) for path, text in texts.items()]
+
+
+def generate_from_proto(
+    sources: Sequence[Path], output: Path, includes: Sequence[Path] = ()
+) -> tuple[list[GeneratedFile], list[str]]:
+    """Generate interfaces and dataclasses for .proto files, and for the imported files whose types they use.
+
+    Args:
+        sources: The .proto files.
+        output: The package directory for the generated modules.
+        includes: The directories in which to look for imports.
+
+    Returns:
+        The files, and a warning for each ``google.api.http`` annotation that cannot become a route.
+
+    Raises:
+        CodegenError: If a file cannot be read or compiled.
+    """
+    require_protobuf("grpc_tools")
+    from rpcfw_codegen.proto.modules import python_modules
+    from rpcfw_codegen.proto.protoc import compile_files
+
+    options = [*map(str, sources), *(f"-I {each}" for each in includes)]
+    command = f"rpcfw gen --from-proto {' '.join(options)} -o {output}"
+    texts, warnings = python_modules(*compile_files(sources, includes))
+    packages = sorted({output / parent / "__init__.py" for path in texts for parent in path.parents})
+    files = [GeneratedFile(output / path, text, command) for path, text in texts.items()]
+    package_doc = '"""Modules generated from .proto files."""\n'
+    return files + [
+        GeneratedFile(path, package_doc, command) for path in packages if not path.exists()
+    ], warnings
 
 
 def _sources(target: SourceModule, leave_out: str) -> dict[str, list[Interface]]:

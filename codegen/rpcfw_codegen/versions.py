@@ -20,6 +20,7 @@ from rpcfw._core.interface.schema_file import SchemaFileError, read_schemas
 from rpcfw._core.interface.versions.compatibility import compare_all
 from rpcfw_codegen.dump import as_json
 from rpcfw_codegen.errors import CodegenError
+from rpcfw_codegen.proto.compatibility import protobuf_changes
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -122,7 +123,7 @@ def check(old: str, new: str, *, directory: Path | None = None) -> Compatibility
     findings: list[Finding] = []
     for service in dict.fromkeys([*before, *after]):
         sides = ([schemas[service]] if service in schemas else [] for schemas in (before, after))
-        for change in compare_all(*sides):
+        for change in [*compare_all(*sides), *protobuf_changes(before.get(service), after.get(service))]:
             inside = change.path.removeprefix(f"{service}.") if change.path.startswith(f"{service}.") else ""
             method = inside.partition(".")[0]
             findings.append(

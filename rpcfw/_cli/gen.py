@@ -7,16 +7,51 @@ from pathlib import Path
 
 from rpcfw._cli.output import CommandError, Exit, put, put_text, say, to_json
 from rpcfw._core.interface.schema_file import document_of
-from rpcfw_codegen import GeneratedFile, check, generate, generate_openapi, schemas_of, stale, write
+from rpcfw_codegen import (
+    GeneratedFile,
+    check,
+    generate,
+    generate_from_proto,
+    generate_openapi,
+    generate_proto,
+    schemas_of,
+    stale,
+    write,
+)
 
 
 def files_of(target: str, output: Path, *, language: str, width: int) -> list[GeneratedFile]:
-    """Generate client stubs and server base classes, or the OpenAPI document, without writing them to disk."""
+    """Generate client stubs and server base classes, an OpenAPI document or .proto files, without writing them."""
     if language == "python":
         return generate(target, output, width=width)
+    if language == "proto":
+        return generate_proto(target, output)
     from rpcfw.http import openapi
 
     return generate_openapi(target, output, openapi)
+
+
+def files_from_proto(sources: list[str], output: Path, includes: list[Path]) -> list[GeneratedFile]:
+    """Generate interfaces from .proto files without writing them, and print any warnings."""
+    files, warnings = generate_from_proto([Path(source) for source in sources], output, includes)
+    for warning in warnings:
+        say(f"warning: {warning}")
+    return files
+
+
+def only_target(targets: list[str], includes: list[Path]) -> str:
+    """Return the module to generate from. Raises CommandError for arguments that require --from-proto."""
+    if len(targets) > 1 or includes or targets[0].endswith(".proto"):
+        raise CommandError(
+            "specify one module or package; .proto files and -I require --from-proto", Exit.USAGE
+        )
+    return targets[0]
+
+
+def check_proto_options(*, language: str, schema: bool) -> None:
+    """Raise CommandError for options that cannot be combined with --from-proto."""
+    if schema or language != "python":
+        raise CommandError("--from-proto generates Python code; remove --lang and --schema", Exit.USAGE)
 
 
 def write_files(files: list[GeneratedFile], *, as_json: bool) -> None:

@@ -33,8 +33,8 @@ def new(
 
 
 def gen(  # noqa: PLR0913  # one parameter per option
-    target: Annotated[
-        str,
+    targets: Annotated[
+        list[str],
         typer.Argument(
             metavar="PACKAGE_OR_MODULE", help="Where interfaces are declared: shop, shop/contract.py"
         ),
@@ -49,8 +49,19 @@ def gen(  # noqa: PLR0913  # one parameter per option
         bool, typer.Option("--schema", help="Print the schema for rpcfw check instead of generating code.")
     ] = False,
     lang: Annotated[
-        Literal["python", "openapi"], typer.Option("--lang", help="Generate Python code, or openapi.json.")
+        Literal["python", "openapi", "proto"],
+        typer.Option("--lang", help="Generate Python code, openapi.json or .proto files."),
     ] = "python",
+    from_proto: Annotated[
+        bool,
+        typer.Option("--from-proto", help="Read .proto files instead of a module, and generate interfaces."),
+    ] = False,
+    include: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--include", "-I", metavar="DIR", help="A folder with imported .proto files. Repeatable."
+        ),
+    ] = None,
     width: WidthOption = 110,
     json: JsonOption = False,
     debug: DebugOption = False,
@@ -64,15 +75,25 @@ def gen(  # noqa: PLR0913  # one parameter per option
       rpcfw gen shop.contract -o shop/stubs
       rpcfw gen shop.contract -o shop/stubs --check
       rpcfw gen shop.contract --lang openapi -o api
+      rpcfw gen shop.contract --lang proto -o protos
+      rpcfw gen --from-proto shop.proto -o shop/api
       rpcfw gen shop.contract --schema > released.json
     """
     with reporting(as_json=json, debug=debug):
         from rpcfw._cli import gen as generator
 
+        act = generator.check_files if check else generator.write_files
+        if from_proto:
+            generator.check_proto_options(language=lang, schema=schema)
+            act(
+                generator.files_from_proto(targets, generator.output_folder(output), include or []),
+                as_json=json,
+            )
+            return
+        target = generator.only_target(targets, include or [])
         if schema:
             generator.print_schema(target)
         else:
-            act = generator.check_files if check else generator.write_files
             act(
                 generator.files_of(target, generator.output_folder(output), language=lang, width=width),
                 as_json=json,

@@ -48,13 +48,12 @@ class OperationCodec:
         self._body_plan = _plan_of(operation.in_body)
         self._decode_body = json_decoder(self._body_plan)
         self._decode_url = json_decoder(_plan_of(in_url)) if in_url else None
-        self._from_text = {parameter.name: _text_reader(parameter) for parameter in in_url}
+        self._from_text = [(each.name, _identifier(each), _text_reader(each)) for each in in_url]
         names = [parameter.name for parameter in (*operation.in_body, *in_url)]
-        self._order = [
-            names.index(parameter.name) for parameter in spec.parameters if not parameter.is_stream
-        ]
+        given = () if operation.bind else spec.parameters
+        self._order = [names.index(parameter.name) for parameter in given if not parameter.is_stream]
         self._encode = json_encoder(spec.result, method.codec.items_out or method.codec.result)
-        self._is_in_order = self._order == sorted(self._order)
+        self._is_in_order = self._order == sorted(self._order) and operation.bind is None
         whole = operation.in_body[0] if operation.is_whole_body else None
         self._decode_whole = None if whole is None else json_decoder(plan_of(whole.type, reveal=True))
         self._path_types = [parameter.type for parameter in in_url]
@@ -72,12 +71,16 @@ class OperationCodec:
         """
         try:
             values = self._from_body(body, *content_type) if body or self.operation.in_body else ()
-            if self._decode_url is None:
-                return values
-            values += self._plain_path(path_values) or self._decode_url(self._url_as_json(path_values, query))
+            if self._decode_url is not None:
+                values += self._plain_path(path_values) or self._decode_url(
+                    self._url_as_json(path_values, query)
+                )
         except MessageError as error:
             raise self.invalid(error) from None
-        return values if self._is_in_order else tuple(values[index] for index in self._order)
+        if self._is_in_order:
+            return values
+        bind = self.operation.bind
+        return (bind(values),) if bind else tuple(values[index] for index in self._order)
 
     def invalid(self, error: MessageError, where: str = "") -> RpcError:
         """Return the error for invalid input, with the path of the invalid field in its details."""
@@ -148,15 +151,18 @@ class OperationCodec:
             raise MessageError("the query string is not valid percent-encoded UTF-8") from None
         for parameter, text in zip(self.operation.in_path, path_values, strict=True):
             texts[parameter.name] = [text]
-        return encode_json(
-            {name: read(texts[name]) for name, read in self._from_text.items() if name in texts}
-        )
+        return encode_json({key: read(texts[name]) for name, key, read in self._from_text if name in texts})
 
 
 def _plan_of(parameters: Sequence[Parameter]) -> ArgumentsPlan:
     return plan_of_arguments(
-        "arguments", [(each.name, each.type, each.default) for each in parameters], REQUIRED
+        "arguments", [(_identifier(each), each.type, each.default) for each in parameters], REQUIRED
     )
+
+
+def _identifier(parameter: Parameter) -> str:
+    """Return a parameter's name without dots, which the name of a nested field has."""
+    return parameter.name.replace(".", "__")
 
 
 def _checked_json(data: bytes, name: str) -> msgspec.Raw:

@@ -10,6 +10,8 @@ from rpcfw.errors import InterfaceError
 
 PARAMETER: Final = re.compile(r"\{([^\W\d]\w*)(:path)?\}")
 """Matches a parameter in a path template."""
+VARIABLE: Final = re.compile(r"\{([\w.]+)(?:=([^{}?#%\s]+))?\}|\*\*?")
+"""Matches a variable or an unnamed wildcard in the path template of an `HttpRule`."""
 
 
 class Route(Marker):
@@ -44,6 +46,21 @@ class Route(Marker):
 
     def __repr__(self) -> str:
         return f"@rpcfw.http.{self.verb.lower()}({self.path!r})"
+
+
+class HttpRule(Route):
+    """A REST route from a ``google.api.http`` annotation. It binds to the fields of the method's request message.
+
+    The path uses the annotation's syntax, as in ``/v1/{book.name=shelves/*/books/*}``. `body` is ``"*"`` for the whole
+    message, or the name of a field. The remaining fields are read from the query string.
+    """
+
+    def __post_init__(self) -> None:
+        if not self.path.startswith("/") or re.search(r"[{}?#%\s]", VARIABLE.sub("", self.path)):
+            raise InterfaceError(f"invalid path template {self.path!r}")
+
+    def __repr__(self) -> str:
+        return f"@rpcfw.grpc.HttpRule({self.verb!r}, {self.path!r})"
 
 
 def get(path: str, *, status: int = 200) -> Route:

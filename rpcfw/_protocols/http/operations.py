@@ -8,19 +8,22 @@ from __future__ import annotations
 import dataclasses
 import enum
 import re
-from collections.abc import Iterable, Iterator
-from typing import Any, Literal, get_args, get_origin
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final, Literal, get_args, get_origin
 from urllib.parse import unquote
 
-from rpcfw._core.codec.structure import LISTS, bare, is_union, sort_of
+from rpcfw._core.codec.structure import LISTS, bare, fields_of, is_union, sort_of
 from rpcfw._core.hints import MAPS
 from rpcfw._core.interface import MethodSpec, Parameter
 from rpcfw._protocols.http.errors import HttpError
-from rpcfw._protocols.http.markers import PARAMETER, Route
+from rpcfw._protocols.http.markers import PARAMETER, VARIABLE, HttpRule, Route
 from rpcfw.errors import InterfaceError
 
 Form = Literal["value", "list", "json"]
 """How a parameter appears in a URL: as one value, as a repeated query parameter, or as JSON text."""
+
+_MAX_QUERY_DEPTH: Final = 3
+"""The maximum number of parts in the name of a query parameter, such as ``filter.author.name``."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
@@ -35,6 +38,8 @@ class Operation:
         in_body: The parameters in the body, not including a client stream.
         is_whole_body: Whether the body is the value of the only parameter in `in_body`, instead of an object.
         is_rest: Whether a decorator such as `get` declared this operation.
+        bind: If the parameters are fields of a request message, a function that builds the message from their values:
+            those in the body, then in the path, then in the query string.
     """
 
     method: MethodSpec
@@ -46,12 +51,15 @@ class Operation:
     in_body: tuple[Parameter, ...] = ()
     is_whole_body: bool = False
     is_rest: bool = False
+    bind: Callable[[tuple[Any, ...]], Any] | None = None
 
 
 def operations_of(method: MethodSpec) -> Iterator[Operation]:
     """Yield the REST operations of a method, and then ``POST /Service/method``. Raises InterfaceError if invalid."""
     for marker in method.markers:
-        if isinstance(marker, Route):
+        if isinstance(marker, HttpRule):
+            yield _rule_operation(method, marker)
+        elif isinstance(marker, Route):
             yield _rest_operation(method, marker)
     given = tuple(parameter for parameter in method.parameters if not parameter.is_stream)
     in_query, in_body = (given, ()) if method.kind.streams_in else ((), given)
@@ -90,6 +98,97 @@ def _rest_operation(method: MethodSpec, route: Route) -> Operation:
     is_whole = len(in_body) == 1 and route.body != "*"
     parts = tuple(in_path), tuple(rest.values()), in_body
     return Operation(method, route.verb, route.path, route.status, *parts, is_whole, is_rest=True)
+
+
+def _rule_operation(method: MethodSpec, rule: HttpRule) -> Operation:
+    """Return an operation whose parameters are the fields of the method's only parameter, a dataclass."""
+    request = method.parameters[0] if len(method.parameters) == 1 else None
+    if request is None or request.is_stream or sort_of(request.type) != "dataclass":
+        raise InterfaceError(f"{method.path}: {rule!r} requires a single parameter that is a message")
+    in_path: list[Parameter] = []
+    variables: list[tuple[str, str, int, int]] = []  # a field, its pattern, and its range in `in_path`
+
+    def field_at(path: str) -> Parameter:
+        field = request
+        for name in path.split("."):
+            found = [each for each in _fields(field.type) if each.name == name]
+            if not found:
+                raise InterfaceError(
+                    f"{method.path}: invalid route {rule!r}: the request has no field {path!r}"
+                )
+            field = found[0]
+        return dataclasses.replace(field, name=path)
+
+    def parameter(name: str, declared: Any, wildcard: str) -> str:
+        name = name.replace(".", "_")
+        in_path.append(Parameter(f"{name}_{len(in_path) + 1}" if wildcard else name, declared))
+        return f"{{{in_path[-1].name}{':path' * (wildcard == '**')}}}"
+
+    def expand(found: re.Match[str]) -> str:
+        name, pattern, start = found[1], found[2] or "*", len(in_path)
+        if name is None:
+            return parameter("segment", str, found[0])
+        declared = field_at(name).type
+        if pattern == "*":
+            text = parameter(name, members_of(declared)[0], "")
+        else:
+            text = re.sub(r"\*\*?", lambda wildcard: parameter(name, str, wildcard[0]), pattern)
+        variables.append((name, re.sub(r"\*\*?", "{}", pattern), start, len(in_path)))
+        return text
+
+    path = VARIABLE.sub(expand, rule.path)
+    in_body = [field_at(rule.body)] if rule.body and rule.body != "*" else []
+    bound = {rule.body, *(name for name, *_ in variables)}
+    in_query = [] if rule.body == "*" else list(_query_fields(request.type, "", bound))
+    if rule.body == "*":
+        in_body = [dataclasses.replace(request, default=request.type())]
+
+    def bind(values: tuple[Any, ...]) -> Any:
+        message = values[0] if rule.body == "*" else request.type()
+        if in_body and rule.body != "*":
+            _assign(message, in_body[0].name, values[0])
+        values = values[len(in_body) :]
+        for name, pattern, start, end in variables:
+            _assign(message, name, values[start] if pattern == "{}" else pattern.format(*values[start:end]))
+        for field, value in zip(in_query, values[len(in_path) :], strict=True):
+            if value != field.default:
+                _assign(message, field.name, value)
+        return message
+
+    parts = tuple(in_path), tuple(in_query), tuple(in_body)
+    return Operation(method, rule.verb, path, rule.status, *parts, bool(in_body), is_rest=True, bind=bind)
+
+
+def _fields(declared: Any) -> list[Parameter]:
+    """Return the fields of an optional dataclass whose fields all have defaults, or nothing for any other type."""
+    cls = members_of(declared)[0]
+    if sort_of(cls) != "dataclass":
+        return []
+    empty = cls()
+    return [Parameter(field.name, field.type, getattr(empty, field.name)) for field in fields_of(cls)]
+
+
+def _query_fields(declared: Any, prefix: str, bound: set[Any]) -> Iterator[Parameter]:
+    """Yield the scalar and repeated scalar fields of a message and its nested messages, named by their paths."""
+    for field in _fields(declared):
+        name = prefix + field.name
+        if name in bound:
+            continue
+        if form_of(field.type) != "json" or members_of(field.type) == [bytes]:
+            yield dataclasses.replace(field, name=name)
+        elif name.count(".") + 1 < _MAX_QUERY_DEPTH:
+            yield from _query_fields(field.type, f"{name}.", bound)
+
+
+def _assign(message: Any, path: str, value: Any) -> None:
+    """Set a nested field, and create the messages that contain it if needed."""
+    *parents, last = path.split(".")
+    for name in parents:
+        if getattr(message, name) is None:
+            declared = next(field.type for field in fields_of(type(message)) if field.name == name)
+            setattr(message, name, members_of(declared)[0]())
+        message = getattr(message, name)
+    setattr(message, last, value)
 
 
 def members_of(declared: Any) -> list[Any]:

@@ -68,7 +68,7 @@ class Converter:
         ]
         write = _fields_writer(names, [pair[0] for pair in pairs], _oneofs(fields), required)
         read = _fields_reader(
-            names, [self.reader(*each) for each in zip(form.members, fields, pairs, strict=True)]
+            fields, [self.reader(*each) for each in zip(form.members, fields, pairs, strict=True)]
         )
         if self._plain:
             return _plain_record(form, write, read)
@@ -132,7 +132,7 @@ class Converter:
         key, records = (form, descriptor), self._records
         if key not in records:
             # A recursive type finds these functions while the real ones are being built.
-            records[key] = (lambda value: records[key][0](value), lambda value: records[key][1](value))
+            records[key] = (lambda value: records[key][0](value), lambda value: records[key][1](value))  # noqa: PLW0108
             records[key] = self.record(form, descriptor.fields)
         return records[key]
 
@@ -146,7 +146,7 @@ class Converter:
         if absent is None:
             get = operator.attrgetter(name)
             return lambda value: {name: write(value)}, (lambda message: read(get(message))) if read else get
-        read_all = _fields_reader([name], [(read, absent)])
+        read_all = _fields_reader([field], [(read, absent)])
         return lambda value: {name: write(value)}, lambda message: read_all(message)[0]
 
     def _repeated(self, form: Form, field: Any) -> Pair:
@@ -355,19 +355,21 @@ def _fields_writer(
 
 
 def _fields_reader(
-    names: list[str], readers: list[tuple[Convert | None, Callable[[], Any] | None]]
+    fields: Sequence[Any], readers: list[tuple[Convert | None, Callable[[], Any] | None]]
 ) -> Convert:
     """Return a function that returns the values of a message's fields."""
+    names = [field.name for field in fields]
     get = _getter(names)
     converted = [(place, names[place], *each) for place, each in enumerate(readers) if any(each)]
     if not converted:
         return get
+    has_field = GetMessageClass(fields[0].containing_type).HasField  # on an instance, a field could hide it
 
     def read_fields(message: Any) -> list[Any]:
         values = [*get(message)]
         for place, name, read, absent in converted:
             try:
-                if absent is not None and not message.HasField(name):
+                if absent is not None and not has_field(message, name):
                     values[place] = absent()
                 elif read is not None:
                     values[place] = read(values[place])

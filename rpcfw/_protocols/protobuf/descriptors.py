@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import base64
 import functools
-import zlib
+import importlib
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import Any, Final
 
-from google.protobuf import descriptor_pool, duration_pb2, empty_pb2, struct_pb2, timestamp_pb2
+from google.protobuf import descriptor_pool
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
 from rpcfw._core.interface import MethodSpec, ServiceSpec
@@ -21,9 +21,10 @@ from rpcfw._protocols.protobuf.lock import Lock, lock_path
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw.errors import InterfaceError
 
-_IMPORTS = {
-    each.DESCRIPTOR.name: each.DESCRIPTOR for each in (duration_pb2, empty_pb2, struct_pb2, timestamp_pb2)
-}
+_NAMES = ("any", "api", "descriptor", "duration", "empty", "field_mask", "source_context", "struct", "timestamp",
+          "type", "wrappers")  # fmt: skip
+BUILT_IN: Final = {f"google/protobuf/{name}.proto": f"google.protobuf.{name}_pb2" for name in _NAMES}
+"""The files that are part of protobuf's runtime, and their modules."""
 
 
 def describe(method: MethodSpec) -> tuple[Any, dict[type[Exception], str]]:
@@ -43,11 +44,8 @@ def describe(method: MethodSpec) -> tuple[Any, dict[type[Exception], str]]:
 
 def pool_of(layout: Layout) -> Any:
     """Return a new descriptor pool with a layout's file. Raises InterfaceError if protobuf rejects the file."""
-    imports = [
-        FileDescriptorProto.FromString(_IMPORTS[name].serialized_pb) for name in layout.file.dependency
-    ]
     try:
-        return _pool([*imports, layout.file])
+        return _pool([layout.file])
     except TypeError as error:
         names = ", ".join(service.name for service in layout.file.service)
         raise InterfaceError(f"{names} cannot be represented in protobuf: {error}") from error
@@ -55,7 +53,7 @@ def pool_of(layout: Layout) -> Any:
 
 @functools.lru_cache(maxsize=1024)
 def _embedded(data: str) -> Any:
-    return _pool(FileDescriptorSet.FromString(zlib.decompress(base64.b64decode(data))).file)
+    return _pool(FileDescriptorSet.FromString(base64.b64decode(data)).file)
 
 
 @functools.lru_cache(maxsize=1024)
@@ -72,8 +70,21 @@ def _built(methods: Sequence[MethodSpec], lock: Lock) -> tuple[Any, dict[type[Ex
 
 def _pool(files: Iterable[FileDescriptorProto]) -> Any:
     pool: Any = descriptor_pool.DescriptorPool()
-    for file in files:
+    added: set[str] = set()
+
+    def add(file: FileDescriptorProto) -> None:
+        for name in file.dependency:
+            if name in BUILT_IN and name not in added:
+                add(
+                    FileDescriptorProto.FromString(
+                        importlib.import_module(BUILT_IN[name]).DESCRIPTOR.serialized_pb
+                    )
+                )
+        added.add(file.name)
         pool.Add(file)
+
+    for file in files:
+        add(file)
     return pool
 
 

@@ -18,6 +18,8 @@ from rpcfw._core.codec import MessageError
 from rpcfw._core.codec.containers import MAX_CONTAINERS
 
 _MIN_MESSAGE_BYTES = 2
+_SHALLOW_DEPTH = 5
+"""A message without lists needs no guard if its type has fewer levels than this."""
 _MAX_DEPTH = 100
 """Protobuf rejects messages that are nested more deeply."""
 
@@ -34,7 +36,10 @@ def parser_of(descriptor: Any) -> Callable[[bytes], Any]:
         found = set(_nested(pending.pop())) - fields
         fields |= found
         pending += [field.message_type for field in found]
-    if not any(field.is_repeated or _nested(field.message_type) for field in fields):
+    level = {descriptor}
+    for _ in range(_SHALLOW_DEPTH):
+        level = {field.message_type for each in level for field in _nested(each)}
+    if not level and not any(field.is_repeated for field in fields):
         return parse
     has_groups = any(field.type == field.TYPE_GROUP for field in fields)
     # Groups cannot be split, so the bytes that could start a tag are counted instead.

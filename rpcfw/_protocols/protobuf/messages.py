@@ -25,7 +25,7 @@ class ProtoDescriptors(Marker):
     """Binds a generated service to the descriptors of its .proto file, which define the wire format.
 
     Attributes:
-        data: A `FileDescriptorSet` with the file and its imports, compressed with zlib and encoded as base64.
+        data: A `FileDescriptorSet` in base64, with the file and all imports that are not part of protobuf.
     """
 
     data: str = dataclasses.field(repr=False)

@@ -1,0 +1,111 @@
+"""Finds the changes between two versions of a service that affect only its protobuf wire format.
+
+A service has a protobuf schema if it has a lock file or was generated from a .proto file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from rpcfw._core.interface import Change, Schema, ServiceSpec
+from rpcfw._protocols.protobuf.lock import lock_path
+from rpcfw._protocols.protobuf.messages import ProtoDescriptors
+from rpcfw_codegen.proto import require_protobuf
+
+_FIX = "restore the number in the lock file or the .proto file, or add a field with a new name"
+
+
+def protobuf_schema(service: ServiceSpec) -> dict[str, Any]:
+    """Return the "protobuf" entry of a service's schema, or an empty dict if it has none.
+
+    Raises InterfaceError if the lock file is out of date.
+    """
+    path, methods = lock_path(service.interface), service.methods.values()
+    if not (path and path.exists()) and not any(method.marker(ProtoDescriptors) for method in methods):
+        return {}
+    require_protobuf()
+    from google.protobuf.descriptor_pb2 import FieldDescriptorProto
+
+    from rpcfw._protocols.protobuf.descriptors import describe
+
+    types: dict[str, dict[str, Any]] = {}
+
+    def define(descriptor: Any) -> str:
+        if descriptor.full_name not in types:
+            entries = types[descriptor.full_name] = {}
+            for value in getattr(descriptor, "values", ()):
+                entries[value.name] = {"number": value.number}
+            for field in getattr(descriptor, "fields", ()):
+                inner = field.message_type or field.enum_type
+                kind = FieldDescriptorProto.Type.Name(field.type).removeprefix("TYPE_").lower()
+                entries[field.name] = {
+                    "number": field.number,
+                    "kind": "repeated " * field.is_repeated + kind,
+                    "optional": field.has_presence,
+                    **({"type": define(inner)} if inner else {}),
+                }
+        return str(descriptor.full_name)
+
+    roots: dict[str, dict[str, str]] = {}
+    for method in methods:
+        descriptor, errors = describe(method)
+        roots[method.name] = {
+            "request": define(descriptor.input_type),
+            "response": define(descriptor.output_type),
+        }
+        for error in errors.keys() & method.raises:
+            message = descriptor.input_type.file.pool.FindMessageTypeByName(errors[error])
+            roots[method.name][f"error {error.__name__}"] = define(message)
+    sorted_roots = {name: dict(sorted(each.items())) for name, each in roots.items()}
+    return {"protobuf": {"methods": sorted_roots, "types": dict(sorted(types.items()))}}
+
+
+def protobuf_changes(old: Schema | None, new: Schema | None) -> Iterator[Change]:
+    """Yield the changes to the numbers and types of fields and enum values. Messages are paired by their use."""
+    if old is None or new is None or "protobuf" not in old:
+        return
+    if "protobuf" not in new:
+        problem = "the protobuf lock file is missing, so field numbers may have changed; restore it"
+        yield Change(old["service"], "lock file removed", True, f"{old['service']}: {problem}")
+        return
+    before, after = old["protobuf"], new["protobuf"]
+    pairs = [
+        (name, after["methods"][method][role])
+        for method, roots in before["methods"].items()
+        for role, name in roots.items()
+        if role in after["methods"].get(method, ())
+    ]
+    pairs = list(dict.fromkeys(pairs))
+    for old_type, new_type in pairs:  # nested types are appended
+        entries = after["types"][new_type]
+        by_number = {entry["number"]: name for name, entry in entries.items()}
+        for name, was in before["types"][old_type].items():
+            successor = name if name in entries else by_number.get(was["number"])
+            if successor is None:
+                continue
+            now = entries[successor]
+            if change := _change(f"{old_type}.{name}", was, now, "" if successor == name else successor):
+                yield change
+            if "type" in was and "type" in now and (was["type"], now["type"]) not in pairs:
+                pairs.append((was["type"], now["type"]))
+
+
+def _change(path: str, was: Schema, now: Schema, new_name: str) -> Change | None:
+    if was["number"] != now["number"]:
+        problem = (
+            f"the number changed from {was['number']} to {now['number']}, so the value is lost or misread"
+        )
+        return Change(path, "protobuf number changed", True, f"{path}: {problem}; {_FIX}")
+    if was.get("kind") != now.get("kind"):
+        problem = f"field {was['number']} changed from {was['kind']} to {now['kind']}"
+        return Change(path, "protobuf type changed", True, f"{path}: {problem}; use a new number")
+    if new_name:
+        problem = f"number {was['number']} is now {new_name}; this is only safe if its meaning is unchanged"
+        return Change(path, "protobuf number reused", False, f"{path}: {problem}", warning=True)
+    if was.get("optional") != now.get("optional"):
+        problem = (
+            "it is optional in only one version, which reads a zero from the other version as an absent field"
+        )
+        return Change(path, "protobuf presence changed", False, f"{path}: {problem}", warning=True)
+    return None
