@@ -32,21 +32,33 @@ class Comparison:
     Attributes:
         ours: rpcfw's subject, as a name for `benchmarks.subject.load`.
         theirs: the other library's subject.
-        target: the minimum ratio of the other library's CPU time to rpcfw's.
+        target: the minimum ratio of the other library's CPU time to rpcfw's, or None if there is no target.
         side: the process whose CPU time is compared.
     """
 
     ours: str
     theirs: str
-    target: float
+    target: float | None = None
     side: Literal["server", "client"] = "server"
     workload: Workload = Workload.GET_ORDER
     in_flight: int = 64
 
 
+_GRPC_AIO = ("grpc_calls:rpcfw_server", "grpc_calls:grpc_aio_server")
+_PYGRPC_NATIVE = ("grpc_calls:rpcfw_server", "grpc_calls:pygrpc_native_server")
+
 COMPARISONS = {
     "json-get": Comparison("json_calls:rpcfw_get", "json_calls:fastapi_get", target=3),
     "json-post": Comparison("json_calls:rpcfw_post", "json_calls:fastapi_post", target=3),
+    "grpc-64": Comparison(*_GRPC_AIO, target=5),
+    "grpc-lone": Comparison(*_GRPC_AIO, target=2.5, in_flight=1),
+    "grpc-item": Comparison(*_GRPC_AIO, target=15, workload=Workload.SERVER_STREAM, in_flight=1),
+    "grpc-1mib": Comparison(*_GRPC_AIO, target=1, workload=Workload.ECHO, in_flight=1),
+    "grpc-client": Comparison("grpc_calls:rpcfw_client", "grpc_calls:grpc_aio_client", 4, side="client"),
+    "pygrpc-64": Comparison(*_PYGRPC_NATIVE),
+    "pygrpc-lone": Comparison(*_PYGRPC_NATIVE, in_flight=1),
+    "pygrpc-item": Comparison(*_PYGRPC_NATIVE, workload=Workload.SERVER_STREAM, in_flight=1),
+    "pygrpc-1mib": Comparison(*_PYGRPC_NATIVE, workload=Workload.ECHO, in_flight=1),
 }
 
 
@@ -66,8 +78,15 @@ class Result:
 
     @property
     def meets_target(self) -> bool:
-        """Whether the median ratio reaches the target."""
-        return statistics.median(self.ratios) >= self.comparison.target
+        """Whether the median ratio reaches the target, if there is one."""
+        return self.comparison.target is None or statistics.median(self.ratios) >= self.comparison.target
+
+    @property
+    def verdict(self) -> str:
+        """The target and whether it is met, as shown in the table."""
+        if self.comparison.target is None:
+            return "none"
+        return f"{self.comparison.target:g}x, {'met' if self.meets_target else 'missed'}"
 
 
 def measure(comparison: Comparison, rounds: int, seconds: float) -> Result:
@@ -107,12 +126,12 @@ def table(results: dict[str, Result]) -> Table:
             number(statistics.median(result.theirs_us)),
             times(statistics.median(result.ratios)),
             f"{times(min(result.ratios))} to {times(max(result.ratios))}",
-            f"{result.comparison.target:g}x, {'met' if result.meets_target else 'missed'}",
+            result.verdict,
         ]
         for name, result in results.items()
     ]
     header = ["call", "side", "other library", "rpcfw", "other", "ratio", "range", "target"]
-    return Table("CPU time per call, in microseconds", header, rows)
+    return Table("CPU time per call or stream item, in microseconds", header, rows)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -8,7 +8,9 @@ from benchmarks.subject import WARM_UP, Sample
 from tests.benchmarks.results import made_up
 
 
-@pytest.mark.parametrize(("target", "verdict", "status"), [(4, "4x, met", 0), (5, "5x, missed", 1)])
+@pytest.mark.parametrize(
+    ("target", "verdict", "status"), [(4, "4x, met", 0), (5, "5x, missed", 1), (None, "none", 0)]
+)
 def test_the_median_of_the_ratios_of_each_round_is_compared_with_the_target(
     monkeypatch, capsys, target, verdict, status
 ):
@@ -51,3 +53,12 @@ def test_both_servers_return_the_order_and_are_measured(monkeypatch):
     monkeypatch.setenv(WARM_UP, "0")
     result = measure(COMPARISONS["json-post"], rounds=1, seconds=0.5)
     assert (result.library, len(result.ratios)) == ("FastAPI", 1)
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+@pytest.mark.parametrize("name", ["grpc-64", "grpc-client"])
+def test_grpc_subjects_return_the_values_of_the_proto_file_and_are_measured(monkeypatch, name):
+    monkeypatch.setenv(WARM_UP, "0")
+    result = measure(COMPARISONS[name], rounds=1, seconds=0.2)
+    assert (result.library, len(result.ratios)) == ("grpc.aio", 1)
