@@ -1,15 +1,18 @@
 """Check for the programs that integration tests or benchmarks start: ``programs.py tests|benchmark``.
 
 As root on Debian, the script installs the missing system programs. Otherwise it names them and fails. Packages from npm
-and conda-forge do not need root. They are installed in `TOOLS`, where tests/tools.py finds them.
+and conda-forge, and gRPC's interop tests, do not need root. They are installed in `TOOLS`, where tests/tools.py
+finds them.
 """
 
 from __future__ import annotations
 
 import os
+import platform
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 PACKAGES = {
@@ -32,10 +35,23 @@ PACKAGES = {
     "benchmark": {"gcc": "gcc libc6-dev", "nats-server": "nats-server"},
 }
 """The Debian packages that provide each program, or each file with an absolute path."""
-NPM_PACKAGES = ["openapi-fetch@0.17.0", "openapi-typescript@7.13.0", "typescript@5.9.3"]
+NPM_PACKAGES = [
+    "@bufbuild/protobuf@2.17.0",
+    "@connectrpc/connect@2.3.2",
+    "@connectrpc/connect-web@2.3.2",
+    "@grpc/grpc-js@1.14.7",
+    "@grpc/proto-loader@0.8.1",
+    "esbuild@0.25.12",
+    "openapi-fetch@0.17.0",
+    "openapi-typescript@7.13.0",
+    "typescript@5.9.3",
+]
 """The npm packages that the tests use, as ``name@version``."""
-CONDA_PACKAGES: list[str] = []
+CONDA_PACKAGES = ["grpcurl=1.9.3"]
 """The programs from conda-forge that the tests use, as ``name=version``."""
+GRPC_VERSION = "1.51.1"
+"""The version of Debian's source package `grpc`, which contains gRPC's interop tests."""
+GRPC_FILES = ["src/proto/grpc/testing", "src/python/grpcio_tests/tests/interop"]
 TOOLS = Path(__file__).resolve().parents[1] / ".venv-tools"
 
 
@@ -78,6 +94,40 @@ def install_tools(folder: Path, command: list[str], packages: list[str]) -> None
     stamp.write_text(wanted)
 
 
+def install_grpc_interop(folder: Path) -> None:
+    """Unpack gRPC's interop tests from Debian's source package, without changing apt's configuration or state."""
+    stamp = folder / ".installed"
+    if stamp.exists() and stamp.read_text() == GRPC_VERSION:
+        return
+    if not shutil.which("apt-get"):
+        sys.exit("gRPC's interop tests are installed from a Debian source package, which requires apt-get")
+    print(f"Installing the interop tests of gRPC {GRPC_VERSION} ...", flush=True)
+    release = platform.freedesktop_os_release()["VERSION_CODENAME"]
+    query = ["apt-get", "indextargets", "--no-release-info", "--format", "$(REPO_URI)"]
+    mirrors = subprocess.check_output([*query, f"Release: {release}", "Component: main"], text=True).split()
+    if not mirrors:
+        sys.exit(f"apt has no source for the main component of {release}")
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True)
+    with tempfile.TemporaryDirectory() as name:
+        state = Path(name)
+        state.chmod(0o755)
+        if os.getuid() == 0:
+            shutil.chown(state, "_apt")  # apt downloads as this user
+        (state / "lists/partial").mkdir(parents=True)
+        keyring = "signed-by=/usr/share/keyrings/debian-archive-keyring.gpg"
+        (state / "sources.list").write_text(f"deb-src [{keyring}] {mirrors[0]} {release} main\n")
+        settings = ["Dir::Etc::SourceParts=-", f"Dir::Etc::SourceList={state}/sources.list"]
+        settings += [f"Dir::State::Lists={state}/lists", f"Dir::Cache={state}"]
+        apt = ["apt-get", "-qq", *(f"--option={setting}" for setting in settings)]
+        for arguments in (["update"], ["source", "--download-only", "--tar-only", "grpc"]):
+            subprocess.run([*apt, *arguments], cwd=state, stdin=subprocess.DEVNULL, check=True)
+        archive = state / f"grpc_{GRPC_VERSION}.orig.tar.gz"
+        members = [f"grpc-{GRPC_VERSION}/{path}" for path in GRPC_FILES]
+        subprocess.run(["tar", "-xf", archive, "-C", folder, "--strip-components=1", *members], check=True)
+    stamp.write_text(GRPC_VERSION)
+
+
 def main(group: str) -> None:
     """Install the missing programs of a group."""
     folders = [os.environ["PATH"], "/usr/sbin", *map(str, Path("/usr/lib/postgresql").glob("*/bin"))]
@@ -94,6 +144,7 @@ def main(group: str) -> None:
         install_tools(TOOLS / "npm", npm.split(), NPM_PACKAGES)
         conda = "micromamba create --yes --quiet --channel conda-forge"
         install_tools(TOOLS / "conda", conda.split(), CONDA_PACKAGES)
+        install_grpc_interop(TOOLS / "grpc")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Finds the programs and npm packages that `make servers` installs."""
+"""Finds the programs, npm packages and test suites that `make servers` installs."""
 
 import os
 import shutil
@@ -8,6 +8,7 @@ import pytest
 
 TOOLS = Path(__file__).parents[1] / ".venv-tools"
 NODE_MODULES = TOOLS / "npm/node_modules"
+GRPC_SOURCE = TOOLS / "grpc"
 
 
 def program(name):
