@@ -1,0 +1,1 @@
+"""A Python service that a Node client calls over gRPC."""
