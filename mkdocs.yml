@@ -61,6 +61,8 @@ nav:
       - guide/middleware.md
       - guide/servers.md
       - guide/http.md
+      - guide/grpc.md
+      - guide/protobuf.md
       - guide/authentication.md
       - guide/tls.md
       - guide/testing.md
@@ -69,6 +71,9 @@ nav:
       - guide/code-generation.md
   - Recipes:
       - recipes/web-frameworks.md
+      - recipes/migrating-from-grpcio.md
+      - recipes/dubbo.md
+      - examples/grpc/README.md
   - Cluster:
       - cluster/service-discovery.md
       - cluster/health-checks.md
