@@ -12,7 +12,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec import MessageError, Plan, plan_of
 from rpcfw._core.codec.json_limits import check_json
-from rpcfw._core.interface import MethodSpec
+from rpcfw._core.interface import Marker, MethodSpec
 from rpcfw._core.method_codec import ErrorCodec, codec_of
 from rpcfw._protocols.protobuf.codec import message_codec
 from rpcfw._protocols.protobuf.converter import ABSENT, Convert, Converter
@@ -21,7 +21,7 @@ from rpcfw._protocols.protobuf.expansion import MessageTooLarge
 from rpcfw._protocols.protobuf.forms import Form, Forms
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 
-__all__ = ["NO_ITEM", "MessageTooLarge", "ProtoMethod", "proto_method"]
+__all__ = ["NO_ITEM", "CustomCodec", "MessageTooLarge", "ProtoMethod", "proto_method"]
 
 NO_ITEM: Final = ABSENT
 """Returned by `ProtoMethod.decode_item` for a message that only carries the arguments of a client stream."""
@@ -64,7 +64,7 @@ class ProtoMethod:
         stream, is_generated = spec.stream_parameter, spec.marker(ProtoDescriptors) is not None
         self.has_header = stream is not None and len(spec.parameters) > 1
         if is_generated:
-            declared = spec.parameters[0].type
+            declared = next(iter(spec.parameters)).type
             encode, decode = _whole(request, forms.of(declared), plan_of(declared, reveal=True))
             self.encode_item, self.decode_item = encode, decode
             self.encode_request = (lambda _: b"") if stream else lambda arguments: encode(arguments[0])
@@ -130,10 +130,16 @@ class ProtoMethod:
         return next((decode(data) for known, (_, decode) in self._errors.values() if known == name), None)
 
 
+class CustomCodec(Marker):
+    """Provides the codec of a method that has no Python types, such as one found by reflection."""
+
+    codec: ProtoMethod
+
+
 @functools.lru_cache(maxsize=4096)
 def proto_method(spec: MethodSpec) -> ProtoMethod:
     """Return the cached protobuf codec of a method. Raises InterfaceError if protobuf cannot carry one of its types."""
-    return ProtoMethod(spec)
+    return custom.codec if (custom := spec.marker(CustomCodec)) else ProtoMethod(spec)
 
 
 def _whole(descriptor: Any, form: Form, plan: Plan) -> _Codec:
