@@ -38,7 +38,7 @@ class Items(Protocol):
 
 @rpcfw.service("shop.Stock")
 class Stock(Protocol):
-    async def get(self, a_b: dict[int, list[Any]], _c: int | Literal["x"] | None = 1, d: list[Size] | None = None) -> None: ...
+    async def get(self, a_b: dict[int, list[Any]], _c: int | Literal["x"] | None = 1) -> list[Size] | None: ...
 '''
 
 

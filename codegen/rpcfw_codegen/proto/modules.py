@@ -99,7 +99,8 @@ class _Module:
     def _import(self, file: str) -> str:
         *package, module = names.module_path(file, self._protos)
         shared = len(os.path.commonprefix([package, list(self.path[:-1])]))  # noqa: RUF071  # of lists, not text
-        return f"from {'.' * (len(self.path) - shared)}{'.'.join(package[shared:])} import {module} as {self.used[file]}"
+        source = "." * (len(self.path) - shared) + ".".join(package[shared:])
+        return f"from {source} import {module} as {self.used[file]}"
 
     def _descriptors(self) -> str:
         """Return the file and its imports without comments, as base64."""

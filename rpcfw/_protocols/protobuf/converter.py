@@ -60,21 +60,16 @@ class Converter:
                 f"{form.name} does not match its .proto file; run `rpcfw gen --from-proto` again"
             )
         pairs = [self.field(member, field) for member, field in zip(form.members, fields, strict=True)]
-        names = [field.name for field in fields]
-        required = [
-            name
-            for name, member, pair in zip(names, form.members, pairs, strict=True)
-            if not member.is_nullable and pair[0] is None
-        ]
-        write = _fields_writer(names, [pair[0] for pair in pairs], _oneofs(fields), required)
         read = _fields_reader(
             fields, [self.reader(*each) for each in zip(form.members, fields, pairs, strict=True)]
         )
-        if self._plain:
-            return _plain_record(form, write, read)
-        if form.cls is None:
-            return write, lambda message: tuple(read(message))
-        return _dataclass_record(form, write, read)
+        writers = [pair[0] for pair in pairs]
+        if not self._plain and form.cls is not None:
+            return _dataclass_writer(form, fields, writers), _dataclass_reader(form, read)
+        write = _fields_writer(fields, [_checked(*each) for each in zip(form.members, writers, strict=True)])
+        return (
+            _plain_record(form, write, read) if self._plain else (write, lambda message: tuple(read(message)))
+        )
 
     def field(self, member: Member, field: Any) -> Pair:
         """Return the writer and reader of a field that is present."""
@@ -83,8 +78,6 @@ class Converter:
         )
         if member.is_nullable and write is not None:
             return lambda value: None if value is None else write(value), read
-        if self._plain:
-            return write or (_same if member.is_nullable else _not_none), read
         return write, read
 
     def reader(
@@ -139,10 +132,7 @@ class Converter:
     def wrapper(self, member: Member, field: Any) -> tuple[Convert, Convert]:
         """Return the writer and reader of a message whose only field is the value."""
         name, pair = field.name, self.field(member, field)
-        write, (read, absent) = (
-            pair[0] or (_same if member.is_nullable else _not_none),
-            self.reader(member, field, pair),
-        )
+        write, (read, absent) = _checked(member, pair[0]), self.reader(member, field, pair)
         if absent is None:
             get = operator.attrgetter(name)
             return lambda value: {name: write(value)}, (lambda message: read(get(message))) if read else get
@@ -191,7 +181,7 @@ class Converter:
         by_number = {
             each.number: value for each, value in zip(list(descriptor.values)[1:], values, strict=True)
         }
-        numbers = {(type(value), value): number for number, value in by_number.items()}
+        numbers: dict[Any, int] = {(type(value), value): number for number, value in by_number.items()}
 
         def write(value: Any) -> int:
             try:
@@ -255,6 +245,11 @@ def _not_none(value: Any) -> Any:
     return value
 
 
+def _checked(member: Member, write: Convert | None) -> Convert:
+    """Return a field's writer, or one that only rejects None, which protobuf would send as the zero value."""
+    return write or (_same if member.is_nullable else _not_none)
+
+
 def _write_none(value: Any) -> dict[str, Any]:
     if value is not None:
         raise TypeError(f"expected None, got {type(value).__name__}")
@@ -302,15 +297,9 @@ def _fit(form: Form, value: Any) -> int:
         return 0
     if tag := form.shape.tag:
         return 3 * ((value.get(tag[0]) if type(value) is dict else value[0]) == tag[1])
-    literals = [member for member in form.members if member.form.kind == "enum" and type(value) is dict]
-    return (
-        2
-        if all(
-            _fit(each.form, value.get(each.name)) or (value.get(each.name) is None and each.is_nullable)
-            for each in literals
-        )
-        else 1
-    )
+    enums = [member for member in form.members if member.form.kind == "enum" and not member.is_nullable]
+    data: Any = value
+    return 1 + (type(data) is list or all(_fit(member.form, data.get(member.name)) for member in enums))
 
 
 def _getter(names: Sequence[str]) -> Convert:
@@ -328,28 +317,28 @@ def _oneofs(fields: Sequence[Any]) -> list[list[str]]:
     return [[field.name for field in group.fields] for group in groups if len(group.fields) > 1]
 
 
-def _fields_writer(
-    names: list[str], writers: list[Convert | None], oneofs: list[list[str]], required: list[str]
-) -> Convert:
+def _check_oneofs(oneofs: list[list[str]], values: dict[str, Any]) -> None:
+    for group in oneofs:
+        if len(chosen := [name for name in group if values.get(name) is not None]) > 1:
+            raise FieldError(chosen[0], f"only one field of a oneof can be set, but {chosen[1]} is also set")
+
+
+def _fields_writer(fields: Sequence[Any], writers: list[Convert]) -> Convert:
     """Return a function that converts the values of a record's fields to the keyword arguments of a message."""
-    converted = [(name, write) for name, write in zip(names, writers, strict=True) if write]
+    steps = [(place, fields[place].name, write) for place, write in enumerate(writers)]
+    oneofs = _oneofs(fields)
 
     def write_fields(values: Sequence[Any]) -> dict[str, Any]:
-        fields = dict(zip(names, values))  # noqa: B905  # `strict` is slow
-        for name in required:
-            if fields[name] is None:  # protobuf would send the zero value
-                raise FieldError(name, "None is not allowed")
-        for name, write in converted:
+        written = {}
+        for place, name, write in steps:
             try:
-                fields[name] = None if fields[name] is ABSENT else write(fields[name])
+                if values[place] is not ABSENT:
+                    written[name] = write(values[place])
             except Exception as error:
                 raise FieldError(name, error) from None
-        for group in oneofs:
-            if len(chosen := [name for name in group if fields[name] is not None]) > 1:
-                raise FieldError(
-                    chosen[0], f"only one field of a oneof can be set, but {chosen[1]} is also set"
-                )
-        return fields
+        if oneofs:
+            _check_oneofs(oneofs, written)
+        return written
 
     return write_fields
 
@@ -380,18 +369,36 @@ def _fields_reader(
     return read_fields
 
 
-def _dataclass_record(form: Form, write: Convert, read: Convert) -> tuple[Convert, Convert]:
+def _dataclass_writer(form: Form, fields: Sequence[Any], writers: list[Convert | None]) -> Convert:
+    """Return the writer of a dataclass. Its errors have no path, because the caller then retries with plain data."""
+    cls, oneofs = form.cls, _oneofs(fields)
+    steps = [
+        (member.name, field.name, write, member.is_nullable)
+        for member, field, write in zip(form.members, fields, writers, strict=True)
+    ]
+
+    def write_dataclass(record: Any) -> dict[str, Any]:
+        if not isinstance(record, cls):
+            raise TypeError(f"expected {cls.__name__}, got {type(record).__name__}")
+        written = {}
+        for attribute, name, write, is_nullable in steps:
+            value = getattr(record, attribute)
+            if value is not None:
+                written[name] = value if write is None else write(value)
+            elif not is_nullable:
+                written[name] = (write or _not_none)(value)
+        if oneofs:
+            _check_oneofs(oneofs, written)
+        return written
+
+    return write_dataclass
+
+
+def _dataclass_reader(form: Form, read: Convert) -> Convert:
     cls, attributes = form.cls, [member.name for member in form.members]
-    get = _getter(attributes)
-
-    def write_dataclass(value: Any) -> Any:
-        if not isinstance(value, cls):
-            raise TypeError(f"expected {cls.__name__}, got {type(value).__name__}")
-        return write(get(value))
-
     if any(field.kw_only for field in dataclasses.fields(cls)):
-        return write_dataclass, lambda message: cls(**dict(zip(attributes, read(message))))  # noqa: B905
-    return write_dataclass, lambda message: cls(*read(message))
+        return lambda message: cls(**dict(zip(attributes, read(message))))  # noqa: B905  # `strict` is slow
+    return lambda message: cls(*read(message))
 
 
 def _plain_record(form: Form, write: Convert, read: Convert) -> tuple[Convert, Convert]:

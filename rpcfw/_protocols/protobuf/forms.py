@@ -59,7 +59,8 @@ class Form:
 
     def walk(self) -> Iterator[Form]:
         """Yield this form and all forms nested in it, once each."""
-        seen, pending = {self}, [self]
+        seen: set[Form] = {self}
+        pending = [*seen]
         while pending:
             form = pending.pop()
             yield form
@@ -223,4 +224,6 @@ def _is_simple_dataclass(cls: Any) -> bool:
     if not dataclasses.is_dataclass(cls) or not all(field.init for field in dataclasses.fields(cls)):
         return False
     code = getattr(inspect.getattr_static(cls, "__init__"), "__code__", None)
-    return code is not None and code.co_qualname.startswith("__create_fn__")
+    if code is None or not code.co_qualname.startswith("__create_fn__"):
+        return False
+    return bool(code.co_argcount + code.co_kwonlyargcount == len(dataclasses.fields(cls)) + 1)
