@@ -16,7 +16,6 @@ from rpcfw import _aliases
 from rpcfw._client.client import Client, connect
 from rpcfw._client.cluster.events import ClusterEvent, Event, EventKind
 from rpcfw._client.cluster.options import ClusterOptions
-from rpcfw._client.stub import Stub, with_options
 from rpcfw._core.call import Call, Handler, Middleware, current_call, detached, set_reply_metadata
 from rpcfw._core.call_route import CallRoute, Route
 from rpcfw._core.endpoint import Endpoint
@@ -32,20 +31,24 @@ from rpcfw._core.interface import (
     service,
     spec_of,
 )
+from rpcfw._core.interface.declare import on_release
 from rpcfw._core.items import aclosing
 from rpcfw._core.limits import ConnectionLimits, Settings
 from rpcfw._core.metadata import Metadata
 from rpcfw._core.observers.observer import ObservedCall, Observer, RefusedRequest, Side
 from rpcfw._core.principal import Principal
+from rpcfw._core.references import Ref, Remote
 from rpcfw._core.reflection import Reflection
+from rpcfw._protocols.calls.stub import Stub, with_options
 from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext, ServerProtocol
 from rpcfw._protocols.native.client.options import ConnectionOptions
 from rpcfw._server.offload import in_process, in_thread
+from rpcfw._server.references.proxies import release
 from rpcfw._server.registration import Membership, ServiceRegistration, register
 from rpcfw._server.server import Limits, Server, serve
 from rpcfw._server.skeleton import Skeleton
 from rpcfw.blocking import BlockingClient, BlockingStub
-from rpcfw.errors import Code, InterfaceError, Origin, Redirect, RpcError, ServiceError
+from rpcfw.errors import Code, InterfaceError, Origin, Redirect, ReferenceLost, RpcError, ServiceError
 from rpcfw.registry import Registration, Registry, open_registry
 from rpcfw.transport import TlsConfig
 
@@ -87,10 +90,13 @@ __all__ = [
     "Parameter",
     "Principal",
     "Redirect",
+    "Ref",
+    "ReferenceLost",
     "Reflection",
     "RefusedRequest",
     "Registration",
     "Registry",
+    "Remote",
     "Route",
     "RpcError",
     "ServedMethod",
@@ -116,8 +122,10 @@ __all__ = [
     "lookup",
     "method",
     "naming",
+    "on_release",
     "open_registry",
     "register",
+    "release",
     "serve",
     "service",
     "set_reply_metadata",

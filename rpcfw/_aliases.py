@@ -43,7 +43,7 @@ MODULES: Final = {
     "rpcfw.server": "rpcfw._server.server",
     "rpcfw.service_registration": "rpcfw._server.registration",
     "rpcfw.skeleton": "rpcfw._server.skeleton",
-    "rpcfw.stub": "rpcfw._client.stub",
+    "rpcfw.stub": "rpcfw._protocols.calls.stub",
     "rpcfw.testing.clock": "rpcfw.testing._loop.clock",
     "rpcfw.testing.conditions": "rpcfw.testing._network.conditions",
     "rpcfw.testing.disk": "rpcfw.testing._disk.disk",

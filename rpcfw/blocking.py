@@ -23,7 +23,6 @@ from msgspec import UNSET, UnsetType
 from rpcfw._client.client import DEFAULT_TIMEOUT_S, Client
 from rpcfw._client.client import connect as connect_async
 from rpcfw._client.cluster.options import ClusterOptions
-from rpcfw._client.stub import Stub, bind_arguments
 from rpcfw._client.thread_streams import Feed, Pipe
 from rpcfw._core.call import Middleware
 from rpcfw._core.call_route import CallRoute
@@ -32,6 +31,7 @@ from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.interface import MethodSpec, ServiceSpec, spec_of, specs_of
 from rpcfw._core.metadata import MetadataChanges
 from rpcfw._core.observers.observer import Observer
+from rpcfw._protocols.calls.stub import Stub, bind_arguments
 from rpcfw._protocols.native.client.options import ConnectionOptions
 from rpcfw.balancer import Balancer
 from rpcfw.errors import Code, Origin, RpcError
@@ -80,7 +80,7 @@ class BlockingClient:
 
     def stub(self, interface: type) -> Any:
         """Create a blocking stub for an interface at runtime. For typed methods, generate one with ``rpcfw gen``."""
-        return _stub_class(interface)(self)
+        return stub_class(interface)(self)
 
     def run(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run the coroutine `make()` on the client's event loop and return its result. Ctrl-C cancels the coroutine."""
@@ -292,7 +292,7 @@ def _misused(message: str) -> RpcError:
 
 
 @functools.lru_cache(maxsize=1024)
-def _stub_class(interface: type) -> type[BlockingStub]:
+def stub_class(interface: type) -> type[BlockingStub]:
     spec = spec_of(interface)
     every = [method for each in reversed(specs_of(interface)) for method in each.methods.values()]
     methods = {method.attribute: _method(method) for method in every}

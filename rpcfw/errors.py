@@ -157,6 +157,17 @@ class Redirect(RpcError):
         return to if isinstance(to, str) and to else None
 
 
+class ReferenceLost(RpcError):
+    """Raised when you use a remote reference that has been released, or whose connection has closed.
+
+    The reference cannot be restored, so request a new one. The error code is FAILED_PRECONDITION.
+    """
+
+    def __init__(self, message: str, *, origin: Origin = Origin.LOCAL, executed: bool | None = False) -> None:
+        super().__init__(Code.FAILED_PRECONDITION, message, origin=origin, executed=executed)
+        self.names_nodes = origin is Origin.CONNECTION
+
+
 class ProtocolError(Exception):
     """Raised when the peer violates the wire protocol. The connection is closed, and the message gives the reason."""
 

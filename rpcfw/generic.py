@@ -14,11 +14,18 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from rpcfw._client.stub import Caller, Stub, as_coroutine_function, bind_arguments, make_stub, with_options
 from rpcfw._core.interface import REQUIRED, CallKind, MethodSpec, Parameter, Schema, ServiceSpec
 from rpcfw._core.interface.fingerprint import Fingerprint, Fingerprints
 from rpcfw._core.metadata import Metadata
 from rpcfw._core.reflection import Reflection, ServiceInfo
+from rpcfw._protocols.calls.stub import (
+    Caller,
+    Stub,
+    as_coroutine_function,
+    bind_arguments,
+    make_stub,
+    with_options,
+)
 from rpcfw.errors import Code, RpcError, ServiceError
 
 _Fields = tuple[tuple[str, bool], ...]

@@ -13,12 +13,12 @@ from typing import Self, TypeVar
 
 from msgspec import UNSET, UnsetType
 
+from rpcfw._client.callbacks import Callbacks
 from rpcfw._client.channels import channel_to
 from rpcfw._client.cluster.cluster import Cluster
 from rpcfw._client.cluster.events import EventKind
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.options import ClusterOptions
-from rpcfw._client.stub import make_stub, wrong_loop
 from rpcfw._core.call import Handler, Middleware, chain, check_timeout
 from rpcfw._core.checks.arguments import (
     check_instance,
@@ -35,6 +35,7 @@ from rpcfw._core.observers.client import ClientObservers
 from rpcfw._core.observers.observation import attached, check_observers
 from rpcfw._core.observers.observer import Observer
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw._protocols.calls.stub import make_stub, wrong_loop
 from rpcfw._protocols.native.client.channel import Channel
 from rpcfw._protocols.native.client.connector import Shared
 from rpcfw._protocols.native.client.options import ConnectionOptions
@@ -80,7 +81,9 @@ class Client:
         transports: Mapping[str, Transport] | None = None,
         cluster: ClusterOptions | None = None,
         observers: Sequence[Observer] = (),
+        callback_middleware: Sequence[Middleware] = (),
     ) -> None:
+        check_middleware(callback_middleware, "callback_middleware")
         if timeout_s is not None:
             check_number(timeout_s, "timeout_s")
         check_timeout(timeout_s, "Client")
@@ -129,6 +132,8 @@ class Client:
         self._handler = _stack(middleware or (), retry, bottom, rng)
         if client_observers is not None:
             self._handler = client_observers.around_calls(self._handler)
+        self._callbacks = Callbacks(self._shared, timeout_s, middleware or (), callback_middleware, observers)
+        self._shared.resources.references = self._callbacks.table_for
         self._loop: asyncio.AbstractEventLoop | None = None
         self._context = contextvars.Context()
         self._closed = False
@@ -233,6 +238,7 @@ class Client:
             await self._cluster.close()
         if self._own_registry is not None:
             await self._own_registry.close()
+        await self._callbacks.close()
 
     async def __aenter__(self) -> Self:
         self.attach()
@@ -342,6 +348,7 @@ def connect(  # noqa: PLR0913  # mirrors the arguments of Client
     transports: Mapping[str, Transport] | None = None,
     cluster: ClusterOptions | None = None,
     observers: Sequence[Observer] = (),
+    callback_middleware: Sequence[Middleware] = (),
 ) -> Client:
     """Create a client for the given servers. No connection is opened until the first call.
 
@@ -367,6 +374,7 @@ def connect(  # noqa: PLR0913  # mirrors the arguments of Client
         cluster: settings for monitoring and selecting nodes. If you omit it and pass a single endpoint, the client
             calls that endpoint directly.
         observers: notified of each call and each attempt. See `Observer`.
+        callback_middleware: server middleware for the calls that servers make on references from this client.
 
     Raises:
         ValueError: an endpoint or registry URL is invalid.
@@ -389,6 +397,7 @@ def connect(  # noqa: PLR0913  # mirrors the arguments of Client
         transports=transports,
         cluster=cluster,
         observers=observers,
+        callback_middleware=callback_middleware,
     )
 
 

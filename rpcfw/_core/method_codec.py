@@ -23,6 +23,7 @@ from rpcfw._core.codec import (
     plan_of_arguments,
     plan_of_items,
 )
+from rpcfw._core.codec.foreign import holds_references
 from rpcfw._core.hints import class_hints
 from rpcfw._core.interface.spec import REQUIRED, CallKind, MethodSpec
 from rpcfw.errors import Code, InterfaceError, RpcError
@@ -46,13 +47,19 @@ class MethodCodec:
     # `encode_call` and `decode_result` are on the hot path and raise raw msgspec errors. Pass those errors to
     # `unsendable` or the plan's `decoding_error` to locate the invalid value.
 
-    __slots__ = ("_observed", "arguments", "decode_result", "decode_small", "encode_call", "errors", "is_plain",
-                 "is_unary", "items_in", "items_out", "path", "result", "spec", "stream_index")  # fmt: skip
+    __slots__ = ("_observed", "arguments", "decode_result", "decode_small", "encode_call", "errors",
+                 "has_references", "is_plain", "is_unary", "items_in", "items_out", "path", "result", "spec",
+                 "stream_index")  # fmt: skip
 
     def __init__(self, spec: MethodSpec) -> None:
         self._observed: Self | None = None
         self.spec = spec
         self.path = spec.path
+        self.has_references = any(map(holds_references, (spec.result, *(p.type for p in spec.parameters))))
+        if any(map(holds_references, spec.raises)):
+            raise InterfaceError(
+                f"{spec.path}: a declared error cannot contain a reference; return it in the result"
+            )
         self.is_unary = spec.kind is CallKind.UNARY
         self.is_plain = self.is_unary and not spec.oneway
         fields = [(p.name, p.type, p.default) for p in spec.parameters if not p.is_stream]
@@ -61,7 +68,7 @@ class MethodCodec:
         self.decode_result, self.decode_small = self.result.decode, self.result.decode_small
         self.stream_index: int | None = next((i for i, p in enumerate(spec.parameters) if p.is_stream), None)
         self.encode_call: Callable[[tuple[Any, ...]], Encoded] = (
-            self.arguments.encode if self.stream_index is None else self._encode_without_stream
+            self.arguments.encode if self.stream_index is None else self.encode_without_stream
         )
         streamed = spec.stream_parameter
         self.items_in: Plan | None = plan_of_items(streamed.type, reveal=True) if streamed else None
@@ -76,6 +83,13 @@ class MethodCodec:
             self._observed = copy.copy(self)
             self._observed.is_plain = False
         return self._observed
+
+    def __copy__(self) -> Self:
+        copied = object.__new__(type(self))
+        for name in (name for cls in type(self).__mro__[:-1] for name in vars(cls).get("__slots__", ())):
+            setattr(copied, name, getattr(self, name))
+        copied._observed = None
+        return copied
 
     def encode_arguments(self, arguments: tuple[Any, ...]) -> bytes:
         """Encode a call's arguments to one buffer.
@@ -97,7 +111,8 @@ class MethodCodec:
         index = self.stream_index
         return arguments if index is None else arguments[:index] + arguments[index + 1 :]
 
-    def _encode_without_stream(self, arguments: tuple[Any, ...]) -> Encoded:
+    def encode_without_stream(self, arguments: tuple[Any, ...]) -> Encoded:
+        """Encode the arguments of a call that has a client stream."""
         return self.arguments.encode(self._without_stream(arguments))
 
     def with_stream(self, arguments: tuple[Any, ...], stream: Any) -> tuple[Any, ...]:

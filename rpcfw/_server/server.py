@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from rpcfw._core.budget import Budget
-from rpcfw._core.call import Middleware
+from rpcfw._core.call import Handler, Middleware, chain
 from rpcfw._core.checks.arguments import (
     check_instance,
     check_middleware,
@@ -22,6 +22,7 @@ from rpcfw._core.checks.arguments import (
 )
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.interface import check_handled
+from rpcfw._core.observers.client import ClientObservers
 from rpcfw._core.observers.observation import attached, check_observers
 from rpcfw._core.observers.observer import Observer
 from rpcfw._core.observers.server import ServerObservers
@@ -39,6 +40,8 @@ from rpcfw._protocols.native.server.limits import Limits
 from rpcfw._server.drain import ENDING_S, PARTING_S, Drain
 from rpcfw._server.lifespan import PATIENCE_S, Lifespan, LifespanSource
 from rpcfw._server.offload import Executors
+from rpcfw._server.references.objects import ExportedObjects
+from rpcfw._server.references.table import References
 from rpcfw._server.served_methods import serve_methods, services_of
 from rpcfw._server.watchdog import Watchdog
 from rpcfw.health import Health
@@ -55,6 +58,8 @@ logger = get_logger("rpcfw")
 
 __all__ = ["Limits", "Server", "serve"]
 
+CALLBACK_TIMEOUT_S = 10.0
+"""The default timeout for a unary call on a reference from a client."""
 _LAG_INTERVAL_S = 0.5
 _MAX_UNHEALTHY = 64
 """The maximum number of unhealthy services listed in a heartbeat. Clients ignore any beyond this."""
@@ -83,6 +88,7 @@ class Server:
         lifespan: an async context manager, or a function that returns one, for resources such as a database pool. It is
             entered before the server listens and exited after the server has shut down.
         protocols: additional protocols that expose the same methods. See `ServerProtocol`.
+        callback_middleware: client middleware for the calls that the server makes on references from its clients.
 
     Attributes:
         protocols: the additional protocols. Each has its own `endpoints`.
@@ -107,7 +113,9 @@ class Server:
         observers: Sequence[Observer] = (),
         lifespan: LifespanSource | None = None,
         protocols: Sequence[ServerProtocol] = (),
+        callback_middleware: Sequence[Middleware] = (),
     ) -> None:
+        check_middleware(callback_middleware, "callback_middleware")
         if limits is not None:
             check_instance(limits, "limits", Limits, "Limits()")
         check_middleware(middleware)
@@ -163,6 +171,17 @@ class Server:
             self._report_load,
             self._host.connections,
         )
+        self._callback_middleware = tuple(callback_middleware)
+        self._references = References(
+            ExportedObjects(self.middleware, self._executors, self.limits.connection),
+            self._dispatcher,
+            self._resources.budget,
+            self._wrap_callbacks,
+            CALLBACK_TIMEOUT_S,
+            self.limits.reference_lease_s,
+            self.limits.max_references,
+        )
+        self._resources.references = self._references.table_for
         self._observers: list[Observer] = []
         self._observe(observers)
         self._datagrams = Datagrams(self._dispatcher)
@@ -199,6 +218,11 @@ class Server:
     def connections(self) -> int:
         """The number of open client connections."""
         return len(self._connections) + len(self._host.connections)
+
+    @property
+    def references(self) -> int:
+        """The number of references to the server's objects that clients hold."""
+        return self._references.exported
 
     def reconfigure(  # independent options
         self,
@@ -250,6 +274,12 @@ class Server:
             if isinstance(protocol, BuiltinProtocol):
                 self._host.add(protocol)
         self.protocols = self._drain.protocols = (*self.protocols, *protocols)
+
+    def _wrap_callbacks(self, handler: Handler, peer: str) -> Handler:
+        observers = ClientObservers(self._observers)
+        return observers.around_calls(
+            chain(self._callback_middleware, observers.around_attempts(handler, peer))
+        )
 
     def _observe(self, observers: Sequence[Observer]) -> None:
         self._observers += attached(observers, self)
@@ -409,6 +439,8 @@ class Server:
             "instance": self.instance,
             "ping_s": self.limits.min_ping_interval_s,
         }
+        if self._references.tables:
+            load["references"] = self.references
         unhealthy = self.health.unhealthy()[:_MAX_UNHEALTHY]
         if unhealthy:
             load["unhealthy"] = unhealthy
@@ -428,6 +460,7 @@ class Server:
         finally:
             try:
                 await drain.cut_off()
+                await self._references.objects.wait_released(max(PATIENCE_S, ends_at - loop.time()))
             finally:  # even if the loop is being torn down
                 await self._close_rest(ends_at)
 
@@ -458,6 +491,7 @@ def serve(  # noqa: PLR0913  # mirrors the arguments of Server
     observers: Sequence[Observer] = (),
     lifespan: LifespanSource | None = None,
     protocols: Sequence[ServerProtocol] = (),
+    callback_middleware: Sequence[Middleware] = (),
 ) -> Server:
     """Create a server for the given implementations. It starts listening when you enter it with `async with`.
 
@@ -479,6 +513,7 @@ def serve(  # noqa: PLR0913  # mirrors the arguments of Server
         lifespan: an async context manager, or a function that returns one, for resources such as a database pool. It is
             entered before the server listens and exited after the server has shut down.
         protocols: additional protocols that expose the same methods. See `ServerProtocol`.
+        callback_middleware: client middleware for the calls that the server makes on references from its clients.
 
     Raises:
         InterfaceError: an implementation is missing a method, or two services have the same name.
@@ -498,4 +533,5 @@ def serve(  # noqa: PLR0913  # mirrors the arguments of Server
         observers=observers,
         lifespan=lifespan,
         protocols=protocols,
+        callback_middleware=callback_middleware,
     )

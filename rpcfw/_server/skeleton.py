@@ -49,14 +49,15 @@ def handlers_of(implementation: Any, spec: ServiceSpec, executors: Executors) ->
             f"expected a service instance, got the class {implementation.__qualname__}; "
             f"pass {implementation.__qualname__}() instead"
         )
-    handlers = {method: _handler(implementation, method, executors) for method in spec.methods.values()}
+    handlers = {method: handler_of(implementation, method, executors) for method in spec.methods.values()}
     for method, handler in handlers.items():
         if isinstance(handler, FunctionType):  # for errors that name the user's function
             handler.__dict__["__wrapped__"] = getattr(implementation, method.attribute)
     return handlers
 
 
-def _handler(implementation: Any, method: MethodSpec, executors: Executors) -> Handler:
+def handler_of(implementation: Any, method: MethodSpec, executors: Executors) -> Handler:
+    """Return the handler for one method. Raises InterfaceError if it is missing or has the wrong signature."""
     name = type(implementation).__qualname__
     function = getattr(implementation, method.attribute, None)
     if not callable(function):

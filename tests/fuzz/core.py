@@ -27,12 +27,12 @@ if not __package__:
     sys.path.insert(0, str(Path(__file__).parents[2]))
 
 import rpcfw
-from rpcfw._client.stub import make_stub
 from rpcfw._core import speedups as core
 from rpcfw._core.call import Call
 from rpcfw._core.interface import spec_of
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.observers.observer import Observer, Side
+from rpcfw._protocols.calls.stub import make_stub
 from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw._protocols.native.wire.frames import (
     END_METADATA,

@@ -29,10 +29,10 @@ if not __package__:
     sys.path.insert(0, str(Path(__file__).parents[2]))
 
 import rpcfw
-from rpcfw._client.stub import make_stub
 from rpcfw._core.budget import Budget
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.limits import ConnectionLimits
+from rpcfw._protocols.calls.stub import make_stub
 from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw._protocols.native.datagram import DatagramServer
 from rpcfw._protocols.native.resources import Resources

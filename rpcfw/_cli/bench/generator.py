@@ -22,9 +22,9 @@ from rpcfw._cli.serve.app_loader import load as load_target
 from rpcfw._cli.targets import transports_of
 from rpcfw._client.client import DEFAULT_TIMEOUT_S, Client
 from rpcfw._client.cluster.node import Node
-from rpcfw._client.stub import Stub, bind_arguments, make_stub
 from rpcfw._core.codec import encode_value, plan_of_arguments
 from rpcfw._core.interface import REQUIRED, MethodSpec, Schema, ServiceSpec, spec_of
+from rpcfw._protocols.calls.stub import Stub, bind_arguments, make_stub
 from rpcfw._protocols.native.busy_poller import DEFAULT_TURNS
 from rpcfw._protocols.native.client.options import ConnectionOptions
 from rpcfw.errors import InterfaceError

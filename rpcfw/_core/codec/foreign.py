@@ -23,6 +23,7 @@ from rpcfw._core.codec.structure import (
     sort_of,
 )
 from rpcfw._core.hints import aliased, is_alias, parts_of
+from rpcfw._core.references import is_reference
 
 _OUTSIDE_MODELS: tuple[Sort, ...] = ("dataclass", "struct", "typed dict", "named tuple")
 _ALL_SORTS: tuple[Sort, ...] = (*_OUTSIDE_MODELS, "model")
@@ -106,7 +107,7 @@ def is_foreign(declared: Any) -> bool:
     if _is_encoding(declared) or any(map(is_foreign, alternatives)):
         return True
     target = get_origin(bare(declared)) or bare(declared)
-    if alternatives or not isinstance(target, type) or is_native(target):
+    if alternatives or not isinstance(target, type) or is_native(target) or is_reference(target):
         return False
     return hasattr(target, "__get_pydantic_core_schema__") or issubclass(target, _TEXT_LIKE)
 
@@ -129,6 +130,12 @@ def holds_encoded(declared: Any) -> bool:
 def holds_foreign(declared: Any) -> bool:
     """Return whether an annotation contains a pydantic-only type, such as `HttpUrl`, outside a pydantic model."""
     return "pydantic" in sys.modules and any(map(is_foreign, nested_types(declared, _OUTSIDE_MODELS)))
+
+
+@remembered
+def holds_references(declared: Any) -> bool:
+    """Return whether a type contains ``Ref[...]`` at any depth."""
+    return any(map(is_reference, nested_types(declared)))
 
 
 @remembered

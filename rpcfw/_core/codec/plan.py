@@ -76,6 +76,10 @@ class Plan:
     decode_small: Callable[[Buffer], Any]
     read: Any = None
     """The type to decode if it differs from `type`, as for a list of items."""
+    open_stream: Callable[[], tuple[Callable[[Any], Any], Callable[[int | None], None]]] | None = (
+        dataclasses.field(default=None, kw_only=True)
+    )
+    """Only set for stream items that contain references. Returns an encoder, and a callback for the items sent."""
 
     def decode_parts(self, head: bytes, binary: memoryview) -> Any:
         """Decode a message whose trailing binary value was received in a separate buffer.

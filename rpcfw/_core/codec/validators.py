@@ -25,6 +25,7 @@ from rpcfw._core.codec.structure import (
     remembered,
     sort_of,
 )
+from rpcfw._core.references import is_reference
 
 Validate = Callable[[Any], Any]
 
@@ -33,6 +34,8 @@ def unpack_foreign(declared: Any, value: Any) -> Any:
     """Decode a type that msgspec does not support, by passing the value to its pydantic validator."""
     if declared is object:
         return value
+    if is_reference(declared):
+        return declared.decode(value)
     if isinstance(declared, type) and issubclass(declared, Deeper):
         return read_deeper(declared, value, unpack_foreign)
     validate = validator_of(declared)

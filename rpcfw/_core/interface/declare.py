@@ -32,6 +32,7 @@ _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*(\.[A-Za-z_][A-Za-z0-9_]*)*")
 _VERSION = re.compile(r"[0-9A-Za-z][0-9A-Za-z.+_-]*")
 RESERVED = ("service", "with_options")
 """Attribute names that stubs use themselves, and that remote methods therefore cannot have."""
+RELEASE_HOOK = "__rpcfw_on_release__"
 _ANCESTORS: tuple[Any, ...] = (object, abc.ABC, typing.Generic, typing.Protocol)
 
 
@@ -137,6 +138,23 @@ def local(function: F) -> F:
     """Exclude a public method from the service, so that it cannot be called remotely."""
     attach(function, MethodOptions(local=True))
     return function
+
+
+def on_release(function: F) -> F:
+    """Mark a method as the cleanup hook of an object that is passed by reference. It cannot be called remotely.
+
+    The hook runs once no peer holds a reference to the object and its calls have finished. It takes no arguments. A
+    sync hook runs in a thread.
+
+    Example:
+        ```python
+        @rpcfw.on_release
+        async def close(self) -> None:
+            await self.session.close()
+        ```
+    """
+    setattr(function, RELEASE_HOOK, True)
+    return local(function)
 
 
 def spec_of(thing: Any) -> ServiceSpec:

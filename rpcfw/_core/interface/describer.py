@@ -18,10 +18,12 @@ from rpcfw._core.interface.constraints import constrained, constraints_in
 from rpcfw._core.interface.defaults import NotPlain, fits, plain
 from rpcfw._core.interface.kinds import KEYS, Schema, scalar_kind, without_annotations
 from rpcfw._core.interface.libraries import kind_in_model, kind_of_pydantic, rules_in_model
+from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._core.interface.refusals import fix_for, full_label, label
 from rpcfw._core.interface.shape import Shape, UnfitMessage, shape_of
 from rpcfw._core.interface.spec import REQUIRED
 from rpcfw._core.interface.unions import settle
+from rpcfw._core.references import ReferenceType, is_reference
 from rpcfw.errors import InterfaceError
 
 _MAX_NESTING = 20
@@ -91,6 +93,8 @@ class Describer:
             return self._constrained(declared, constraints, path)
         if kind := scalar_kind(declared):
             return {"kind": kind}
+        if is_reference(declared):
+            return _describe_reference(declared, path)
         origin, arguments = get_origin(declared), get_args(declared)
         if is_alias(declared):
             return self._alias(declared, path)
@@ -159,7 +163,7 @@ class Describer:
     def _map(self, arguments: tuple[Any, ...], path: str) -> Schema:
         inner = f"{path}{{}}" if path else ""
         keys, values = (self._inside(argument, inner) for argument in arguments or (Any, Any))
-        if keys["kind"] not in KEYS:
+        if keys["kind"] not in KEYS or "reference" in keys:
             raise InterfaceError(
                 f"{_at(path)}{label(arguments[0])} cannot be used as a dict key; "
                 "use a scalar type such as str or int, or a list of pairs"
@@ -181,6 +185,10 @@ class Describer:
                 return part
         nulls = [part for part in parts if part["kind"] == "null"]
         flat = with_one_literal([*(part for part in parts if part["kind"] != "null"), *nulls[:1]])
+        if any("reference" in part for part in flat) and len(flat) > 1 + len(nulls[:1]):
+            raise InterfaceError(
+                f"{_at(path)}a reference can only form a union with None; use a separate field for it"
+            )
         if len(flat) == 1:
             return flat[0]
         union: dict[str, Any] = {"kind": "union", "members": flat}
@@ -275,6 +283,15 @@ class Describer:
 
     def _refusal(self, declared: Any, path: str) -> InterfaceError:
         return InterfaceError(f"{_at(path)}{full_label(declared)} cannot be serialized; {fix_for(declared)}")
+
+
+def _describe_reference(declared: ReferenceType, path: str) -> Schema:
+    """Return the schema of a reference. It is described as a string, so that earlier releases can read the schema."""
+    if not isinstance(declared.target, str) and not hasattr(declared.target, SERVICE_ATTRIBUTE):
+        raise InterfaceError(
+            f"{_at(path)}{declared!r} requires a service; put @rpcfw.service on {declared.interface_name}"
+        )
+    return {"kind": "str", "reference": declared.interface_name}
 
 
 def describe_default(default: Any) -> Schema:

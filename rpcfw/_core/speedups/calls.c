@@ -375,7 +375,7 @@ static PyMemberDef stub_members[] = {
 };
 
 static PyMethodDef stub_methods[] = {
-    {"_call", (PyCFunction)(void (*)(void))stub_call, METH_FASTCALL, "See `rpcfw._client.stub.Stub`."},
+    {"_call", (PyCFunction)(void (*)(void))stub_call, METH_FASTCALL, "See `rpcfw._protocols.calls.stub.Stub`."},
     {NULL},
 };
 

@@ -1,1 +1,1 @@
-"""The parts of a client connection that do not depend on its protocol."""
+"""The parts of a client that do not depend on the protocol: stubs, and the base class of connections."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Mapping, Sequence
 from typing import Any
 
@@ -45,6 +46,16 @@ class ServedMethod:
         self.path = codec.path
         self.decode_record = codec.arguments.decode_record
         self.encode = codec.result.encode
+
+    def with_codec(self, codec: MethodCodec) -> ServedMethod:
+        """Return a copy of this method that uses another codec for the same messages."""
+        copied = copy.copy(self)
+        copied.codec, copied.decode_record, copied.encode = (
+            codec,
+            codec.arguments.decode_record,
+            codec.result.encode,
+        )
+        return copied
 
     def encoded(self, result: Any) -> Encoded:
         """Encode a result for the native protocol.

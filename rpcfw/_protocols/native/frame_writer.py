@@ -169,6 +169,10 @@ class FrameWriter(WriteBatcher):
         """
         return stream in self._bulk_of
 
+    def sending(self) -> list[int]:
+        """Return the streams on which a chunked message is still being sent."""
+        return list(self._bulk_of)
+
     async def sent(self, stream: int) -> bool:
         """Wait until a stream's large message is written. Returns False if it was dropped or the connection closed."""
         bulk = self._bulk_of.get(stream)

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Callable
+from typing import Any
 
 from rpcfw._core.budget import Budget
 from rpcfw._protocols.native.busy_poller import BusyPoller
+from rpcfw._protocols.native.references import ReferenceTable
 from rpcfw._protocols.native.wire.reader import SCRATCH_BYTES
 from rpcfw._protocols.native.write_pacer import WritePacer
 
@@ -24,6 +27,7 @@ class Resources:
         pacer: decides whether a client writes requests early or in batches.
         scratch: the read buffer. One is enough, because each read is processed immediately.
         links: the number of open connections.
+        references: creates the reference table for a session.
     """
 
     budget: Budget
@@ -31,3 +35,4 @@ class Resources:
     pacer: WritePacer | None = None
     scratch: memoryview = dataclasses.field(default_factory=_scratch)
     links: int = 0
+    references: Callable[[Any], ReferenceTable] | None = None

@@ -14,13 +14,15 @@ from typing import Any
 import msgpack
 
 from rpcfw._core.limits import ConnectionLimits
+from rpcfw._core.method_codec import MethodCodec
 from rpcfw._core.speedups import Receiver
 from rpcfw._core.speedups.plain import OnFrame
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.native.busy_poller import BusyPoller
 from rpcfw._protocols.native.frame_writer import FrameWriter
+from rpcfw._protocols.native.references import LinkedCodecs, ReferenceTable
 from rpcfw._protocols.native.resources import Resources
-from rpcfw._protocols.native.wire.frames import GOAWAY, HEADER_BYTES, PING, PONG
+from rpcfw._protocols.native.wire.frames import GOAWAY, HEADER_BYTES, PING, PONG, REFERENCE
 from rpcfw._protocols.native.wire.liveness import Liveness, PingGuard, Verdict
 from rpcfw._protocols.native.wire.reader import FrameReader, UnexpectedHttp
 from rpcfw.errors import Code, ProtocolError
@@ -40,6 +42,10 @@ _HTTP_DISABLED = (
     b"This is an rpcfw server, and HTTP is not enabled on this port. To enable it, start the server with\n"
     b"`rpcfw run --http`, or pass protocols=[rpcfw.http.Http()] to rpcfw.serve(). For gRPC, use --grpc.\n"
 )
+
+
+def _ignore() -> None:
+    pass
 
 
 def _unknown(flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
@@ -65,10 +71,35 @@ class Session(Receiver, asyncio.BufferedProtocol):
     """
 
     # Attributes are read for every call, and slots are faster than a dict with this many entries.
-    __slots__ = ("_gone", "_lingering", "_liveness", "_on_congestion", "_on_lost", "_on_open", "_ping_guard", "_pings",
-                 "_progress", "_progress_at", "_reason", "_timer", "_until_gone", "_waiting_pongs",
-                 "_waits_for_reader", "budget", "context", "link", "load", "on_pong", "peer_certificate", "peer_load",
-                 "peer_name", "settings")  # fmt: skip
+    __slots__ = (
+        "_gone",
+        "_lingering",
+        "_liveness",
+        "_on_congestion",
+        "_on_lost",
+        "_on_open",
+        "_owns_references",
+        "_ping_guard",
+        "_pings",
+        "_progress",
+        "_progress_at",
+        "_reason",
+        "_timer",
+        "_until_gone",
+        "_waiting_pongs",
+        "_waits_for_reader",
+        "budget",
+        "context",
+        "link",
+        "load",
+        "on_pong",
+        "on_references_unused",
+        "peer_certificate",
+        "peer_load",
+        "peer_name",
+        "references",
+        "settings",
+    )  # fmt: skip
 
     writer: FrameWriter
     _reader: FrameReader
@@ -126,6 +157,9 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self.link: Link
         self.peer_name = ""
         self.peer_certificate: dict[str, Any] = {}
+        self.references: ReferenceTable | None = None
+        self.on_references_unused: Callable[[], None] = _ignore
+        self._owns_references = True
         self.closed = False
 
     def handle(self, handlers: Sequence[OnFrame]) -> None:
@@ -133,6 +167,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         own: dict[int, OnFrame] = {PING: self._ping, PONG: self._pong}
         known = [own.get(kind, handler) for kind, handler in enumerate(handlers)]
         self._handlers = known + [_unknown] * (256 - len(known))
+        self._handlers[REFERENCE] = self._reference
 
     def replace_handler(self, kind: int, handler: OnFrame) -> None:
         """Replace the handler for one frame type. This also affects the remaining frames of the current read."""
@@ -283,12 +318,53 @@ class Session(Receiver, asyncio.BufferedProtocol):
     def pause_writing(self) -> None:
         self.writer.pause()
         self._on_congestion()
+        if self.references is not None and self._owns_references:
+            self.references.on_congestion(True)
 
     def resume_writing(self) -> None:
         if self._waits_for_reader and not self.link.is_closing():
             # The loop runs later reads in the context of this call, which may be that of a handler that wrote a reply.
             self.context.copy().run(self.link.resume_reading)
         self.writer.resume()
+        if self.references is not None and self._owns_references:
+            self.references.on_congestion(False)
+
+    # References
+
+    def share_references(self, table: ReferenceTable) -> None:
+        """Use the reference table of the outer session. Call this on a session that runs in a tunnel."""
+        self.references, self._owns_references = table, False
+
+    @property
+    def has_references(self) -> bool:
+        """Whether the connection must stay open for its references."""
+        return self.references is not None and self.references.is_in_use
+
+    def linked(self, codec: MethodCodec) -> MethodCodec:
+        """Return a copy of a method's codec that can send and receive references over this session."""
+        return LinkedCodecs(self._reference_table(), self.writer).link(codec)
+
+    def limit_silence(self, lease_s: float) -> None:
+        """Shorten the keepalive settings if necessary, so that a silent peer is disconnected within `lease_s`."""
+        interval_s = timeout_s = lease_s / 2
+        if self._liveness is not None:
+            interval_s, timeout_s = (
+                min(interval_s, self._liveness.interval_s),
+                min(timeout_s, self._liveness.timeout_s),
+            )
+        if self._timer is not None:
+            self._timer.cancel()
+        self.context.copy().run(self.keep_alive, interval_s, timeout_s)
+
+    def _reference_table(self) -> ReferenceTable:
+        if self.references is None:
+            if self._resources.references is None:
+                raise ProtocolError("references are not supported on this connection")
+            self.references = self._resources.references(self)
+        return self.references
+
+    def _reference(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
+        self._reference_table().on_frame(flags, stream, bytes(body))
 
     # Heartbeats
 
@@ -357,4 +433,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         for waiter in self._waiting_pongs.values():
             if not waiter.done():
                 waiter.set_exception(ConnectionError(reason))
+        self.on_references_unused = _ignore
         self._on_lost(reason, exc)
+        if self.references is not None and self._owns_references:
+            self.references.close(reason)

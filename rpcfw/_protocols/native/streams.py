@@ -51,8 +51,8 @@ class ItemSender:
         traffic: records the sent items if there are observers.
     """
 
-    __slots__ = ("_batch", "_clock", "_due_at", "_granted", "_loop", "_over", "_plan", "_scheduled", "_stream",
-                 "_window", "_writer", "traffic")  # fmt: skip
+    __slots__ = ("_batch", "_clock", "_due_at", "_granted", "_loop", "_on_sent", "_over", "_plan", "_scheduled",
+                 "_stream", "_window", "_writer", "traffic")  # fmt: skip
 
     def __init__(self, loop: asyncio.AbstractEventLoop, writer: FrameWriter, plan: Plan, stream: int) -> None:
         self._loop = loop
@@ -65,6 +65,7 @@ class ItemSender:
         self._due_at = -math.inf
         self._scheduled = False
         self._over = False
+        self._on_sent: Callable[[int | None], None] | None = None
         self._granted: asyncio.Future[None] | None = None
         self.traffic: Traffic | None = None
 
@@ -74,6 +75,8 @@ class ItemSender:
         Exceptions from the iterator propagate. Raises MessageError if an item cannot be serialized.
         """
         window, writer, batch, encode = self._window, self._writer, self._batch, self._plan.encode
+        if self._plan.open_stream is not None:
+            encode, self._on_sent = self._plan.open_stream()
         iterator, clock = aiter(items), self._clock
         size, most = 0, writer.limits.max_message_bytes - _ARRAY_HEAD_BYTES
         try:
@@ -109,6 +112,8 @@ class ItemSender:
             raise
         finally:
             batch.clear()
+            if self._on_sent is not None:
+                self._on_sent(None)
             close = getattr(iterator, "aclose", None)
             if close is not None:
                 await close()
@@ -176,6 +181,8 @@ class ItemSender:
         if self.traffic is not None:
             self.traffic.items(count, len(body), is_sent=True)
         batch.clear()
+        if self._on_sent is not None:
+            self._on_sent(count)
 
 
 class ItemReceiver:
@@ -251,7 +258,7 @@ class ItemReceiver:
             )
             return RpcError(Code.RESOURCE_EXHAUSTED, message)
         batch: Batch | bytes | memoryview = body
-        if held:
+        if held or self._plan.open_stream is not None:  # references must be claimed on arrival
             try:
                 batch = self._plan.decode(body)
             except Exception as error:

@@ -12,7 +12,7 @@ import pytest
 
 import rpcfw
 from rpcfw import Call, CallKind, Client, Code, Metadata, Origin, RpcError
-from rpcfw._client.stub import Stub
+from rpcfw._protocols.calls.stub import Stub
 from tests.protocols.calls.conftest import Served
 from tests.protocols.calls.contract import (
     BEFORE_THE_STEP,

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.both_loops
 def asking_is_dear(monkeypatch: pytest.MonkeyPatch) -> None:
     """As on Python 3.11, with any; the compiled core is compiled for one."""
     if choice.calls is None:
-        monkeypatch.setattr("rpcfw._client.stub.ASKS_SYSTEM", True)
+        monkeypatch.setattr("rpcfw._protocols.calls.stub.ASKS_SYSTEM", True)
 
 
 async def used(here: Place) -> Contract:
@@ -60,7 +60,7 @@ async def test_calls_do_not_ask_for_the_loop(here: Place, monkeypatch: pytest.Mo
     def ask() -> None:
         raise AssertionError("a call asked")
 
-    monkeypatch.setattr("rpcfw._client.stub.get_running_loop", ask)
+    monkeypatch.setattr("rpcfw._protocols.calls.stub.get_running_loop", ask)
     monkeypatch.setattr("rpcfw._client.client.asyncio.get_running_loop", ask)
     calls = [stub.nothing() for _ in range(3)]
     monkeypatch.undo()
@@ -109,10 +109,10 @@ def test_loops_of_one_thread_are_told_apart_and_one_that_stands_still_runs_nothi
 
 FORKED = """
 import asyncio, os
-import rpcfw, rpcfw._client.stub
+import rpcfw, rpcfw._protocols.calls.stub
 from tests.protocols.calls.contract import Contract, Service
 
-rpcfw._client.stub.ASKS_SYSTEM |= rpcfw._core.speedups.choice.calls is None
+rpcfw._protocols.calls.stub.ASKS_SYSTEM |= rpcfw._core.speedups.choice.calls is None
 
 async def main():
     async with rpcfw.serve(Service()) as server, rpcfw.connect(server.endpoint) as client:

@@ -13,6 +13,7 @@ from rpcfw._core.codec.projection.records import fill_class
 from rpcfw._core.codec.projection.unions import fill_union
 from rpcfw._core.codec.structure import LISTS, SCALARS, bare, is_union, sort_of
 from rpcfw._core.hints import MAPS
+from rpcfw._core.references import is_reference
 
 _known: dict[Any, Projection] = {}
 _MAX_CACHED = 4096
@@ -77,6 +78,8 @@ def _fill(made: Projection, declared: Any, maker: _Maker) -> Projection:
         fill_map(made, arguments, maker.of)
     elif sort_of(target):
         fill_class(made, declared, target, maker.of)
+    elif is_reference(target):
+        made.reduce, made.is_reference = target.encode, True
     elif isinstance(target, type):
         made.predicates[target] = None
     return made

@@ -8,6 +8,7 @@ from typing import Any, Literal, get_origin
 from rpcfw._core.codec.foreign import holds_encoded
 from rpcfw._core.codec.problems import PlacedError
 from rpcfw._core.codec.structure import SCALARS, parts_of, sort_of
+from rpcfw._core.references import is_reference
 
 Predicate = Callable[[Any], bool]
 """Checks whether all objects in a value are of the declared classes."""
@@ -31,6 +32,7 @@ class Projection:
         "constants",
         "form",
         "is_encoded",
+        "is_reference",
         "items",
         "names",
         "predicates",
@@ -48,6 +50,7 @@ class Projection:
         self.constants: Mapping[str, tuple[Any, ...]] = {}
         self.names: frozenset[str] = frozenset()
         self.is_encoded = False
+        self.is_reference = False
         self.reads_attributes = False
 
     @property
@@ -95,7 +98,9 @@ _SINGLE = tuple({cls for classes in SCALARS.values() for cls in classes})
 
 def holds_messages(declared: Any) -> bool:
     """Return whether a type contains a dataclass or similar class, or a pydantic type like `Base64Bytes`."""
-    return any(sort_of(get_origin(part) or part) for part in parts_of(declared)) or holds_encoded(declared)
+    return any(
+        sort_of(get_origin(part) or part) or is_reference(part) for part in parts_of(declared)
+    ) or holds_encoded(declared)
 
 
 def reduced(part: Projection, value: Any, step: str = "") -> Any:

@@ -24,6 +24,12 @@ def fill_union(made: Projection, members: Sequence[Projection]) -> None:
     for member in members:
         made.predicates |= member.predicates
 
+    if reference := next(
+        (member for member in members if member.is_reference), None
+    ):  # the other member is None
+        made.reduce = reference.reduce
+        return
+
     def reduce(value: Any) -> Any:
         for cls in type(value).__mro__:
             if cls in owners:

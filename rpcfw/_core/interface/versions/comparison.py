@@ -120,7 +120,7 @@ class Comparison:
                 text = f"{self._was(old, new)}: both are read as either, but a set loses order and duplicates"
                 found.add(Drift(path, "type changed", text), always)
             self._types(old["items"], new["items"], f"{path}[]", found, always=always)
-        elif kinds[0] != kinds[1] or kinds[0] == "tuple":
+        elif kinds[0] != kinds[1] or kinds[0] == "tuple" or ("reference" in old) != ("reference" in new):
             found.add(self._other_type(old, new, path), always)
         if kinds[0] == kinds[1] and self._has_constraints:
             found.add(constraint_drift(old, new, path), always)

@@ -42,6 +42,7 @@ class ClientConnection(ClientRequests):
         )
         super().__init__(peer, session, on_closed, max_waiting)
         self._opened: asyncio.Future[None] = self._loop.create_future()
+        session.on_references_unused = self._ended
         unexpected = self._unexpected
         session.handle(
             [
@@ -58,11 +59,15 @@ class ClientConnection(ClientRequests):
             ]
         )
 
+    async def wait_opened(self) -> None:
+        """Wait for the handshake without a timeout. Cancelling this call leaves the connection open."""
+        await asyncio.shield(self._opened)
+
     def drain(self) -> None:
         """Stop accepting calls, and close the connection after the last call has finished."""
         self.draining, self._look_at = True, 0
         self._queue.dismiss()
-        if not self._pending:
+        if not self._pending and not self.session.has_references:
             self.session.close(f"the connection to {self.peer} was closed by the client")
 
     def _greet(self) -> None:
@@ -93,7 +98,7 @@ class ClientConnection(ClientRequests):
     def _goaway(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         self.farewell = bytes(body).decode(errors="replace")
         self._stop_accepting()
-        if not self._pending:
+        if not self._pending and not self.session.has_references:
             self.session.close(f"{self.peer} asked this client to disconnect: {self.farewell}")
 
     def _unexpected(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:

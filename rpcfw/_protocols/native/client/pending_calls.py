@@ -86,7 +86,7 @@ class PendingCalls(Caller, PooledConnection):
     @property
     def idle_s(self) -> float:
         """The number of seconds since the last call ended, or 0 while calls are in progress."""
-        return 0.0 if self._pending else self._loop.time() - self._idle_since
+        return 0.0 if self._pending or self.session.has_references else self._loop.time() - self._idle_since
 
     def _expect(self, call: Call, codec: MethodCodec, stream: int) -> asyncio.Future[Any]:
         """Register a call as waiting for its reply, and return the future that receives the result."""
@@ -209,7 +209,7 @@ class PendingCalls(Caller, PooledConnection):
     def _rest(self) -> None:
         """Mark the connection as idle, and close it if it is draining."""
         self._idle_since = self.clock()
-        if self.draining:
+        if self.draining and not self.session.has_references:
             self.session.close(f"the connection to {self.peer} was drained")
 
     def _closing(self, *, has_waited: bool) -> Unsent:

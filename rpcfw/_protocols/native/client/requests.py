@@ -35,6 +35,7 @@ from rpcfw._protocols.native.wire.frames import (
     MAX_STREAM_ID,
     METADATA_HEAD_BYTES,
     ONEWAY,
+    REFERENCES,
     REPLY,
     REQUEST,
     TICKS_PER_S,
@@ -143,6 +144,9 @@ class ClientRequests(PendingCalls):
     async def _send(self, call: Call, codec: MethodCodec, head: tuple[int, int, int], body: Encoded) -> Any:
         """Write a request to the connection, including large and streaming requests, and wait for its result."""
         flags, method, extra = head
+        if codec.has_references:
+            flags |= REFERENCES
+            head = flags, method, extra
         stream, writer = self.next_stream, self.session.writer
         self.next_stream = stream + 1
         if call.traffic is not None:
@@ -231,6 +235,8 @@ class ClientRequests(PendingCalls):
 
         spec = call.method
         bound = await self._binder.bind(spec, self.hello, describe, call.deadline)
+        if bound[1].has_references:
+            bound = bound[0], self.session.linked(bound[1])
         if self._binder.is_settled(spec):
             self._methods[spec] = bound
         return bound

@@ -87,6 +87,8 @@ class ServerConnections:
         """Notify all connected clients that the server is shutting down, so that they send new calls elsewhere."""
         for connection in list(self._open):
             connection.send_away("the server is shutting down")
+            if connection.session.references is not None:
+                connection.session.references.shut_down()
 
     async def emptied(self) -> None:
         """Wait until all clients have disconnected."""
@@ -177,6 +179,8 @@ class ServerConnections:
             elif connection.session.is_stalled(limits.stall_s):
                 reason = f"timed out while receiving a message: no data for {limits.stall_s:g} s"
                 connection.session.fail(Code.DEADLINE_EXCEEDED, reason)
+            elif connection.session.has_references:
+                continue  # neither idle nor too old, because closing it would end the references
             elif connection in self.leaving:
                 quiet = connection.running == 0 and not connection.session.receiving
                 if quiet and now - self.leaving[connection] >= _LEAVING_S:

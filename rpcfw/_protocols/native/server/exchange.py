@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Mapping
 from contextvars import Context
 from typing import Any, Protocol
 
@@ -40,12 +40,17 @@ class MethodTable:
     """A server's methods, indexed by the numbers sent in the handshake."""
 
     # compiled: the unary methods by number, for the compiled core. Other entries are None.
+    # with_references: the methods whose messages contain references. Their places in `entries` are None.
 
-    entries: Sequence[ServedMethod | None]
+    entries: list[ServedMethod | None]
     hello: Hello
     compiled: list[Any] = dataclasses.field(init=False, default_factory=list)
+    with_references: dict[int, ServedMethod] = dataclasses.field(init=False, default_factory=dict)
 
     def __post_init__(self) -> None:
+        for number, entry in enumerate(self.entries):
+            if entry is not None and entry.codec.has_references:
+                self.with_references[number], self.entries[number] = entry, None
         if choice.compiled is not None:
             self.compiled.extend(map(self._compiled, self.entries))
 

@@ -42,6 +42,8 @@ class Limits:
         busy_poll_turns: the number of event loop iterations to poll for the next call before sleeping, at about 1.5
             microseconds each. Polling is only used while it reduces latency, and 0 disables it.
         connection: the per-connection limits for frames, messages, metadata, calls and stream windows.
+        reference_lease_s: how long a peer may be silent before the references on its connection are released.
+        max_references: the maximum number of remote references in each direction on one connection.
     """
 
     max_connections: int = 10_000
@@ -63,6 +65,9 @@ class Limits:
     # Former names.
     spin_turns: int = alias_field()
     alias_values: tuple[int | float, ...] | None = alias_field()
+
+    reference_lease_s: float = dataclasses.field(default=30.0, kw_only=True)
+    max_references: int = dataclasses.field(default=10_000, kw_only=True)
 
     def __post_init__(self) -> None:
         resolve_aliases(self, spin_turns="busy_poll_turns")

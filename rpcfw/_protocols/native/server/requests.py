@@ -33,6 +33,7 @@ from rpcfw._protocols.native.wire.frames import (
     METHOD_NAME,
     ONEWAY,
     PARTED,
+    REFERENCES,
     REFUSED,
     REPLY,
     RESET,
@@ -80,6 +81,7 @@ class ServerRequests:
         self._max_streams = session.settings.max_streams
         self._silent = 0  # the number of running calls that expect no reply
         self._streams = ServerStreams(session, self._exchanges)
+        self._linked_methods: dict[ServedMethod, ServedMethod] = {}
         self._compiled: Any = None  # the compiled handler for small unary requests
 
     @property
@@ -131,9 +133,11 @@ class ServerRequests:
                 is_parted, is_oneway = flags & PARTED, flags & ONEWAY
             if entry is None:
                 name = _asked_name(method, metadata)
-                entry = dispatcher.methods.get(name)
+                entry = self._table.with_references.get(method) or dispatcher.methods.get(name)
                 if entry is None:
                     raise RpcError(Code.UNIMPLEMENTED, f"there is no method {name!r} here", executed=False)
+                if entry.codec.has_references:
+                    entry = self._linked(entry, flags)
             if dispatcher.running >= dispatcher.max_running:
                 raise dispatcher.overload()
             if len(exchanges) >= self._max_streams:
@@ -188,6 +192,15 @@ class ServerRequests:
             # This handler starts in the next loop iteration, and the compiled core must not overtake it.
             self._compiled.paused = True
             self._loop.call_soon(self._start_at_once)
+
+    def _linked(self, method: ServedMethod, flags: int) -> ServedMethod:
+        """Return the copy of a method that uses this connection's references. Raises RpcError for an older client."""
+        if not flags & REFERENCES:
+            message = f"{method.path} passes objects by reference, so it requires a typed stub and rpcfw 0.3 or later"
+            raise RpcError(Code.UNIMPLEMENTED, message, executed=False)
+        if method not in self._linked_methods:
+            self._linked_methods[method] = method.with_codec(self.session.linked(method.codec))
+        return self._linked_methods[method]
 
     def _undecodable(self, entry: ServedMethod, error: Exception, body: bytes | memoryview) -> RpcError:
         problem = entry.codec.arguments.decoding_error(error, body)

@@ -30,6 +30,7 @@ PING: Final = 6
 PONG: Final = 7
 GOAWAY: Final = 8
 CHUNK: Final = plain.CHUNK
+REFERENCE: Final = 10
 FRAME_NAMES: Final = (
     "HELLO",
     "REQUEST",
@@ -41,6 +42,7 @@ FRAME_NAMES: Final = (
     "PONG",
     "GOAWAY",
     "CHUNK",
+    "REFERENCE",
 )
 
 # Flags
@@ -56,6 +58,8 @@ ONEWAY: Final = 0x08
 """The flag for a REQUEST frame that expects no reply."""
 REFUSED: Final = 0x10
 """The flag, set together with ERROR, for a call whose handler did not run. Such a call is safe to retry."""
+REFERENCES: Final = 0x20
+"""A REQUEST from a client that can send and receive the references in this method's messages."""
 PARTED: Final = 0x100
 """An internal flag for a frame whose trailing binary value was received into a separate buffer. Never sent."""
 UNKEPT: Final = 0x200

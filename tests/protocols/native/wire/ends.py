@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from typing import Any, TypeVar
 
 import rpcfw
-from rpcfw._client.stub import make_stub
 from rpcfw._core.budget import Budget
 from rpcfw._core.call import Handler, Middleware
 from rpcfw._core.limits import ConnectionLimits
+from rpcfw._protocols.calls.stub import make_stub
 from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw._protocols.native.resources import Resources
 from tests.protocols.native.wire.links import FakeLink, join, split, turn

@@ -15,10 +15,10 @@ import pytest
 
 import rpcfw
 from rpcfw import Code, RpcError
-from rpcfw._client.stub import make_stub
 from rpcfw._core.budget import Budget
 from rpcfw._core.codec import plan_of_items
 from rpcfw._core.limits import ConnectionLimits
+from rpcfw._protocols.calls.stub import make_stub
 from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.streams import ItemReceiver

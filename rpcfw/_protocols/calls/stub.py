@@ -16,7 +16,6 @@ from asyncio import AbstractEventLoop, get_running_loop
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, ClassVar, Protocol, Self, TypeVar
 
-from rpcfw._client.reply_stream import ReplyStream
 from rpcfw._core import speedups as core
 from rpcfw._core.call import Call, Handler, check_timeout, serving
 from rpcfw._core.call_route import CallRoute
@@ -27,6 +26,7 @@ from rpcfw._core.metadata import MetadataChanges, add_metadata
 from rpcfw._core.runtime.running_loop import ASKS_SYSTEM, NO_THREAD, AskedLoop, mark_of_thread, telling
 from rpcfw._core.speedups import choice, plain
 from rpcfw._core.speedups.plain import state_of
+from rpcfw._protocols.calls.reply_stream import ReplyStream
 from rpcfw.errors import Code, InterfaceError, RpcError
 
 T = TypeVar("T")
@@ -226,12 +226,13 @@ def make_stub(interface: Callable[..., S], client: Caller) -> S:
         raise InterfaceError(
             f"expected an interface class, got an instance; use stub({name}) instead of stub({name}())"
         )
-    stub: Any = _stub_class(declared)(client)
+    stub: Any = stub_class(declared)(client)
     return stub  # type: ignore[no-any-return]  # it has the interface's methods
 
 
 @functools.lru_cache(maxsize=1024)
-def _stub_class(interface: type) -> type[Stub]:
+def stub_class(interface: type) -> type[Stub]:
+    """Return the class of the stubs for an interface."""
     spec, methods = spec_of(interface), dict[str, Any]()
     for each in reversed(specs_of(interface)):  # earlier bases take precedence, as in Python
         for method in each.methods.values():

@@ -1,0 +1,84 @@
+"""A client's side of remote references. Its resources are created when a connection first uses a reference."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from rpcfw._core.call import Handler, Middleware, chain
+from rpcfw._core.observers.client import ClientObservers
+from rpcfw._core.observers.observer import Observer
+from rpcfw._protocols.dispatcher import Dispatcher
+from rpcfw._protocols.dispatcher.gate import Gate
+from rpcfw._protocols.native.client.connector import Shared
+from rpcfw._protocols.native.server.limits import Limits
+from rpcfw._protocols.native.session import Session
+from rpcfw._server.offload import Executors
+from rpcfw._server.references.objects import ExportedObjects
+from rpcfw._server.references.table import ConnectionReferences, References
+
+_CLEANUP_TIMEOUT_S = 10.0
+
+
+class Callbacks:
+    """Runs the calls on the objects that a client has passed by reference, and wraps its calls on references.
+
+    Args:
+        timeout_s: The default timeout for unary calls on references.
+        middleware: The client's middleware, which also wraps its calls on references.
+        callback_middleware: Wraps the calls that servers make.
+
+    Attributes:
+        adapt: Converts each new proxy before the application receives it.
+    """
+
+    def __init__(
+        self,
+        shared: Shared,
+        timeout_s: float | None,
+        middleware: Sequence[Middleware],
+        callback_middleware: Sequence[Middleware],
+        observers: Sequence[Observer],
+    ) -> None:
+        self._options, self._budget, self._timeout_s = shared.options, shared.resources.budget, timeout_s
+        self._middleware, self._callback_middleware = tuple(middleware), tuple(callback_middleware)
+        self._observers = observers
+        self._executors: Executors | None = None
+        self.references: References | None = None
+        self.adapt: Callable[[Any], Any] = lambda proxy: proxy
+
+    def table_for(self, session: Session) -> ConnectionReferences:
+        """Create the reference table of a connection."""
+        if self.references is None:
+            options, limits = self._options, Limits()
+            dispatcher = Dispatcher(
+                self._budget, options.settings, max_running=limits.max_running, observers=self._observers
+            )
+            dispatcher.gate = Gate(self._callback_middleware)
+            self._executors = Executors(limits.threads, limits.processes)
+            self.references = References(
+                ExportedObjects(self._callback_middleware, self._executors, options.settings),
+                dispatcher,
+                self._budget,
+                self._wrap,
+                self._timeout_s,
+                options.reference_lease_s,
+                options.max_references,
+                self.adapt,
+            )
+        return self.references.table_for(session)
+
+    async def close(self) -> None:
+        """Wait for the cleanup hooks of the client's objects. Call this after all connections have closed."""
+        if self.references is not None and self._executors is not None:
+            try:
+                await self.references.objects.wait_released(_CLEANUP_TIMEOUT_S)
+            finally:
+                self.references.dispatcher.close()
+                self._executors.close()
+
+    def _wrap(self, handler: Handler, peer: str) -> Handler:
+        if not self._observers:
+            return chain(self._middleware, handler)
+        observers = ClientObservers(self._observers)
+        return observers.around_calls(chain(self._middleware, observers.around_attempts(handler, peer)))

@@ -1,0 +1,186 @@
+"""Sends and receives messages that contain references, and the REFERENCE frames that keep track of them.
+
+The receiver decodes such a message as soon as it arrives, or never. After the message, the sender lists its references
+in a SETTLE frame. The receiver releases the ones that it has not seen, such as those in the reply to a cancelled call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import dataclasses
+import enum
+import functools
+import struct
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final, Protocol, TypeVar
+
+from rpcfw._core.codec import Plan
+from rpcfw._core.method_codec import MethodCodec
+from rpcfw._core.references import current_scope
+from rpcfw._protocols.native.frame_writer import COPIED_BYTES, FrameWriter
+from rpcfw._protocols.native.wire.frames import REFERENCE
+from rpcfw.errors import ProtocolError
+
+P = TypeVar("P", bound=Plan)
+Sent = list[tuple[str, int, Any]]
+"""The references in a message: each token, its new ID or 0 if the receiver owns the object, and the object."""
+
+_ID: Final = struct.Struct("<Q")
+_IDS_PER_FRAME: Final = COPIED_BYTES // _ID.size - 1
+
+
+class Action(enum.IntEnum):
+    """The meaning of a REFERENCE frame, which is in its flags."""
+
+    SETTLE = 0
+    RELEASE = 1
+    TO_OWNER = 2
+    TO_HOLDER = 3
+    ENDING = 4
+
+
+class ReferenceTable(Protocol):
+    """The references that the two ends of a connection hold, as the native protocol uses them."""
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether the connection must stay open for its references."""
+        ...
+
+    def export(self, target: Any, interface: type) -> tuple[str, int]:
+        """Return the token for an object, and its new ID or 0 if the peer owns the object."""
+        ...
+
+    def resolve(self, token: str, interface: type) -> Any:
+        """Return the proxy or the local object for a token."""
+
+    def on_frame(self, action: int, number: int, body: bytes) -> None:
+        """Handle a REFERENCE frame. `number` is its stream field."""
+
+    def on_congestion(self, is_congested: bool) -> None:
+        """Pause or resume the calls on references."""
+
+    def shut_down(self) -> None:
+        """Tell the client to disconnect once its calls have finished, even if it holds references."""
+
+    def close(self, reason: str) -> None:
+        """Release all references, because the connection has closed."""
+
+
+def send_ids(writer: FrameWriter, action: Action, ids: Sequence[int]) -> None:
+    """Send a list of reference IDs in as many frames as necessary."""
+    for start in range(0, len(ids), _IDS_PER_FRAME):
+        writer.send(REFERENCE, action, 0, 0, 0, b"".join(map(_ID.pack, ids[start : start + _IDS_PER_FRAME])))
+
+
+def ids_in(body: bytes) -> Iterable[int]:
+    """Return the reference IDs in a frame. Raises ProtocolError if the frame is invalid."""
+    if len(body) % _ID.size:
+        raise ProtocolError(
+            f"the size of a list of references must be a multiple of {_ID.size}, got {len(body)}"
+        )
+    return (number for (number,) in _ID.iter_unpack(body))
+
+
+class _Encoding:
+    """The `ReferenceScope` of one outgoing message."""
+
+    def __init__(self, table: ReferenceTable, sent: Sent) -> None:
+        self._table, self._sent = table, sent
+        self._objects: dict[str, Any] = {}
+
+    def export(self, target: Any, interface: type) -> str:
+        token, number = self._table.export(target, interface)
+        self._sent.append((token, number, target))
+        self._objects[token] = target
+        return token
+
+    def resolve(self, token: str, interface: type) -> Any:
+        if token not in self._objects:  # the sender decodes some messages itself, to validate them
+            raise ValueError(f"expected an object that implements {interface.__name__}")
+        return self._objects[token]
+
+
+class LinkedCodecs:
+    """Creates the codecs that can send and receive references over one session."""
+
+    def __init__(self, table: ReferenceTable, writer: FrameWriter) -> None:
+        self._table, self._writer = table, writer
+        self._loop = asyncio.get_running_loop()
+
+    def link(self, codec: MethodCodec) -> MethodCodec:
+        """Return a copy of a method's codec for this session."""
+        linked = copy.copy(codec)
+        linked.is_plain = False
+        linked.arguments, linked.result = self._plan(codec.arguments), self._plan(codec.result)
+        linked.decode_result = linked.decode_small = linked.result.decode
+        linked.encode_call = (
+            linked.arguments.encode if codec.stream_index is None else linked.encode_without_stream
+        )
+        linked.items_in = codec.items_in and self._items(codec.items_in)
+        linked.items_out = codec.items_out and self._items(codec.items_out)
+        return linked
+
+    def _plan(self, plan: P) -> P:
+        decoders = [name for name in ("decode", "decode_small", "decode_record") if hasattr(plan, name)]
+        changes: dict[str, Any] = {
+            name: functools.partial(self._decode, getattr(plan, name)) for name in decoders
+        }
+        return dataclasses.replace(
+            plan, encode=functools.partial(self._encode_message, plan.encode), **changes
+        )
+
+    def _items(self, plan: Plan) -> Plan:
+        return dataclasses.replace(
+            self._plan(plan), open_stream=functools.partial(self._open_stream, plan.encode)
+        )
+
+    def _decode(self, decode: Callable[[Any], Any], data: Any) -> Any:
+        return _in_scope(self._table, decode, data)
+
+    def _encode_message(self, encode: Callable[[Any], Any], value: Any) -> Any:
+        """Encode arguments or a result. The caller passes the message to the writer, or drops it, without waiting."""
+        sent: Sent = []
+        try:
+            return _in_scope(_Encoding(self._table, sent), encode, value)
+        finally:
+            if sent:
+                self._loop.call_soon(self._settle, sent)
+
+    def _open_stream(
+        self, encode: Callable[[Any], Any]
+    ) -> tuple[Callable[[Any], Any], Callable[[int | None], None]]:
+        """Return an item encoder for a new stream, and a function to call with the number of items sent or dropped."""
+        unsent: deque[Sent] = deque()
+
+        def encode_item(item: Any) -> Any:
+            unsent.append([])
+            return _in_scope(_Encoding(self._table, unsent[-1]), encode, item)
+
+        def on_sent(count: int | None) -> None:
+            self._settle(
+                [each for _ in range(len(unsent) if count is None else count) for each in unsent.popleft()]
+            )
+
+        return encode_item, on_sent
+
+    def _settle(self, sent: Sent, streams: list[int] | None = None) -> None:
+        """Send SETTLE after the chunked messages in progress. Until then, `sent` keeps returned proxies alive."""
+        streams = self._writer.sending() if streams is None else streams
+        while sent and streams:
+            if self._writer.is_sending(stream := streams.pop()):
+                self._writer.when_sent(stream, functools.partial(self._settle, sent, streams))
+                return
+        if sent:
+            send_ids(self._writer, Action.SETTLE, [number for _, number, _ in sent if number])
+            self._writer.flush()  # before the release of a returned proxy, which may use another session
+
+
+def _in_scope(scope: Any, function: Callable[[Any], Any], argument: Any) -> Any:
+    reset = current_scope.set(scope)
+    try:
+        return function(argument)
+    finally:
+        current_scope.reset(reset)

@@ -1,0 +1,214 @@
+"""The objects that a server or client has passed by reference, the methods that reach them, and their cleanup hooks."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import dataclasses
+import functools
+import inspect
+import itertools
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from rpcfw._core.call import Call, Handler, Middleware
+from rpcfw._core.interface import (
+    MethodSpec,
+    ServiceSpec,
+    check_handled,
+    implemented_spec,
+    offload_of,
+    spec_of,
+)
+from rpcfw._core.interface.declare import RELEASE_HOOK
+from rpcfw._core.items import WatchedItems, through
+from rpcfw._core.limits import ConnectionLimits
+from rpcfw._core.method_codec import codec_of
+from rpcfw._core.reflection import Reflection
+from rpcfw._core.text.logs import get_logger
+from rpcfw._protocols.calls.stub import Stub
+from rpcfw._protocols.dispatcher import ServedMethod
+from rpcfw._protocols.native.server.exchange import MethodTable
+from rpcfw._protocols.native.wire.handshake import Hello, MethodEntry
+from rpcfw._server.offload import Executors, with_keywords
+from rpcfw._server.skeleton import handler_of, handlers_of
+from rpcfw.errors import Code, InterfaceError, RpcError
+
+logger = get_logger("rpcfw")
+
+REFERENCE_KEY: Final = ":ref"
+"""The metadata key for the ID of the reference that a call is made on."""
+
+
+@dataclasses.dataclass(eq=False, slots=True)
+class Exported:
+    """An object that at least one peer holds a reference to.
+
+    Attributes:
+        key: Identifies the object to its holders, so that its proxies compare equal.
+        uses: The number of references to the object, plus the number of its calls in progress.
+    """
+
+    target: Any
+    key: int
+    uses: int = 0
+    handlers: dict[MethodSpec, Handler] = dataclasses.field(default_factory=dict)
+
+
+Exports = Mapping[int, tuple[Exported, "Kind"]]
+"""The references that one connection's peer holds, by ID."""
+current_exports: contextvars.ContextVar[Exports] = contextvars.ContextVar("rpcfw_exports")
+"""Set in the context of a tunnel, so that its calls can only reach the references of their own connection."""
+
+
+@dataclasses.dataclass(eq=False, slots=True)
+class Kind:
+    """The methods of one interface, as implemented by one class. Each kind has its own tunnel on a connection."""
+
+    number: int
+    interface: type
+    methods: MethodTable = dataclasses.field(init=False)
+
+
+class ExportedObjects:
+    """The objects that a server or client has exported over any of its connections.
+
+    Args:
+        middleware: Wraps the calls on these objects.
+        executors: Runs their blocking methods.
+        limits: The size limits for their calls.
+    """
+
+    def __init__(
+        self, middleware: Sequence[Middleware], executors: Executors, limits: ConnectionLimits
+    ) -> None:
+        self._middleware, self._executors, self._limits = middleware, executors, limits
+        self._objects: dict[int, Exported] = {}
+        self._kinds: dict[tuple[type, type], Kind] = {}
+        self._keys = itertools.count(1)
+        self._hooks: set[asyncio.Task[None]] = set()
+
+    def acquire(self, target: Any, interface: type) -> tuple[Exported, Kind]:
+        """Count a new reference to an object. Raises InterfaceError if the object does not implement the interface."""
+        kind = self._kinds.get((interface, type(target))) or self._new_kind(target, interface)
+        exported = self._objects.get(id(target))
+        if exported is None:
+            exported = self._objects[id(target)] = Exported(target, next(self._keys))
+        exported.uses += 1
+        return exported, kind
+
+    def release(self, exported: Exported, context: contextvars.Context | None = None) -> None:
+        """Count the end of a reference or a call. After the last one, run the object's cleanup hooks."""
+        exported.uses -= 1
+        if exported.uses:
+            return
+        del self._objects[id(exported.target)]
+        exported.handlers.clear()
+        cls: Any = type(exported.target)
+        if _hooks_of(cls):
+            task = asyncio.get_running_loop().create_task(self._run_hooks(exported.target), context=context)
+            self._hooks.add(task)
+            task.add_done_callback(self._hooks.discard)
+
+    async def wait_released(self, timeout_s: float) -> None:
+        """Wait for the remaining calls and cleanup hooks after all connections have closed, up to a timeout."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                while self._objects or self._hooks - {asyncio.current_task()}:  # noqa: ASYNC110  # only during shutdown
+                    await asyncio.sleep(0.005)
+        except TimeoutError:
+            logger.warning(
+                "the calls or cleanup hooks of remote objects did not finish within %g s", timeout_s
+            )
+            for task in self._hooks:
+                task.cancel()
+
+    async def _run_hooks(self, target: Any) -> None:
+        cls: Any = type(target)
+        for name in _hooks_of(cls):
+            hook = getattr(target, name)
+            try:
+                if inspect.iscoroutinefunction(hook):
+                    await hook()
+                else:
+                    await asyncio.get_running_loop().run_in_executor(self._executors.threads(), hook)
+            except Exception:
+                logger.exception("the cleanup hook %s.%s failed", cls.__qualname__, name)
+
+    def _new_kind(self, target: Any, interface: type) -> Kind:
+        spec = spec_of(interface)
+        if not isinstance(target, Stub):  # a proxy is passed on as it is
+            spec = implemented_spec(spec, target)
+            for method in spec.methods.values():
+                if hasattr(target, method.attribute) and offload_of(method, target) == "process":
+                    raise InterfaceError(
+                        f"{method.path} runs in another process, so it cannot be called on a reference"
+                    )
+            handlers_of(target, spec, self._executors)  # raises if a method is missing
+        check_handled(spec.methods.values(), self._middleware)
+        kind = Kind(len(self._kinds) + 1, interface)
+        reflection = spec_of(Reflection)
+        handlers: dict[ServiceSpec, Mapping[MethodSpec, Handler]] = {
+            spec: {method: functools.partial(self._call, kind) for method in spec.methods.values()},
+            reflection: handlers_of(Reflection([spec]), reflection, self._executors),  # to compare versions
+        }
+        entries: list[ServedMethod | None] = [None]
+        services: dict[str, tuple[str, dict[str, MethodEntry]]] = {}
+        for service, methods in handlers.items():
+            services[service.name] = service.version, {}
+            for method, handler in methods.items():
+                services[service.name][1][method.name] = MethodEntry(
+                    len(entries), method.fingerprint, method.places
+                )
+                entries.append(ServedMethod(codec_of(method), handler, self._middleware))
+        kind.methods = MethodTable(entries, Hello(self._limits, services))
+        self._kinds[interface, type(target)] = kind
+        return kind
+
+    async def _call(self, kind: Kind, call: Call) -> Any:
+        """Run a method of the object that a call refers to, and keep that object in use until the call has ended."""
+        number, method = call.metadata.get(REFERENCE_KEY), call.method
+        found = (
+            current_exports.get().get(int.from_bytes(number, "little")) if isinstance(number, bytes) else None
+        )
+        if found is None or found[1] is not kind:
+            raise RpcError(Code.NOT_FOUND, f"{method.path}: this connection holds no such reference")
+        exported = found[0]
+        handler = exported.handlers.get(method) or self._handler(exported, method)
+        exported.uses += 1
+        try:
+            result = await handler(call)
+            if not method.kind.streams_out or not hasattr(result, "__aiter__"):
+                return result
+            exported.uses += 1
+            return through(result, lambda items: WatchedItems(items, lambda _: self.release(exported)))
+        finally:
+            self.release(exported)
+
+    def _handler(self, exported: Exported, method: MethodSpec) -> Handler:
+        if isinstance(exported.target, Stub):
+            handler = _forwarder(with_keywords(getattr(exported.target, method.attribute), method), method)
+        else:
+            handler = handler_of(exported.target, method, self._executors)
+        exported.handlers[method] = handler
+        return handler
+
+
+def _forwarder(function: Callable[..., Any], method: MethodSpec) -> Handler:
+    async def forward(call: Call) -> Any:
+        result = function(*call.arguments)
+        return result if method.kind.streams_out else await result
+
+    return forward
+
+
+@functools.lru_cache(maxsize=1024)
+def _hooks_of(cls: type) -> tuple[str, ...]:
+    """Return the names of a class's methods that are decorated with `on_release`, in this class or in a base."""
+    marked = (
+        name
+        for base in cls.__mro__
+        for name, value in vars(base).items()
+        if getattr(value, RELEASE_HOOK, None) is True
+    )
+    return tuple(dict.fromkeys(marked))

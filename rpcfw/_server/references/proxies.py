@@ -1,0 +1,229 @@
+"""Proxies for remote objects. A proxy is a stub whose calls go through a tunnel to the object's owner."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import functools
+import math
+from types import TracebackType
+from typing import Any, Protocol, Self
+
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.items import WatchedItems, through
+from rpcfw._core.metadata import pack_metadata
+from rpcfw._protocols.calls.attempts import deadline_passed
+from rpcfw._protocols.calls.stub import Stub, stub_class, wrong_loop
+from rpcfw._protocols.native.client.connection import ClientConnection
+from rpcfw._server.references.objects import REFERENCE_KEY
+from rpcfw.errors import Origin, ReferenceLost, RpcError
+
+
+class Holder(Protocol):
+    """The parts of a connection's reference table that a `Handle` uses.
+
+    Attributes:
+        lost: Why the connection has closed, or an empty string while it is open.
+        timeout_s: The default timeout for unary calls.
+    """
+
+    loop: asyncio.AbstractEventLoop
+    context: contextvars.Context
+    peer: str
+    lost: str
+    timeout_s: float | None
+
+    def handler_for(self, kind: int) -> Handler:
+        """Return the handler that sends calls through the middleware and the tunnel with the given number."""
+        ...
+
+    def release(self, number: int) -> None:
+        """Tell the owner that a reference is no longer held."""
+
+
+class Handle:
+    """One reference to a remote object. It is released explicitly, or when it is garbage collected.
+
+    Attributes:
+        number: The ID of the reference.
+        kind: The number of the tunnel for its calls.
+        key: Identifies the object among those of the same owner.
+    """
+
+    __slots__ = ("__weakref__", "calls", "holder", "is_released", "key", "kind", "number")
+
+    def __init__(self, holder: Holder, number: int, kind: int, key: int) -> None:
+        self.holder, self.number, self.kind, self.key = holder, number, kind, key
+        self.is_released = False
+        self.calls = 0
+
+    @property
+    def timeout_s(self) -> float | None:
+        """The default timeout for unary calls."""
+        return self.holder.timeout_s
+
+    @property
+    def handler(self) -> Handler:
+        """The function that a proxy passes its calls to."""
+        return self._call
+
+    def attach(self) -> asyncio.AbstractEventLoop:
+        """Return the running event loop. Raises RpcError if the reference belongs to another one."""
+        if asyncio.get_running_loop() is not self.holder.loop:
+            raise wrong_loop()
+        return self.holder.loop
+
+    def check(self, what: str) -> None:
+        """Raise ReferenceLost if the reference can no longer be used."""
+        if self.is_released:
+            raise ReferenceLost(f"{what}: this reference has been released")
+        if self.holder.lost:
+            raise lost_error(self.holder, what, executed=False)
+
+    def release(self) -> None:
+        """Release the reference once its calls in progress have ended."""
+        if not self.is_released:
+            self.is_released = True
+            if not self.calls:
+                self.holder.release(self.number)
+
+    async def _call(self, call: Call) -> Any:
+        if self.is_released or self.holder.lost:
+            self.check(call.method.path)
+        self.calls += 1
+        if call.method.oneway:
+            _in_background(self._send(call))
+            return None
+        return await self._send(call)
+
+    async def _send(self, call: Call) -> Any:
+        try:
+            result = await self.holder.handler_for(self.kind)(call)
+            if not call.method.kind.streams_out:
+                return result
+            self.calls += 1
+            return through(
+                result,
+                lambda items: WatchedItems(items, functools.partial(self._stream_ended, call.method.path)),
+            )
+        finally:
+            self._call_ended()
+
+    def _stream_ended(self, path: str, error: BaseException | None) -> None:
+        self._call_ended()
+        if self.holder.lost and isinstance(error, RpcError) and error.origin is Origin.CONNECTION:
+            raise lost_error(self.holder, path, executed=error.executed) from None
+
+    def _call_ended(self) -> None:
+        self.calls -= 1
+        if self.is_released and not self.calls:
+            self.holder.release(self.number)
+
+    def __del__(self) -> None:
+        holder = self.holder
+        runs = getattr(holder.loop, "runs", None)  # simulated loops know which hosts have crashed
+        if not (self.is_released or holder.lost or (runs is not None and not runs(holder.context))):
+            with contextlib.suppress(RuntimeError):  # the loop has closed
+                holder.loop.call_soon_threadsafe(holder.release, self.number, context=holder.context)
+
+
+_background: set[asyncio.Task[Any]] = set()
+
+
+def _in_background(call: Any) -> None:
+    """Run a one-way call as a task that waits for the reply, so that the reference outlives the call."""
+    task = asyncio.get_running_loop().create_task(call)
+    _background.add(task)
+    task.add_done_callback(_background.discard)
+    task.add_done_callback(lambda _: task.cancelled() or task.exception())
+
+
+def lost_error(holder: Holder, what: str, *, executed: bool | None) -> ReferenceLost:
+    """Return the error for a reference whose connection has closed."""
+    message = f"{what}: the connection to the object's owner {holder.peer} has closed: {holder.lost}"
+    return ReferenceLost(message, origin=Origin.CONNECTION, executed=executed)
+
+
+async def call_owner(holder: Holder, connection: ClientConnection, call: Call) -> Any:
+    """Send a call through a tunnel. This is the innermost handler for calls on references."""
+    try:
+        if connection.hello is None:
+            async with asyncio.timeout_at(None if call.deadline == math.inf else call.deadline):
+                await connection.wait_opened()
+        return await connection.call(call)
+    except TimeoutError:
+        if connection.hello is not None:  # a declared error
+            raise
+        raise deadline_passed(call) from None
+    except RpcError as error:
+        if holder.lost and error.origin is Origin.CONNECTION:
+            raise lost_error(holder, call.method.path, executed=error.executed) from None
+        raise
+
+
+class Proxy(Stub):
+    """The base class of proxies. Two proxies are equal if they refer to the same object over the same connection."""
+
+    __slots__ = ()
+    _client: Handle
+
+    def __init__(self, handle: Handle) -> None:
+        super().__init__(handle)
+        self._metadata = pack_metadata({REFERENCE_KEY: handle.number.to_bytes(8, "little")})
+
+    @property
+    def __rpcfw_handle__(self) -> Handle:
+        return self._client
+
+    def __repr__(self) -> str:
+        handle = self._client
+        state = ", released" if handle.is_released else ", lost" if handle.holder.lost else ""
+        return f"<Ref[{self.service.name}] at {handle.holder.peer}{state}>"
+
+    def __eq__(self, other: object) -> bool:
+        handle, own = handle_of(other), self._client
+        return handle is not None and handle.holder is own.holder and handle.key == own.key
+
+    def __hash__(self) -> int:
+        return hash(self._client.key)
+
+    def __deepcopy__(self, memo: Any) -> Self:
+        return self
+
+    async def __aenter__(self) -> Self:
+        self._client.check(self.service.name)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._client.release()
+
+
+@functools.lru_cache(maxsize=1024)
+def proxy_class(interface: type) -> type[Proxy]:
+    """Return the class of the proxies for an interface."""
+    return type(f"{interface.__name__}Ref", (stub_class(interface), Proxy), {})
+
+
+def handle_of(value: object) -> Handle | None:
+    """Return the reference behind a proxy, or None for any other object."""
+    return value.__rpcfw_handle__ if hasattr(type(value), "__rpcfw_handle__") else None  # type: ignore[attr-defined]
+
+
+def release(reference: object) -> None:
+    """Release a reference now, instead of when its last proxy is garbage collected. Calls in progress still finish.
+
+    This does nothing for a local object, or for a reference that has already been released. You can call it from any
+    thread.
+    """
+    if (handle := handle_of(reference)) is None:
+        return
+    holder = handle.holder
+    with contextlib.suppress(RuntimeError):  # no loop is running in this thread
+        if asyncio.get_running_loop() is holder.loop:
+            handle.release()
+            return
+    with contextlib.suppress(RuntimeError):  # the loop has closed
+        holder.loop.call_soon_threadsafe(handle.release, context=holder.context)

@@ -1,0 +1,287 @@
+"""The references on one connection: those that the peer holds, those that this end holds, and their tunnels."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import functools
+import re
+import weakref
+from collections.abc import Callable
+from typing import Any, Final
+
+from rpcfw._core.budget import Budget
+from rpcfw._core.call import Handler
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw._protocols.dispatcher import Dispatcher
+from rpcfw._protocols.native.client.connection import ClientConnection
+from rpcfw._protocols.native.references import Action, ids_in, send_ids
+from rpcfw._protocols.native.resources import Resources
+from rpcfw._protocols.native.server.connection import ServerConnection
+from rpcfw._protocols.native.session import Session
+from rpcfw._protocols.native.tunnel import Tunnel
+from rpcfw._protocols.native.wire.frames import REFERENCE
+from rpcfw._server.references.objects import Exported, ExportedObjects, Kind, current_exports
+from rpcfw._server.references.proxies import Handle, call_owner, handle_of, proxy_class
+from rpcfw.errors import Code, ProtocolError, RpcError
+
+_TOKEN: Final = re.compile(r"([0-9a-f]{1,16})(?:\.([0-9]{1,9})\.([0-9]{1,19}))?")
+"""A reference's ID, followed by its tunnel number and its object's key unless the receiver owns the object."""
+_MAX_TUNNELS: Final = 256
+_MAX_WAITING_CALLS: Final = 65_536
+_ENDING_POLL_S: Final = 0.02
+
+
+@dataclasses.dataclass(eq=False)
+class References:
+    """The references of one server or client.
+
+    Attributes:
+        dispatcher: Runs the calls on the objects that this end owns.
+        wrap: Wraps the handler for calls on the references that this end holds. It also receives the owner's address.
+        timeout_s: The default timeout for those calls.
+        lease_s: How long a peer may be silent before the references on its connection are released.
+        max_references: The maximum number of references in each direction on one connection.
+        adapt: Converts each new proxy before the application receives it.
+    """
+
+    objects: ExportedObjects
+    dispatcher: Dispatcher
+    budget: Budget
+    wrap: Callable[[Handler, str], Handler]
+    timeout_s: float | None
+    lease_s: float
+    max_references: int
+    adapt: Callable[[Any], Any] = lambda proxy: proxy
+    tables: set[ConnectionReferences] = dataclasses.field(default_factory=set)
+
+    @property
+    def exported(self) -> int:
+        """The number of references that peers hold to this end's objects."""
+        return sum(len(table.exports) for table in self.tables)
+
+    @property
+    def held(self) -> int:
+        """The number of references that this end holds."""
+        return sum(len(table.held) for table in self.tables)
+
+    @functools.cached_property
+    def resources(self) -> Resources:
+        """The resources of all tunnels. They need their own read buffer, because they are read during another read."""
+        return Resources(self.budget)
+
+    def table_for(self, session: Session) -> ConnectionReferences:
+        """Create the reference table of a connection."""
+        return ConnectionReferences(self, session)
+
+
+class ConnectionReferences:
+    """The references on one connection. A reference's ID is only valid on that connection.
+
+    Attributes:
+        exports: The references that the peer holds, by ID.
+        held: The references that this end holds, by ID.
+    """
+
+    def __init__(self, references: References, session: Session) -> None:
+        self._references, self._session = references, session
+        self.loop = asyncio.get_running_loop()
+        self.context = session.context.copy()
+        self.peer = session.peer_name
+        self.lost = session.reason if session.closed else ""
+        self.timeout_s = references.timeout_s
+        self.exports: dict[int, tuple[Exported, Kind]] = {}
+        self.held: dict[int, weakref.ref[Handle]] = {}
+        self._unsettled: set[int] = set()
+        self._released: list[int] = []
+        self._kinds: dict[int, Kind] = {}
+        self._tunnels: dict[tuple[int, int], Tunnel] = {}
+        self._handlers: dict[int, Handler] = {}
+        self._callers: list[ClientConnection] = []
+        self._callees: list[ServerConnection] = []
+        self._rng = new_rng()
+        self._is_ending = False
+        if not self.lost:
+            references.tables.add(self)
+            session.limit_silence(references.lease_s)
+            if references.dispatcher.draining:
+                self.shut_down()
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether the connection must stay open for its references, or for their calls during a shutdown."""
+        if self.lost or not self._is_ending:
+            return bool(self.exports or self.held)
+        return any(each.pending for each in self._callers) or any(each.running for each in self._callees)
+
+    # Tokens
+
+    def export(self, target: Any, interface: type) -> tuple[str, int]:
+        """Return the token for an object, and its new ID or 0 if the peer owns the object."""
+        if (handle := handle_of(target)) is not None:
+            handle.check(interface.__name__)
+            if handle.holder is self:
+                return f"{handle.number:x}", 0
+            target = target if hasattr(target, "_handler") else proxy_class(interface)(handle)
+        objects = self._references.objects
+        exported, kind = objects.acquire(target, interface)
+        if self.lost or len(self.exports) >= self._references.max_references:
+            objects.release(exported, self.context.copy())
+            if not self.lost:
+                raise self._too_many()
+            return "0", 0
+        number = self._rng.getrandbits(64) or 1
+        self.exports[number], self._kinds[kind.number] = (exported, kind), kind
+        return f"{number:x}.{kind.number}.{exported.key}", number
+
+    def resolve(self, token: str, interface: type) -> Any:
+        """Return the proxy or the local object for a token. Raises ValueError if the token is invalid."""
+        found = _TOKEN.fullmatch(token)
+        if found is None:
+            raise ValueError(f"expected a reference to an object that implements {interface.__name__}")
+        number = int(found[1], 16)
+        if found[2] is None:
+            exported, kind = self.exports.get(number) or (None, None)
+            if exported is None or kind is None or interface not in kind.interface.__mro__:
+                raise ValueError(f"this connection holds no such reference to {interface.__name__}")
+            return exported.target
+        known = self.held.get(number)
+        handle = None if known is None else known()  # a message is decoded again to explain an error
+        if handle is None:
+            if max(len(self.held), len(self._unsettled)) >= self._references.max_references and known is None:
+                raise ValueError(self._too_many().message)
+            handle = Handle(self, number, int(found[2]), int(found[3]))
+            self.held[number] = weakref.ref(handle)
+            self._unsettled.add(number)
+        return self._references.adapt(proxy_class(interface)(handle))
+
+    def _too_many(self) -> RpcError:
+        limit = self._references.max_references
+        message = f"the connection has its maximum of {limit:,} references; release some, or increase max_references"
+        return RpcError(Code.RESOURCE_EXHAUSTED, message)
+
+    # Releasing
+
+    def release(self, number: int) -> None:
+        """Tell the owner that a reference is no longer held. Releases are sent once per event loop iteration."""
+        known = self.held.get(number)
+        if known is not None and ((handle := known()) is None or handle.is_released):
+            del self.held[number]
+            self._release_soon([number])
+
+    def _release_soon(self, numbers: list[int]) -> None:
+        if numbers and not self._released:
+            self.loop.call_soon(self._send_releases, context=self.context)
+        self._released += numbers
+
+    def _send_releases(self) -> None:
+        released, self._released = self._released, []
+        if not self.lost:
+            send_ids(self._session.writer, Action.RELEASE, released)
+            self._check_unused()
+
+    def _check_unused(self) -> None:
+        if not self.is_in_use:
+            self._session.on_references_unused()
+        if self._is_ending and not self.lost:
+            self.loop.call_later(_ENDING_POLL_S, self._check_unused, context=self.context)
+
+    def shut_down(self) -> None:
+        """Tell the client to disconnect once its calls have finished, even if it holds references."""
+        self._session.writer.send(REFERENCE, Action.ENDING, 0, 0, 0)
+
+    def close(self, reason: str) -> None:
+        """Release all references and fail their calls, because the connection has closed."""
+        self.lost = reason
+        self._references.tables.discard(self)
+        for tunnel in self._tunnels.values():
+            tunnel.inner.connection_lost(None)
+        exports = list(self.exports.values())
+        for each in (
+            self.exports,
+            self.held,
+            self._unsettled,
+            self._tunnels,
+            self._handlers,
+            self._callers,
+            self._callees,
+        ):
+            each.clear()
+        for exported, _ in exports:
+            self._references.objects.release(exported, self.context.copy())
+
+    # Frames
+
+    def on_frame(self, action: int, number: int, body: bytes) -> None:
+        """Handle a REFERENCE frame. `number` is its stream field."""
+        if (tunnel := self._tunnels.get((action, number))) is not None:
+            tunnel.feed(body)
+        elif action == Action.TO_OWNER and number in self._kinds:
+            self.context.copy().run(self._accept, number).feed(body)
+        elif action == Action.SETTLE:
+            sent = list(ids_in(body))
+            self._release_soon([each for each in sent if each not in self._unsettled])
+            self._unsettled.difference_update(sent)
+        elif action == Action.RELEASE:
+            for each in ids_in(body):
+                if (found := self.exports.pop(each, None)) is not None:
+                    self._references.objects.release(found[0], self.context.copy())
+            if not self._is_ending:
+                self._check_unused()
+        elif action != Action.ENDING:
+            raise ProtocolError(f"invalid REFERENCE frame with the action {action} for the tunnel {number}")
+        elif not self._is_ending:
+            self._is_ending = True
+            self._check_unused()
+
+    def on_congestion(self, is_congested: bool) -> None:
+        """Pause or resume writing on all tunnels."""
+        for tunnel in list(self._tunnels.values()):
+            if is_congested:
+                tunnel.inner.pause_writing()
+            elif not self._session.writer.congested:  # an earlier tunnel may have filled the buffer again
+                tunnel.inner.resume_writing()
+
+    # Tunnels
+
+    def handler_for(self, kind: int) -> Handler:
+        """Return the handler for calls through a tunnel to the owner. The tunnel is opened on first use."""
+        return self._handlers.get(kind) or self.context.copy().run(self._connect, kind)
+
+    def _connect(self, kind: int) -> Handler:
+        references = self._references
+        if self.lost or len(self._handlers) >= _MAX_TUNNELS:
+            reason = self.lost or f"it already has references to objects of {_MAX_TUNNELS} classes"
+            raise RpcError(
+                Code.FAILED_PRECONDITION,
+                f"cannot use the connection to {self.peer}: {reason}",
+                executed=False,
+            )
+        connection = ClientConnection(
+            self.peer, references.resources, self._session.settings, lambda: None, _MAX_WAITING_CALLS
+        )
+        self._callers.append(connection)
+        self._open(connection.session, Action.TO_OWNER, Action.TO_HOLDER, kind)
+        self._handlers[kind] = handler = references.wrap(
+            functools.partial(call_owner, self, connection), self.peer
+        )
+        return handler
+
+    def _accept(self, kind: int) -> Tunnel:
+        references = self._references
+        current_exports.set(self.exports)
+        connection = ServerConnection(
+            references.resources,
+            self._session.settings,
+            self._kinds[kind].methods,
+            references.dispatcher,
+            on_open=lambda _: None,
+            on_closed=lambda _: None,
+        )
+        self._callees.append(connection)
+        return self._open(connection.session, Action.TO_HOLDER, Action.TO_OWNER, kind)
+
+    def _open(self, inner: Session, sends: Action, receives: Action, kind: int) -> Tunnel:
+        inner.share_references(self)
+        self._tunnels[receives, kind] = tunnel = Tunnel(self._session, inner, sends, kind)
+        return tunnel
