@@ -1,12 +1,24 @@
-"""gRPC's standard health checking and server reflection services."""
+"""gRPC's standard health checking and server reflection services.
+
+Their calls run the methods of `rpcfw.Health` and `rpcfw.Reflection`, so middleware and access rules apply to them.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import Any, cast
 
+from google.protobuf.message import DecodeError
+from google.protobuf.message_factory import GetMessageClass
+
+from rpcfw import health
+from rpcfw._core.codec import MessageError
+from rpcfw._core.reflection import REFLECTION
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.host import Host
 from rpcfw._protocols.grpc.server.calls import GrpcCall
+from rpcfw._protocols.grpc.server.reflection import FileIndex
+from rpcfw._protocols.grpc.server.standard_files import HEALTH, POOL, REFLECTIONS
 from rpcfw._protocols.protobuf.method import ProtoMethod
 
 Route = tuple[ServedMethod, ProtoMethod, type[GrpcCall]]
@@ -14,5 +26,92 @@ Route = tuple[ServedMethod, ProtoMethod, type[GrpcCall]]
 
 
 def standard_routes(host: Host, codecs: Sequence[ProtoMethod], *, reflection: bool) -> dict[str, Route]:
-    """Return the routes of the standard services by gRPC path. `codecs` are those of the user's methods."""
-    return {}
+    """Return the routes of the standard services by gRPC path. `codecs` are those of the user's methods.
+
+    A standard service is omitted if the user provides a service of the same name.
+    """
+    methods, taken = (
+        host.dispatcher.methods,
+        {codec.descriptor.containing_service.full_name for codec in codecs},
+    )
+    services = [name for name in (HEALTH, *REFLECTIONS) if name not in taken]
+
+    def statuses(_: object) -> dict[str, Any]:
+        return {
+            "statuses": {name: _status(host.health.status(name)) for name in ("", *host.health.services())}
+        }
+
+    routes: list[Route] = []
+    if HEALTH in services:
+        check, watch = methods[f"{health.HEALTH}/check"], methods[f"{health.HEALTH}/watch"]
+        routes += [
+            (check, _Adapter(f"{HEALTH}.Check", lambda request: (request.service,), _status), GrpcCall),
+            (watch, _Adapter(f"{HEALTH}.Watch", lambda request: (request.service,), _status), GrpcCall),
+            (check, _Adapter(f"{HEALTH}.List", lambda _: ("",), statuses), GrpcCall),
+        ]
+    if reflection:
+        files = FileIndex(host.specs)
+        routes += [
+            (methods[f"{REFLECTION}/list"], _ReflectionAdapter(name, files, services), _ReflectionCall)
+            for name in services
+            if name != HEALTH
+        ]
+    return {route[1].path: route for route in routes}
+
+
+def _status(status: health.Status) -> dict[str, Any]:
+    return {"status": health.Status(status).name}
+
+
+class _Adapter(ProtoMethod):
+    """The codec of a standard method.
+
+    Args:
+        name: The full name of the method.
+        arguments_of: Converts the request message to the arguments of the rpcfw method.
+        fields_of: Converts the result of that method to the fields of the response message.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        arguments_of: Callable[[Any], tuple[Any, ...]],
+        fields_of: Callable[[Any], dict[str, Any]],
+    ) -> None:
+        self.descriptor, self.has_header = POOL.FindMethodByName(name), False
+        self.path = f"/{self.descriptor.containing_service.full_name}/{self.descriptor.name}"
+        request, response = map(GetMessageClass, (self.descriptor.input_type, self.descriptor.output_type))
+
+        def parse(data: bytes) -> Any:
+            try:
+                return request.FromString(data)
+            except DecodeError:
+                raise MessageError(
+                    f"the data is not a valid {request.DESCRIPTOR.full_name} message"
+                ) from None
+
+        self.decode_item = parse
+        self.decode_request = lambda data: arguments_of(parse(data))
+        self.encode_result = lambda result: response(**fields_of(result)).SerializeToString()
+
+
+class _ReflectionAdapter(_Adapter):
+    def __init__(self, service: str, files: FileIndex, standard: Sequence[str]) -> None:
+        super().__init__(f"{service}.ServerReflectionInfo", lambda _: (), dict)
+        self._files, self._standard = files, standard
+
+    async def answers(self, requests: Any, services: Sequence[str]) -> AsyncIterator[dict[str, Any]]:
+        async for request in requests:
+            answer = self._files.answer(request, [*services, *self._standard])
+            yield {"valid_host": request.host, "original_request": request, **answer}
+
+
+class _ReflectionCall(GrpcCall, eq=False):
+    """A reflection stream. Its requests are answered once `rpcfw.Reflection/list` has returned."""
+
+    def _read(self, method: ServedMethod) -> tuple[Any, ...]:
+        return ()
+
+    def reply(self, method: ServedMethod, result: Any, /) -> Awaitable[None]:
+        codec = cast("_ReflectionAdapter", self.codec)
+        return self.send_stream(codec.answers(self.upload, [service.name for service in result]))

@@ -1,0 +1,120 @@
+"""Answers the requests of gRPC server reflection with the descriptors of a server's services."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from google.protobuf.descriptor_pb2 import FileDescriptorProto, ServiceDescriptorProto
+
+from rpcfw._core.interface import ServiceSpec
+from rpcfw._protocols.grpc.server.standard_files import POOL
+from rpcfw._protocols.protobuf.descriptors import pool_of
+from rpcfw._protocols.protobuf.layout import Layout
+from rpcfw._protocols.protobuf.lock import Lock, lock_path
+from rpcfw._protocols.protobuf.messages import ProtoDescriptors
+from rpcfw._protocols.protobuf.method import proto_method
+from rpcfw.errors import Code
+
+
+class FileIndex:
+    """The .proto files of a server.
+
+    Python interfaces share one file per package, as in `rpcfw gen --lang proto`. Separate files could define the same
+    message name twice, which clients reject.
+    """
+
+    def __init__(self, specs: Sequence[ServiceSpec]) -> None:
+        self._pools: list[Any] = []
+        self._commented: dict[str, bytes] = {}
+        packages: dict[str, list[ServiceSpec]] = {}
+        for spec in specs:
+            method = next(iter(spec.methods.values()))
+            if method.marker(ProtoDescriptors):
+                self._pools.append(proto_method(method).descriptor.containing_service.file.pool)
+            else:
+                packages.setdefault(spec.name.rpartition(".")[0], []).append(spec)
+        for package, members in packages.items():
+            self._add_package(package, members)
+        self._pools.append(POOL)
+
+    def _add_package(self, package: str, specs: Sequence[ServiceSpec]) -> None:
+        layout = Layout("/".join(filter(None, ["rpcfw", package, "services.proto"])), [s.name for s in specs])
+        locks = {path: Lock(path) for path in {lock_path(spec.interface) for spec in specs}}
+        for spec in specs:
+            layout.add(list(spec.methods.values()), locks[lock_path(spec.interface)], spec.doc)
+        pool = pool_of(layout)
+        # The pool resolves the kinds of the fields, but drops comments.
+        file = FileDescriptorProto.FromString(pool.FindFileByName(layout.file.name).serialized_pb)
+        for index, service in enumerate(file.service):
+            path = (FileDescriptorProto.SERVICE_FIELD_NUMBER, index)
+            places: dict[str, tuple[int, ...]] = {service.name: path}
+            for number, method in enumerate(service.method):
+                places[f"{service.name}.{method.name}"] = (
+                    *path,
+                    ServiceDescriptorProto.METHOD_FIELD_NUMBER,
+                    number,
+                )
+            for name, place in places.items():
+                comment = "".join(f" {line}\n" for line in layout.comments[name].splitlines())
+                file.source_code_info.location.add(path=place, span=(0, 0, 0), leading_comments=comment)
+        self._pools.append(pool)
+        self._commented[file.name] = file.SerializeToString()
+
+    def answer(self, request: Any, services: Sequence[str]) -> dict[str, Any]:
+        """Return the fields of the response to a ServerReflectionRequest. `services` are the names to list."""
+        kind = request.WhichOneof("message_request")
+        if kind is None:
+            return _error(Code.INVALID_ARGUMENT, "the reflection request is empty")
+        if kind == "list_services":
+            return {"list_services_response": {"service": [{"name": name} for name in services]}}
+        asked = getattr(request, kind)
+        find, noun = _LOOKUPS[kind]
+        for pool in self._pools:
+            with contextlib.suppress(KeyError):
+                found = find(pool, asked)
+                if kind == "all_extension_numbers_of_type":
+                    numbers = sorted(extension.number for extension in pool.FindAllExtensions(found))
+                    return {
+                        "all_extension_numbers_response": {
+                            "base_type_name": asked,
+                            "extension_number": numbers,
+                        }
+                    }
+                return {"file_descriptor_response": {"file_descriptor_proto": self._with_imports(found)}}
+        name = asked if isinstance(asked, str) else f"{asked.containing_type}[{asked.extension_number}]"
+        return _error(Code.NOT_FOUND, f"unknown {noun} {name!r:.200}")
+
+    def _with_imports(self, first: Any) -> list[bytes]:
+        """Return a serialized file, followed by its direct and indirect imports."""
+        files = [first]
+        for file in files:
+            files += [each for each in file.dependencies if each not in files]
+        return [self._commented.get(file.name) or file.serialized_pb for file in files]
+
+
+def _file_of_symbol(pool: Any, name: str) -> Any:
+    with contextlib.suppress(KeyError):
+        return pool.FindMethodByName(name).containing_service.file
+    with contextlib.suppress(KeyError):
+        return pool.FindFieldByName(name).file
+    return pool.FindFileContainingSymbol(name)  # finds neither methods nor fields
+
+
+def _file_of_extension(pool: Any, asked: Any) -> Any:
+    return pool.FindExtensionByNumber(
+        pool.FindMessageTypeByName(asked.containing_type), asked.extension_number
+    ).file
+
+
+_LOOKUPS: dict[str, tuple[Callable[[Any, Any], Any], str]] = {
+    "file_by_filename": (lambda pool, name: pool.FindFileByName(name), "file"),
+    "file_containing_symbol": (_file_of_symbol, "symbol"),
+    "file_containing_extension": (_file_of_extension, "extension"),
+    "all_extension_numbers_of_type": (lambda pool, name: pool.FindMessageTypeByName(name), "message type"),
+}
+
+
+def _error(code: Code, message: str) -> dict[str, Any]:
+    return {"error_response": {"error_code": code.value, "error_message": message}}
