@@ -3,24 +3,31 @@
 Use this in command-line tools, consoles and proxies. The client only checks method and argument names, and the server
 validates the values. Results are returned as built-in types (dict, list, str, bytes and numbers), not as message
 classes.
+
+A gRPC server must provide reflection. The fields of a request are then the method's arguments, and a client stream is
+the argument ``requests``. Messages are dicts, and enum values are names.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import types
-from collections.abc import AsyncIterator, Awaitable, Mapping
-from typing import Any, ClassVar
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 import msgspec
 
 from rpcfw._client.stub import Caller, Stub, as_coroutine_function, bind_arguments, make_stub, with_options
-from rpcfw._core.interface import REQUIRED, CallKind, MethodSpec, Parameter, Schema, ServiceSpec
+from rpcfw._core.interface import REQUIRED, CallKind, Marker, MethodSpec, Parameter, Schema, ServiceSpec
 from rpcfw._core.interface.fingerprint import Fingerprint, Fingerprints
 from rpcfw._core.metadata import Metadata
 from rpcfw._core.reflection import Reflection, ServiceInfo
 from rpcfw.errors import Code, RpcError, ServiceError
 
+if TYPE_CHECKING:
+    from rpcfw._protocols.grpc.client.reflection import ReflectionClient
+
+_T = TypeVar("_T")
 _Fields = tuple[tuple[str, bool], ...]
 """Names of an error's fields, and whether each is required."""
 
@@ -35,7 +42,7 @@ async def services_of(client: Caller, *, metadata: Metadata | None = None) -> li
     Raises:
         RpcError: The request failed.
     """
-    return await with_options(make_stub(Reflection, client), metadata=metadata).list()
+    return await _reflect(client, metadata, lambda native: native.list(), lambda grpc: grpc.services())
 
 
 async def schema_from(client: Caller, service: str, *, metadata: Metadata | None = None) -> Schema:
@@ -44,7 +51,37 @@ async def schema_from(client: Caller, service: str, *, metadata: Metadata | None
     Raises:
         RpcError: With code NOT_FOUND, if the service does not exist. The message lists the available services.
     """
-    return await with_options(make_stub(Reflection, client), metadata=metadata).describe(service)
+    return await _reflect(
+        client, metadata, lambda native: native.describe(service), lambda grpc: grpc.schema(service)
+    )
+
+
+async def _reflect(
+    client: Caller,
+    metadata: Metadata | None,
+    native: Callable[[Reflection], Awaitable[_T]],
+    grpc: Callable[[ReflectionClient], Awaitable[_T]],
+) -> _T:
+    """Query the reflection service of the protocol that a client uses."""
+    if not _uses_grpc(client):
+        try:
+            return await native(with_options(make_stub(Reflection, client), metadata=metadata))
+        except RpcError as error:
+            # A client with several servers has no channels before its first call.
+            if error.code is not Code.UNIMPLEMENTED or not _uses_grpc(client):
+                raise
+    from rpcfw._protocols.grpc.client.reflection import ReflectionClient
+
+    def stub_of(schema: Schema) -> GenericStub:
+        stub = GenericStub(client, service_from_schema(schema))
+        return stub.with_options(timeout_s=client.timeout_s, metadata=metadata)
+
+    return await grpc(ReflectionClient(stub_of))
+
+
+def _uses_grpc(client: Caller) -> bool:
+    channels = getattr(client, "channels", ())
+    return bool(channels) and all(channel.endpoint.is_grpc for channel in channels)
 
 
 async def generic_stub(client: Caller, service: str, *, metadata: Metadata | None = None) -> GenericStub:
@@ -134,19 +171,29 @@ def service_from_schema(schema: Schema) -> ServiceSpec:
     """Build a `ServiceSpec` from a schema, for use with `GenericStub`. Argument values are sent without conversion."""
     name, definitions = schema["service"], schema["definitions"]
     fingerprints = Fingerprints(definitions)
+    markers: dict[str, tuple[Marker, ...]] = {}
+    if "protobuf" in schema:
+        from rpcfw._protocols.grpc.client.schemas import codecs_of
+
+        markers = {key: (codec,) for key, codec in codecs_of(schema).items()}
     methods = {
-        key: _method(name, method, definitions, fingerprints.of(method))
+        key: _method(name, method, definitions, fingerprints.of(method), markers.get(key, ()))
         for key, method in schema["methods"].items()
     }
     return ServiceSpec(name, schema["version"], methods, GenericStub, schema["doc"], schema)
 
 
 def _method(
-    service: str, schema: Schema, definitions: Mapping[str, Schema], fingerprint: Fingerprint
+    service: str,
+    schema: Schema,
+    definitions: Mapping[str, Schema],
+    fingerprint: Fingerprint,
+    markers: tuple[Marker, ...],
 ) -> MethodSpec:
     # UNSET arguments are not sent. Python requires parameters with defaults to come last. Reordering them is safe
     # because arguments are sent by name.
-    in_order = sorted(schema["parameters"], key=lambda parameter: not parameter["required"])
+    # A protobuf codec, which is passed in `markers`, requires the order of the schema.
+    in_order = sorted(schema["parameters"], key=lambda parameter: not (parameter["required"] or markers))
     parameters = []
     for parameter in in_order:
         default = REQUIRED if parameter["required"] else msgspec.UNSET
@@ -167,6 +214,7 @@ def _method(
         places=fingerprint.places,
         schema=schema,
         definitions=definitions,
+        markers=markers,
     )
 
 

@@ -147,7 +147,7 @@ _OPTIONS: dict[str, Any] = {
         typer.Option(
             "--ca",
             **_TLS_FILE,
-            help="PEM file with the root certificates to trust for tls:// servers. Overrides ca= in the URL.",
+            help="PEM file with the root certificates to trust for TLS servers. Overrides ca= in the URL.",
         ),
     ],
     "cert": Annotated[

@@ -35,10 +35,13 @@ _BEGINNINGS = (
     (b"220", "SMTP or FTP"),
     (b"* OK", "IMAP"),
 )
-_KNOWN = {"MySQL's protocol", "HTTP/2 (such as gRPC)", *(name for _, name in _BEGINNINGS)}
+_KNOWN = {"MySQL's protocol", *(name for _, name in _BEGINNINGS)}
 _MYSQL = re.compile(rb"...\x00(\x0a[0-9]|\xff)", re.DOTALL)
 _HTTP2 = re.compile(rb"\x00\x00.\x04[\x00\x01]\x00\x00\x00\x00", re.DOTALL)
 """Matches the SETTINGS frame that starts an HTTP/2 connection (RFC 9113, section 3.4)."""
+_HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0"
+_RPCFW_GRPC = b"use gRPC over HTTP/2"
+"""Part of the response to `_HTTP` from a port on which rpcfw serves only gRPC."""
 
 
 async def other_protocol(endpoint: Endpoint, connecting: asyncio.Future[Any]) -> str:
@@ -60,12 +63,15 @@ async def detect_protocol(endpoint: Endpoint) -> str:
 
     Returns an empty string if the protocol cannot be identified.
     """
+    if endpoint.is_grpc:
+        return await _detect_for_grpc(endpoint)
     if endpoint.scheme not in ("tcp", "tls", "unix"):
         return ""
-    probes = [
+    probes: list[asyncio.Future[Any]] = [
         asyncio.ensure_future(_probe_http(endpoint, tls=False)),
         asyncio.ensure_future(_probe_http(endpoint, tls=True)),
         asyncio.ensure_future(_probe(endpoint, _POSTGRES)),
+        asyncio.ensure_future(_grpc_url(endpoint)),
     ]
     try:
         plain_reply = await probes[0]
@@ -75,9 +81,13 @@ async def detect_protocol(endpoint: Endpoint) -> str:
         if plain_reply and not plain_reply.startswith(b"HTTP/") and _protocol(plain_reply) in _KNOWN:
             return _mismatch_message(_protocol(plain_reply))
         # an HTTPS server may also answer plain HTTP
-        tls_reply, postgres = await asyncio.gather(*probes[1:])
+        tls_reply, postgres, grpc_url = await asyncio.gather(*probes[1:])
         if tls_reply is not None and _RPCFW in tls_reply:
             return "" if has_tls else f"the server requires TLS; use tls{endpoint.address[3:]}"
+        # A web server may support HTTP/2 as well, but a gRPC server does not answer HTTP/1.
+        replies = [reply for reply in (plain_reply, tls_reply) if reply and _RPCFW_GRPC not in reply]
+        if grpc_url and not any(reply.startswith(b"HTTP/") for reply in replies):
+            return f"the server speaks HTTP/2 (such as gRPC), not rpcfw; for gRPC, use {grpc_url}"
         if postgres in (b"S", b"N"):
             return _mismatch_message("PostgreSQL")
         if tls_reply:
@@ -92,6 +102,24 @@ async def detect_protocol(endpoint: Endpoint) -> str:
         for one in probes:
             one.cancel()
         await asyncio.gather(*probes, return_exceptions=True)
+
+
+async def _detect_for_grpc(endpoint: Endpoint) -> str:
+    """Return a message if the scheme of a gRPC URL does not match the server's use of TLS."""
+    url = await _grpc_url(endpoint.transport) if endpoint.port else ""
+    if url in ("", endpoint.address):
+        return ""
+    return f"the server {'requires' if url.startswith('grpcs:') else 'does not use'} TLS; use {url}"
+
+
+async def _grpc_url(endpoint: Endpoint) -> str:
+    """Return the gRPC URL for a server that speaks HTTP/2, or an empty string for any other server."""
+    replies = await asyncio.gather(*(_probe(endpoint, _HTTP2_PREFACE, tls=tls) for tls in (False, True)))
+    for scheme, reply in zip(("grpc", "grpcs"), replies, strict=True):
+        if _HTTP2.match(reply or b""):
+            rest = endpoint.address.partition("://")[2]
+            return f"{scheme}://{rest}" if endpoint.port else f"{endpoint.address}?protocol=grpc"
+    return ""
 
 
 def _mismatch_message(protocol: str) -> str:
@@ -129,6 +157,8 @@ async def _probe(endpoint: Endpoint, request: bytes, *, tls: bool = False) -> by
     """Send `request` over a new connection and return the first bytes of the reply, or None if connecting fails."""
     # skip certificate verification, because this only identifies the protocol
     context = ssl._create_unverified_context() if tls else None
+    if context is not None and request is _HTTP2_PREFACE:
+        context.set_alpn_protocols(["h2"])
     host = endpoint.host if tls else None
     connected = False
     try:

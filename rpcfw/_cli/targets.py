@@ -75,12 +75,16 @@ class TargetServers:
         self._is_named = access.is_named
         self.registry = opened(url) if is_registry_url(url) else None
         self.where = shown(url)
+        self._own = {name: service_schema(spec_of(own)) for name, own in OWN.items()}
+        self._is_grpc = False
         if self.registry is not None:
             self.client = rpcfw.connect(self.registry, timeout_s=timeout_s, transports=transports)
             return
         if not url.startswith(tuple(f"{scheme}://" for scheme in SCHEMES)):
             raise CommandError(_unknown(url), Exit.USAGE)
         try:
+            if Endpoint.parse(url).is_grpc:
+                self._is_grpc, self._own = True, grpc_schemas()
             self.client = rpcfw.connect(url, timeout_s=timeout_s, middleware=(), transports=transports)
         except ValueError as error:
             raise CommandError(str(error), Exit.USAGE) from None
@@ -107,8 +111,9 @@ class TargetServers:
 
         Raises CommandError if the service does not exist. The error message lists the available services.
         """
+        needs_no_reflection = self._is_grpc and not self._own.keys().isdisjoint(_candidates(name))
         try:
-            known = await self._names(_candidates(name))
+            known = {} if needs_no_reflection else await self._names(_candidates(name))
         except RpcError as error:
             if error.code is Code.UNAUTHENTICATED:
                 error.message += (
@@ -117,12 +122,12 @@ class TargetServers:
                 )
             raise
         service, slash, method = name.partition("/")
-        if slash or name in known or name in OWN:
+        if slash or name in known or name in self._own:
             parts = service, method or None
         else:
             service, _, method = name.rpartition(".")
             parts = service, method
-        if parts[0] in known or (self.registry is None and parts[0] in OWN):
+        if parts[0] in known or (self.registry is None and parts[0] in self._own):
             return parts
         has = ", ".join(sorted(known)) or "none"
         place = f"on this server; available services: {has}"
@@ -153,10 +158,7 @@ class TargetServers:
     async def schema(self, service: str) -> Schema:
         """Return a service's schema. Raises RpcError if it cannot be fetched."""
         if self.registry is None:
-            own = OWN.get(service)
-            return (
-                await self._schema_at(self.client, service) if own is None else service_schema(spec_of(own))
-            )
+            return self._own.get(service) or await self._schema_at(self.client, service)
         async with self._servers(service) as client:
             return await self._schema_at(client, service)
 
@@ -201,7 +203,7 @@ class TargetServers:
             elif self._show_notices:
                 say(
                     f"{channel.endpoint.address} has not answered yet: "
-                    "it may be busy, slow to reach, or not an rpcfw server; waiting"
+                    f"it may be busy, slow to reach, or not {'a gRPC' if self._is_grpc else 'an rpcfw'} server; waiting"
                 )
         finally:
             connecting.cancel()
@@ -220,10 +222,28 @@ class TargetServers:
         endpoints = sorted((registration.endpoint for registration in found), key=str)[:_MAX_SCHEMA_SERVERS]
         if not endpoints:
             raise _NoServerError(f"no server is registered for {service} in {self.where}")
+        if any(registration.endpoint.is_grpc for registration in found):
+            grpc_schemas()  # reports a missing extra
+            if not all(registration.endpoint.is_grpc for registration in found):
+                problem = (
+                    f"{service} has both gRPC and rpcfw servers in {self.where}, and their schemas differ"
+                )
+                raise RpcError(
+                    Code.FAILED_PRECONDITION, f"{problem}; specify one server with -e URL", executed=False
+                )
         async with rpcfw.connect(
             *endpoints, timeout_s=self._timeout_s, transports=self._transports
         ) as client:
             yield client
+
+
+def grpc_schemas() -> dict[str, Schema]:
+    """Return the schemas of gRPC's standard services. Raises CommandError if the grpc extra is not installed."""
+    try:
+        from rpcfw._protocols.grpc.client.reflection import STANDARD, standard_schema
+    except ImportError as error:
+        raise CommandError(str(error)) from error
+    return {name: standard_schema(name) for name in STANDARD}
 
 
 def _suggest_services(service: str, method: str | None, known: Mapping[str, Sequence[str]]) -> str:
@@ -246,13 +266,13 @@ def transports_of(
 ) -> dict[str, Transport] | None:
     """Return transports that use the given TLS files, or None if no file is given.
 
-    If `url` is a ``tls://`` endpoint, its parameters supply any files that were not given. Raises CommandError if a
+    If `url` is a TLS endpoint, its parameters supply any files that were not given. Raises CommandError if a
     file is invalid or the files do not match.
     """
     if ca is None and cert is None and key is None:
         return None
     try:
-        if plain_url(url).startswith("tls://"):
+        if plain_url(url).startswith(("tls://", "grpcs://")):
             from_url = TlsConfig.from_endpoint(Endpoint.parse(url))
             ca = ca or from_url.ca
             if cert is None:

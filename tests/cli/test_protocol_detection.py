@@ -67,7 +67,6 @@ async def problem_at(url: str) -> str:
         ({"http": b"-ERR wrong number of arguments for 'get' command\r\n"}, "Redis"),
         ({"unasked": b"J\0\0\0\x0a8.0.36\0"}, "MySQL's protocol"),
         ({"unasked": b"SSH-2.0-OpenSSH_9.2\r\n"}, "SSH"),
-        ({"unasked": b"\0\0\x12\x04\0\0\0\0\0"}, "HTTP/2 (such as gRPC)"),
         ({"postgres": b"N"}, "PostgreSQL"),
         ({"unasked": b"hello there"}, "an unknown protocol (response starts with b'hello there')"),
     ],
@@ -80,6 +79,14 @@ async def test_a_server_of_another_protocol_is_told_by_its_name(
     assert (
         told == f"no connection to tcp://{where}: the server speaks {protocol}, not rpcfw; "
         "use the address that `rpcfw run` printed"
+    )
+
+
+async def test_an_http2_server_is_reported_with_its_grpc_url() -> None:
+    async with answering(unasked=b"\0\0\x12\x04\0\0\0\0\0") as where:
+        problem = await problem_at(f"tcp://{where}")
+    assert problem.endswith(
+        f"the server speaks HTTP/2 (such as gRPC), not rpcfw; for gRPC, use grpc://{where}"
     )
 
 

@@ -9,16 +9,17 @@ import asyncio
 import contextlib
 import dataclasses
 import datetime
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Self
 
 import rpcfw
-from rpcfw._cli.targets import first_snapshot
+from rpcfw._cli.targets import first_snapshot, grpc_schemas
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._protocols.native.client.channel import Channel
 from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw.errors import RpcError
+from rpcfw.generic import GenericStub, service_from_schema
 from rpcfw.registry import Registration, Registry
 from rpcfw.transport import Transport
 
@@ -31,6 +32,7 @@ MAX_SERVERS = 1000
 """Maximum number of registry entries that `rpcfw services` lists."""
 _AT_A_TIME = 32
 _MAX_BACKOFF_S = 0.8
+_GRPC_HEALTH = "grpc.health.v1.Health"
 
 SERVING, NOT_SERVING, DRAINING = "SERVING", "NOT_SERVING", "DRAINING"
 UNREACHABLE, UNKNOWN = "UNREACHABLE", "UNKNOWN"
@@ -108,8 +110,11 @@ class StatusClients:
         self._clients.clear()
         await asyncio.gather(*(client.close() for client in clients))
 
-    async def ask(self, endpoint: Endpoint) -> ServerState:
-        """Query a server's status. Connection errors are reported in the result instead of being raised."""
+    async def ask(self, endpoint: Endpoint, listed: Iterable[Registration] = ()) -> ServerState:
+        """Query a server's status. Connection errors are reported in the result instead of being raised.
+
+        A gRPC server is asked for the health of each service that `listed` has at its address.
+        """
         if endpoint.scheme == "udp":
             return ServerState(reason="a server that is reached by datagrams cannot be asked", silent=True)
         try:
@@ -117,7 +122,10 @@ class StatusClients:
                 channel = self._channel(endpoint)
                 connection = await channel.connected()
                 if not isinstance(connection, ClientConnection):  # a gRPC server reports no load
-                    return ServerState()
+                    names = {one.service for one in listed if one.endpoint.address == endpoint.address}
+                    return ServerState(
+                        {"unhealthy": await _unhealthy(self._clients[endpoint.address], names)}
+                    )
                 await connection.session.ping()
                 hello = connection.hello
                 served = {name: version for name, (version, _) in hello.services.items()} if hello else {}
@@ -126,7 +134,7 @@ class StatusClients:
             return ServerState(reason=f"no answer within {self._timeout_s:g} s (--timeout)")
         except RpcError as error:
             return ServerState(reason=error.message)
-        except (ConnectionError, ValueError) as error:
+        except (ConnectionError, ImportError, ValueError) as error:
             return ServerState(reason=str(error))
 
     async def forget(self, address: str) -> None:
@@ -147,6 +155,17 @@ class StatusClients:
         return channel
 
 
+async def _unhealthy(client: rpcfw.Client, services: Iterable[str]) -> list[str]:
+    """Return the services that a gRPC server reports as unhealthy."""
+    health, found = GenericStub(client, service_from_schema(grpc_schemas()[_GRPC_HEALTH])), []
+    for service in sorted(services):
+        for name in (service, ""):  # many servers only report their overall status
+            with contextlib.suppress(RpcError):  # health checking is optional, and may require credentials
+                found += [] if (await health.call("Check", service=name))["status"] == SERVING else [service]
+                break
+    return found
+
+
 async def take_inventory(
     registry: Registry,
     names: Sequence[str],
@@ -163,7 +182,7 @@ async def take_inventory(
     listed = in_order(registration for snapshot in snapshots for registration in snapshot)
     endpoints = {registration.endpoint.address: registration.endpoint for registration in listed}
     async with StatusClients(timeout_s, transports) as clients:
-        states = await asyncio.gather(*map(clients.ask, endpoints.values()))
+        states = await asyncio.gather(*(clients.ask(endpoint, listed) for endpoint in endpoints.values()))
     by_address = dict(zip(endpoints, states, strict=True))
     return [entry_of(registration, by_address[registration.endpoint.address]) for registration in listed]
 
@@ -291,7 +310,8 @@ class LiveInventory:
         address = endpoint.address
         while True:
             before = self._states.get(address)
-            state = self._states[address] = await self._clients.ask(endpoint)
+            listed = (registration for snapshot in self._listed.values() for registration in snapshot)
+            state = self._states[address] = await self._clients.ask(endpoint, listed)
             if before is None or _changed(before, state):
                 self._updated.set()
             await asyncio.sleep(POLL_S)

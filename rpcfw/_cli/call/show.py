@@ -11,6 +11,7 @@ from rpcfw._cli.targets import TargetServers
 from rpcfw._core.interface import Schema
 from rpcfw._core.interface.schema_file import document_of
 from rpcfw._core.text.printable import as_line
+from rpcfw.errors import Code, RpcError
 
 
 def list_services(access: Access, *, as_json: bool, timeout_s: float) -> None:
@@ -40,11 +41,12 @@ def describe(name: str | None, access: Access, *, as_json: bool, as_schema: bool
     async def ask() -> tuple[list[Schema], str | None]:
         async with TargetServers(access, timeout_s, show_notices=not as_json) as servers:
             if name is None:
-                return [await servers.schema(service.name) for service in await servers.infos()], None
+                return await _all_schemas(servers), None
             service, method = await servers.split(name)
             return [await servers.schema(service)], method
 
     schemas, method = asyncio.run(ask())
+    schemas = [{key: value for key, value in schema.items() if key != "protobuf"} for schema in schemas]
     if as_schema and method is not None:
         raise CommandError(
             f"--schema requires a service, not a method; use `rpcfw describe {schemas[0]['service']} --schema`",
@@ -56,6 +58,19 @@ def describe(name: str | None, access: Access, *, as_json: bool, as_schema: bool
         put(to_json(_chosen(schemas[0], method) if name else schemas))
     else:
         put_text("\n\n".join(_in_words(_chosen(schema, method), access.options) for schema in schemas))
+
+
+async def _all_schemas(servers: TargetServers) -> list[Schema]:
+    """Return the schema of each service. A gRPC server can list services that it cannot describe; these are skipped."""
+    schemas = []
+    for service in await servers.infos():
+        try:
+            schemas.append(await servers.schema(service.name))
+        except RpcError as error:
+            if error.code is not Code.NOT_FOUND or servers.registry is not None:
+                raise
+            say(error.message)
+    return schemas
 
 
 def method_in(schema: Schema, name: str) -> Schema:
@@ -77,7 +92,7 @@ def _chosen(schema: Schema, method: str | None) -> Schema:
 
 def _in_words(schema: Schema, options: str) -> str:
     methods, definitions = schema["methods"], schema["definitions"]
-    parts = [as_line(f"service {schema['service']} {schema['version']}")]
+    parts = [as_line(f"service {schema['service']} {schema['version']}".rstrip())]
     if schema["doc"]:
         parts.append(indented(schema["doc"]))
     for method in methods.values():
@@ -86,4 +101,6 @@ def _in_words(schema: Schema, options: str) -> str:
         lines += [as_line(f"        [{'; '.join(remarks(method))}]")] if remarks(method) else []
         parts.append("\n".join(lines))
     parts += [indented(message) for message in messages(schema, methods)]
+    if not methods:  # a gRPC service can be empty
+        return "\n\n".join(parts)
     return "\n\n".join([*parts, as_line(f"try: {sample_call(schema)}{f' {options}' if options else ''}")])

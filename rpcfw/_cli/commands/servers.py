@@ -37,16 +37,25 @@ def run(  # noqa: PLR0913  # one parameter per option
         str | None,
         typer.Option(metavar="ADDRESS", help="Serve HTTP on a separate address, such as 127.0.0.1:8080."),
     ] = None,
+    grpc: Annotated[
+        bool, typer.Option("--grpc", help="Also serve gRPC, gRPC-Web and Connect on the same port.")
+    ] = False,
+    grpc_listen: Annotated[
+        str | None,
+        typer.Option(metavar="ADDRESS", help="Serve gRPC on a separate address, such as 127.0.0.1:50051."),
+    ] = None,
     cors_origin: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="ORIGIN", help="Allow browser calls from this origin; may be repeated. Implies --http."
+            metavar="ORIGIN",
+            help="Allow browser calls from this origin; may be repeated. Implies --http without --grpc.",
         ),
     ] = None,
     allowed_host: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="NAME", help="Accept this name in the Host header; may be repeated. Implies --http."
+            metavar="NAME",
+            help="Accept this name in the Host header; may be repeated. Implies --http without --grpc.",
         ),
     ] = None,
     workers: Annotated[
@@ -147,6 +156,7 @@ def run(  # noqa: PLR0913  # one parameter per option
       rpcfw run app.py
       rpcfw run app.py --reload --dev
       rpcfw run app.py --http --cors-origin http://localhost:5173
+      rpcfw run app.py --grpc
       rpcfw run app.py --register zeroconf:// --label zone=a --probes 127.0.0.1:8080
       rpcfw run shop.server:create --listen tcp://0.0.0.0:7000 --workers 4
       rpcfw run app.py --listen unix:///run/shop.sock --listen tcp://127.0.0.1:0
@@ -161,7 +171,9 @@ def run(  # noqa: PLR0913  # one parameter per option
         registration = RegistrationOptions(
             register or (), advertise or (), weight, labels_of(label or ()), probes
         )
-        protocols = ProtocolOptions(http, http_listen, cors_origin or (), allowed_host or ())
+        protocols = ProtocolOptions(
+            http, http_listen, cors_origin or (), allowed_host or (), grpc, grpc_listen
+        )
         chosen = RunOptions(
             target,
             listen or [],

@@ -14,14 +14,11 @@ from rpcfw._core.endpoint import Endpoint
 
 if TYPE_CHECKING:
     from rpcfw import Server
-    from rpcfw.http import Http
+    from rpcfw._protocols.http.listening import HttpProtocol
 
-_HTTP_OPTIONS = {
-    "listen": "--http-listen",
-    "cors_origins": "--cors-origin",
-    "allowed_hosts": "--allowed-host",
-}
-"""The command-line option for each argument of `Http`."""
+_TITLES = {"http": "HTTP", "grpc": "gRPC"}
+_OPTIONS = {"listen": "--{}-listen", "cors_origins": "--cors-origin", "allowed_hosts": "--allowed-host"}
+"""The command-line option for each argument of `Http` and `Grpc`."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -29,59 +26,81 @@ class ProtocolOptions:
     """The protocol options of `rpcfw run`, as plain data that can be passed to a worker process.
 
     Attributes:
-        http: Whether to serve HTTP. Each of the other HTTP options implies this.
+        http: Whether to serve HTTP. `http_listen` implies this, and so do the browser options without gRPC.
         http_listen: A separate address for HTTP, or None to share the server's ports.
         cors_origins: The origins that may call the server from a browser.
         allowed_hosts: Additional names to accept in the Host header.
+        grpc: Whether to serve gRPC. `grpc_listen` implies this.
+        grpc_listen: A separate address for gRPC, or None to share the server's ports.
     """
 
     http: bool = False
     http_listen: str | None = None
     cors_origins: Sequence[str] = ()
     allowed_hosts: Sequence[str] = ()
+    grpc: bool = False
+    grpc_listen: str | None = None
 
     def apply(self, server: Server, target: str) -> None:
         """Add the selected protocols to a server, unless it already has them.
 
         Raises:
-            CommandError: If an option is invalid, or the server already configures that protocol.
-            InterfaceError: If a REST route is invalid.
+            CommandError: If an option is invalid, an extra is missing, or the server already configures that protocol.
+            InterfaceError: If a REST route is invalid, or protobuf cannot carry a type.
         """
-        arguments = self._http_arguments()
-        if not self.http and not arguments:
-            return
-        from rpcfw.http import Http
-
-        if not any(isinstance(protocol, Http) for protocol in server.protocols):
-            server.reconfigure(protocols=[_http(arguments)])
-        elif arguments:
-            options = " and ".join(_HTTP_OPTIONS[name] for name in arguments)
-            settings = ", ".join(f"{name}=..." for name in arguments)
-            raise CommandError(
-                f"{options} cannot be used because {target} already configures HTTP; use Http({settings}) there",
-                Exit.USAGE,
-            )
+        for name, arguments in self._selected().items():
+            cls = _class_of(name)
+            if not any(isinstance(protocol, cls) for protocol in server.protocols):
+                server.reconfigure(protocols=[_create(name, arguments)])
+            elif arguments:
+                options = " and ".join(_OPTIONS[key].format(name) for key in arguments)
+                settings = ", ".join(f"{key}=..." for key in arguments)
+                raise CommandError(
+                    f"{options} cannot be used because {target} already configures {_TITLES[name]}; "
+                    f"use {cls.__name__}({settings}) there",
+                    Exit.USAGE,
+                )
 
     def with_reserved_ports(self, reserve: Callable[[Endpoint], str]) -> Self:
         """Validate the options, and return a copy in which each separate address is the result of `reserve`."""
-        arguments = self._http_arguments()
-        listen = _http(arguments).listen if arguments else None
-        return self if listen is None else dataclasses.replace(self, http_listen=reserve(listen))
+        addresses = {name: _create(name, arguments).listen for name, arguments in self._selected().items()}
+        reserved: dict[str, Any] = {
+            f"{name}_listen": reserve(at) for name, at in addresses.items() if at is not None
+        }
+        return dataclasses.replace(self, **reserved)
 
-    def _http_arguments(self) -> dict[str, Any]:
-        given: dict[str, Any] = {} if self.http_listen is None else {"listen": self.http_listen}
+    def _selected(self) -> dict[str, dict[str, Any]]:
+        """Return the arguments of each protocol to serve."""
         lists = {"cors_origins": self.cors_origins, "allowed_hosts": self.allowed_hosts}
-        return given | {name: values for name, values in lists.items() if values}
+        browsers = {key: values for key, values in lists.items() if values}
+        given = {"http": (self.http, self.http_listen), "grpc": (self.grpc, self.grpc_listen)}
+        selected: dict[str, dict[str, Any]] = {
+            name: browsers if listen is None else {"listen": listen, **browsers}
+            for name, (is_enabled, listen) in given.items()
+            if is_enabled or listen is not None
+        }
+        return {"http": browsers} if browsers and not selected else selected
 
 
-def _http(arguments: dict[str, Any]) -> Http:
-    """Create the HTTP protocol. Raises CommandError with the name of the option that is invalid."""
-    from rpcfw.http import Http
+def _class_of(name: str) -> type[HttpProtocol]:
+    if name == "http":
+        from rpcfw.http import Http
 
-    for name, value in arguments.items():
+        return Http
+    try:
+        from rpcfw.grpc import Grpc
+    except ImportError as error:
+        raise CommandError(str(error)) from error
+    return Grpc
+
+
+def _create(name: str, arguments: dict[str, Any]) -> HttpProtocol:
+    """Create a protocol. Raises CommandError with the name of the option that is invalid."""
+    cls = _class_of(name)
+    for key, value in arguments.items():
         try:
-            Http(**{name: value})
+            cls(**{key: value})
         except ValueError as error:
-            problem = str(error).replace(f" in {name}", "")
-            raise CommandError(f"{_HTTP_OPTIONS[name]}: {problem}", Exit.USAGE) from error
-    return Http(**arguments)
+            problem = str(error).replace(f" in {key}", "")
+            raise CommandError(f"{_OPTIONS[key].format(name)}: {problem}", Exit.USAGE) from error
+    return cls(**arguments)

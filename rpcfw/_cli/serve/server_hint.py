@@ -23,7 +23,7 @@ def hint_of(server: Server) -> str:
     """Return an example command for calling a running server, or an empty string if it has no services.
 
     If the server has custom middleware that might require authentication, a second line explains how to pass
-    credentials. If the server serves HTTP, further lines show how to use it.
+    credentials. If the server serves HTTP or gRPC, further lines show how to use them.
     """
     if not server.specs:
         return ""
@@ -32,13 +32,21 @@ def hint_of(server: Server) -> str:
     lines = [sample + tls + login]
     if server.protocols:
         from rpcfw._cli.serve.http_hint import http_hint
+        from rpcfw._protocols.http.listening import HttpProtocol
         from rpcfw.http import Http
 
-        for http in server.protocols:
-            if isinstance(http, Http) and http.endpoints:
-                options = tls if http.listen is None else tls_options([str(http.listen)])
-                lines += http_hint(http, server.specs[0], options, uses_tokens=login == _TOKEN_OPTION)
+        for protocol in server.protocols:
+            if isinstance(protocol, HttpProtocol) and protocol.endpoints:
+                options = tls if protocol.listen is None else tls_options([str(protocol.listen)])
+                hint: Any = http_hint if isinstance(protocol, Http) else _grpc_hint
+                lines += hint(protocol, server.specs[0], options, uses_tokens=login == _TOKEN_OPTION)
     return "\n".join(lines)
+
+
+def _grpc_hint(*arguments: Any, uses_tokens: bool) -> list[str]:
+    from rpcfw._cli.serve.grpc_hint import grpc_hint  # requires the grpc extra
+
+    return grpc_hint(*arguments, uses_tokens=uses_tokens)
 
 
 def tls_options(listen: Sequence[str]) -> str:

@@ -1,0 +1,174 @@
+"""Calls methods that are known only by their descriptors, with built-in types in place of message classes.
+
+A message is a dict, an enum value is its name, and an absent field is omitted. The fields of a request are the
+parameters of its method, unless the method takes a stream of requests.
+"""
+
+from __future__ import annotations
+
+import array
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+from google.protobuf.message import DecodeError
+from google.protobuf.message_factory import GetMessageClass
+
+from rpcfw._core.codec import MessageError
+from rpcfw._protocols.protobuf import well_known
+from rpcfw._protocols.protobuf.expansion import parser_of
+from rpcfw._protocols.protobuf.method import ProtoMethod
+
+_WRAPPED: Final = ("Bool", "Bytes", "Double", "Float", "Int32", "Int64", "String", "UInt32", "UInt64")
+WRAPPERS: Final = frozenset(f"google.protobuf.{name}Value" for name in _WRAPPED)
+_TIMES: Final[dict[str, tuple[Any, Any]]] = {
+    "google.protobuf.Timestamp": (well_known.write_timestamp, well_known.read_timestamp),
+    "google.protobuf.Duration": (
+        well_known.write_duration,
+        lambda message: msgspec.to_builtins(
+            well_known.read_duration(message)
+        ),  # ISO 8601, as in native calls
+    ),
+}
+
+
+class DynamicMethod(ProtoMethod):
+    """The client's codec for a `MethodDescriptor`."""
+
+    def __init__(self, descriptor: Any) -> None:
+        self.descriptor, self.has_header = descriptor, False
+        self.path = f"/{descriptor.containing_service.full_name}/{descriptor.name}"
+        request, parse = GetMessageClass(descriptor.input_type), parser_of(descriptor.output_type)
+        names = [field.name for field in descriptor.input_type.fields]
+
+        def encode(value: Any, fill: Any) -> bytes:
+            message = request()
+            try:
+                fill(message, value)
+                return message.SerializeToString()
+            except Exception as error:
+                raise MessageError(str(error)) from None
+
+        def decode(data: bytes) -> Any:
+            try:
+                return _read(parse(data))
+            except DecodeError:
+                raise MessageError(
+                    f"the data is not a valid {descriptor.output_type.full_name} message"
+                ) from None
+
+        self.encode_request = lambda arguments: encode(dict(zip(names, arguments, strict=True)), _fill_fields)
+        self.encode_item = lambda item: encode(item, _fill)
+        self.decode_result = decode
+
+    def decode_error(self, name: str, data: bytes) -> None:
+        """Return None, because descriptors do not declare errors."""
+
+
+def is_map(field: Any) -> bool:
+    """Return whether a field is a map."""
+    return bool(field.message_type and field.message_type.GetOptions().map_entry)
+
+
+def _fill(message: Any, value: Any) -> None:
+    name = message.DESCRIPTOR.full_name
+    if name in well_known.UNTYPED:
+        well_known.UNTYPED[name][0](message, value)
+    elif name in _TIMES:
+        _fill_fields(message, _TIMES[name][0](value))
+    else:
+        _fill_fields(message, {"value": value} if name in WRAPPERS else value)
+
+
+def _fill_fields(message: Any, values: Any) -> None:
+    fields = message.DESCRIPTOR.fields_by_name
+    if not isinstance(values, Mapping):
+        raise TypeError(f"expected an object for {message.DESCRIPTOR.name}, got {type(values).__name__}")
+    message.SetInParent()
+    for name, value in values.items():
+        if name not in fields:
+            raise ValueError(
+                f"{message.DESCRIPTOR.name} has no field {name!r}; its fields are {', '.join(fields)}"
+            )
+        field = fields[name]
+        takes_none = field.message_type and field.message_type.full_name == "google.protobuf.Value"
+        if value is msgspec.UNSET or (value is None and not takes_none):
+            continue
+        if field.containing_oneof and (other := message.WhichOneof(field.containing_oneof.name)):
+            raise ValueError(f"{other} and {name} are in the same oneof; pass only one of them")
+        try:
+            _set(message, field, value)
+        except (AttributeError, TypeError, ValueError) as error:
+            raise ValueError(f"{name}: {error}") from None
+
+
+def _set(message: Any, field: Any, value: Any) -> None:
+    target = getattr(message, field.name)
+    if is_map(field):
+        if not isinstance(value, Mapping):
+            raise TypeError(f"expected an object, got {type(value).__name__}")
+        inner = field.message_type.fields_by_name["value"]
+        for key, item in value.items():
+            if inner.message_type:
+                _fill(target[key], item)
+            else:
+                target[key] = _scalar(inner, item)
+    elif field.is_repeated:
+        if not isinstance(value, list | tuple | set | frozenset):
+            raise TypeError(f"expected a list, got {type(value).__name__}")
+        for item in value:
+            if field.message_type:
+                _fill(target.add(), item)
+            else:
+                target.append(_scalar(field, item))
+    elif field.message_type:
+        _fill(target, value)
+    else:
+        setattr(message, field.name, _scalar(field, value))
+
+
+def _scalar(field: Any, value: Any) -> Any:
+    if not (field.enum_type and isinstance(value, str)):
+        return value
+    known = field.enum_type.values_by_name
+    if value not in known:
+        raise ValueError(f"invalid value {value!r}; expected one of {', '.join(known)}")
+    return known[value].number
+
+
+def _read(message: Any) -> Any:
+    descriptor = message.DESCRIPTOR
+    if special := well_known.UNTYPED.get(descriptor.full_name) or _TIMES.get(descriptor.full_name):
+        return special[1](message)
+    values: dict[str, Any] = {}
+    present = dict(message.ListFields())
+    for field in descriptor.fields:
+        if field not in present:
+            if not field.has_presence:
+                values[field.name] = default_of(field)
+        elif is_map(field):
+            inner = field.message_type.fields_by_name["value"]
+            values[field.name] = {key: _value(inner, item) for key, item in sorted(present[field].items())}
+        elif field.is_repeated:
+            values[field.name] = [_value(field, item) for item in present[field]]
+        else:
+            values[field.name] = _value(field, present[field])
+    return values.get("value") if descriptor.full_name in WRAPPERS else values
+
+
+def default_of(field: Any) -> Any:
+    """Return the value of a field that is not set."""
+    if field.is_repeated:
+        return {} if is_map(field) else []
+    return None if field.has_presence else _value(field, field.default_value)
+
+
+def _value(field: Any, value: Any) -> Any:
+    if field.message_type:
+        return _read(value)
+    if field.enum_type and (known := field.enum_type.values_by_number.get(value)):
+        return known.name
+    if field.type == field.TYPE_FLOAT:  # return 0.1 instead of 0.10000000149011612
+        rounded = (float(f"{value:.{digits}g}") for digits in range(6, 10))
+        return next((each for each in rounded if array.array("f", [each])[0] == value), value)
+    return value
