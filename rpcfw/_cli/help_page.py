@@ -108,7 +108,7 @@ def _page(command: Any, ctx: Any) -> Iterator[str]:
     for parameter in command.get_params(ctx):
         if not parameter.hidden:
             title = parameter.rich_help_panel or ("Arguments" if _is_argument(parameter) else "Options")
-            sections.setdefault(title, []).append((_name(parameter, ctx), _words(parameter)))
+            sections.setdefault(title, []).append((_name(parameter), _words(parameter)))
     for name in command.list_commands(ctx) if isinstance(command, TyperGroup) else ():
         inner = command.get_command(ctx, name)
         first = (inner.help or "").strip().partition("\n")[0] if inner is not None else ""
@@ -151,19 +151,19 @@ def _is_argument(parameter: Any) -> bool:
     return bool(parameter.param_type_name == "argument")
 
 
-def _as_typed(argument: Any) -> str:
-    """Return the placeholder for a positional argument in help text: its metavar, or its name in uppercase."""
-    return str(argument.metavar or argument.name.upper())
+def _as_typed(parameter: Any) -> str:
+    """Return the placeholder for a parameter's value in help text: its metavar, or its name in uppercase."""
+    return str(parameter.metavar or parameter.name.upper())
 
 
-def _name(parameter: Any, ctx: Any) -> str:
+def _name(parameter: Any) -> str:
     if _is_argument(parameter):
         return _as_typed(parameter)
     names = sorted(parameter.opts, key=lambda name: (name.startswith("--"), name))
     if parameter.secondary_opts:
         names = [f"{names[-1]} / {parameter.secondary_opts[0]}"]
     indent = "" if len(names) > 1 else "    "
-    value = "" if parameter.is_flag else f" {parameter.metavar or parameter.make_metavar(ctx=ctx)}"
+    value = "" if parameter.is_flag else f" {_as_typed(parameter)}"
     return f"{indent}{', '.join(names)}{value}"
 
 

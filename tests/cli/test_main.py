@@ -6,11 +6,12 @@ import json
 import re
 import subprocess
 import sys
-from typing import Any
+from typing import Any, Literal
 
 import pytest
 import typer
 
+from rpcfw._cli.help_page import Command
 from rpcfw._cli.main import app
 from tests.cli.conftest import TIMEOUT_S, Rpcfw
 
@@ -46,6 +47,17 @@ def test_help_is_whole_in_narrow_terminals(rpcfw: Rpcfw, columns: int) -> None:
         words = page.split("Examples:")[0] + page.partition("\n\nExit codes")[2]
         assert max(map(len, words.splitlines()[1:])) <= columns
         assert max(map(len, page.splitlines())) <= 80, path
+
+
+def test_the_help_shows_options_without_a_metavar(capsys: pytest.CaptureFixture[str]) -> None:
+    def paint(color: Literal["red", "blue"] = "red", coats: int = 1) -> None: ...
+
+    own = typer.Typer()
+    own.command(cls=Command)(paint)
+    own(["--help"], standalone_mode=False)
+    page = capsys.readouterr().out
+    assert "--color COLOR" in page
+    assert "--coats COATS" in page
 
 
 def test_the_help_lists_every_command(rpcfw: Rpcfw) -> None:

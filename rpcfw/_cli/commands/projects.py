@@ -49,7 +49,8 @@ def gen(  # noqa: PLR0913  # one parameter per option
         bool, typer.Option("--schema", help="Print the schema for rpcfw check instead of generating code.")
     ] = False,
     lang: Annotated[
-        Literal["python", "openapi"], typer.Option("--lang", help="Generate Python code, or openapi.json.")
+        Literal["python", "openapi"],
+        typer.Option("--lang", metavar="LANG", help="Use python for code, or openapi for openapi.json."),
     ] = "python",
     width: WidthOption = 110,
     json: JsonOption = False,
