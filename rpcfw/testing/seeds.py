@@ -35,6 +35,8 @@ SEEDS_PER_PROCESS = 500
 LIMIT_S = 300.0
 """The default wall-clock timeout for one simulation, in seconds. Slow scenarios take about 10 seconds."""
 _LATE_S = 0.01
+_STARTUP_S = 60.0
+"""The extra time that a new worker process has to start and import the scenario."""
 _HASH_SEEDS = ("1", "271828")
 """Two PYTHONHASHSEED values that produce different iteration orders for sets of strings."""
 
@@ -52,7 +54,8 @@ class Sweep:
         target: the scenario, as `module:function` or `file.py:function`.
         seeds: the seeds to run. They start in this order, and outcomes are yielded as they finish.
         jobs: the number of worker processes.
-        limit_s: the real time in seconds after which a run is killed and fails, or None for no limit.
+        limit_s: the real time in seconds after which a run is killed and fails, or None for no limit. It does not
+            include the startup of a worker process.
 
     Raises:
         ScenarioError: during iteration, if the target is not a valid scenario.
@@ -214,12 +217,12 @@ class _Worker:
         If the process is still starting, it runs the scenario as soon as it is ready.
         """
         self.seed = seed
-        self._began_s = time.monotonic()
+        self._began_s = time.monotonic() + (0.0 if self._ready else _STARTUP_S)
         with contextlib.suppress(BrokenPipeError):  # `take` reports that the worker died
             self.connection.send_bytes(json.dumps(seed).encode())
 
     def took_s(self) -> float:
-        """Return the real time in seconds since the worker received its seed."""
+        """Return the real time in seconds since the run began. It is negative while the worker is starting."""
         return time.monotonic() - self._began_s
 
     def take(self) -> SeedOutcome | None:
@@ -234,7 +237,7 @@ class _Worker:
         if "refused" in message:
             raise ScenarioError(message["refused"])
         if "ready" in message:
-            self._ready = True
+            self._ready, self._began_s = True, time.monotonic()
             return None
         self._played += 1
         return SeedOutcome(**message)

@@ -243,7 +243,10 @@ def test_leaving_a_sweep_early_ends_its_processes(target: Target) -> None:
 
 
 @pytest.mark.slow
-def test_a_seed_that_never_ends_has_failed_after_a_while_and_the_others_are_played(target: Target) -> None:
+def test_a_seed_that_never_ends_has_failed_after_a_while_and_the_others_are_played(
+    target: Target, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(seeds._Worker, "took_s", lambda worker: 3.0 if worker.seed % 3 == 1 else 0.0)
     outcomes = by_seed(list(Sweep(target("waits_busily"), range(5), jobs=2, limit_s=2.0)))
     hung = {seed: outcome.error for seed, outcome in outcomes.items() if outcome.error}
     assert hung == dict.fromkeys((1, 4), "timed out after 2 s")
@@ -251,6 +254,14 @@ def test_a_seed_that_never_ends_has_failed_after_a_while_and_the_others_are_play
     assert multiprocessing.active_children() == []
     with pytest.raises(ValueError, match="limit_s must be a positive number or None, got 0"):
         Sweep(target("passes"), range(3), limit_s=0)
+
+
+@pytest.mark.slow
+def test_the_time_limit_starts_after_the_scenario_is_imported(tmp_path: Path) -> None:
+    module, imported = tmp_path / "slow_import.py", tmp_path / "imported"
+    module.write_text(f"{SCENARIOS}\nimport time\ntime.sleep(0.2)\nopen({str(imported)!r}, 'w').close()\n")
+    [outcome] = Sweep(f"{module}:waits_busily", [1], limit_s=0.05)
+    assert (outcome.error, imported.exists()) == ("timed out after 0.05 s", True)
 
 
 def test_a_sweep_without_a_scenario_or_a_process_is_refused(target: Target) -> None:
