@@ -133,7 +133,8 @@ class Login:
                 "invalid credentials: unknown token or user"
                 if "authorization" in call.metadata
                 else "authentication required: configure the client with "
-                "middleware=[rpcfw.auth.BearerToken(...)], or pass --token-file on the command line"
+                "middleware=[rpcfw.auth.BearerToken(...)], or pass --token-file on the command line; "
+                "over HTTP, send the header 'Authorization: Bearer TOKEN'"
             )
         for roles in needed:
             if principal.roles.isdisjoint(roles):

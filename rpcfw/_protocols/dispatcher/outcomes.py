@@ -122,7 +122,9 @@ def declared_as(codec: MethodCodec, error: BaseException) -> ErrorCodec | None:
 
 
 def how_to_declare(error: BaseException) -> str:
-    """Return a log hint that shows how to add a `ServiceError` to `raises=[...]`, or "" for any other exception."""
+    """Return a log hint for an undeclared `ServiceError` or `HTTPException`, or "" for any other exception."""
+    if type(error).__name__ == "HTTPException" and hasattr(error, "status_code"):
+        return "; to set the HTTP status, raise rpcfw.RpcError or a declared error instead"
     if not isinstance(error, ServiceError):
         return ""
     name = type(error).__name__

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, MutableMapping
-from typing import Any
+from typing import Any, Final
 from urllib.parse import quote
 
 from rpcfw._core.runtime.notifier import Notifier
@@ -17,6 +17,11 @@ from rpcfw._protocols.http.exchange import Application, Exchange, HeaderDecoder,
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
+
+_TRUNCATED: Final = (
+    "the request body is incomplete; uvicorn drops the body of a request with an Upgrade header, "
+    "so use HTTP/1.1 in the client or start the server with `uvicorn --http h11`"
+)
 
 
 class IncompleteResponse(Exception):
@@ -72,6 +77,7 @@ class AsgiExchange(Exchange):
     async def _read(self, receive: Receive, stall_s: float) -> None:
         loop = asyncio.get_running_loop()
         read_by: float | None = loop.time() + stall_s
+        received = 0
         try:
             while not self._finished:
                 while self._paused and read_by is not None:
@@ -85,6 +91,12 @@ class AsgiExchange(Exchange):
                     continue
                 body, latest = message.get("body", b""), loop.time() + stall_s
                 read_by = latest if self.is_upload else min(latest, read_by + len(body) / MIN_BODY_RATE)
+                received += len(body)
+                if not message.get("more_body") and self._is_truncated(received):
+                    error = HttpError(400, _TRUNCATED)
+                    error.executed = self.is_upload  # the handler of an upload starts before the body arrives
+                    fail_request(self, error)
+                    break
                 if body and self.listener is not None:
                     self.listener.on_body(body)
                 if not message.get("more_body"):
@@ -93,9 +105,16 @@ class AsgiExchange(Exchange):
                         self.listener.on_body_end()
         except TimeoutError:
             fail_request(self, HttpError(408, "timed out while waiting for the request body"))
-        except Exception as error:
-            self._failure = error
+        except Exception as failure:
+            self._failure = failure
         self._disconnect()
+
+    def _is_truncated(self, received: int) -> bool:
+        """Return whether the ASGI server lost a part of the body, as httptools does after an Upgrade header."""
+        headers = self.headers
+        if "transfer-encoding" in headers:
+            return not received and "upgrade" in headers
+        return "content-length" in headers and received < int(headers["content-length"])
 
     def _disconnect(self) -> None:
         listener, self.listener, self._finished = self.listener, None, True

@@ -15,6 +15,7 @@ import msgspec
 from rpcfw._core.codec import ArgumentsPlan, MessageError, plan_of, plan_of_arguments
 from rpcfw._core.codec.json_limits import check_json
 from rpcfw._core.codec.json_plan import encode_json, json_decoder, json_encoder
+from rpcfw._core.codec.structure import fields_of, sort_of
 from rpcfw._core.interface import REQUIRED, Parameter
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.result_error import result_error
@@ -49,6 +50,7 @@ class OperationCodec:
         self._decode_body = json_decoder(self._body_plan)
         self._decode_url = json_decoder(_plan_of(in_url)) if in_url else None
         self._from_text = {parameter.name: _text_reader(parameter) for parameter in in_url}
+        self._message_fields = _message_fields(operation)
         names = [parameter.name for parameter in (*operation.in_body, *in_url)]
         self._order = [
             names.index(parameter.name) for parameter in spec.parameters if not parameter.is_stream
@@ -146,6 +148,12 @@ class OperationCodec:
                 texts.setdefault(name, []).append(text)
         except ValueError:
             raise MessageError("the query string is not valid percent-encoded UTF-8") from None
+        for name, owner in self._message_fields:
+            if name in texts:
+                raise MessageError(
+                    f"{name}: this is a field of {owner!r}, not a query parameter; "
+                    f'pass {owner!r} as JSON, as in ?{owner}={{"{name}":...}}'
+                )
         for parameter, text in zip(self.operation.in_path, path_values, strict=True):
             texts[parameter.name] = [text]
         return encode_json(
@@ -157,6 +165,20 @@ def _plan_of(parameters: Sequence[Parameter]) -> ArgumentsPlan:
     return plan_of_arguments(
         "arguments", [(each.name, each.type, each.default) for each in parameters], REQUIRED
     )
+
+
+def _message_fields(operation: Operation) -> list[tuple[str, str]]:
+    """Return each field of a message in the query string that is not also a parameter, and its parameter's name."""
+    owners: dict[str, str] = {}
+    for parameter in operation.in_query:
+        for member in members_of(parameter.type):
+            cls = get_origin(member) or member
+            names = [field.name for field in fields_of(member)] if sort_of(cls) else []
+            if sort_of(cls) == "model":
+                names += [info.alias for info in cls.model_fields.values() if info.alias]
+            owners |= dict.fromkeys(names, parameter.name)
+    taken = {"access_token", *(parameter.name for parameter in operation.method.parameters)}
+    return [(name, owner) for name, owner in owners.items() if name not in taken]
 
 
 def _checked_json(data: bytes, name: str) -> msgspec.Raw:

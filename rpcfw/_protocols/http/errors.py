@@ -9,7 +9,9 @@ from typing import Any, Final
 import msgspec
 
 from rpcfw._core.codec import MessageError
+from rpcfw._core.codec.json_defaults import default_setter
 from rpcfw._core.codec.json_plan import encode_json
+from rpcfw._core.codec.structure import remembered
 from rpcfw._core.method_codec import MethodCodec
 from rpcfw._protocols.dispatcher.outcomes import unreadable_exception, unsendable
 from rpcfw._protocols.http.exchange import Exchange, Headers
@@ -47,6 +49,7 @@ _CODE_OF: Final = {
     503: Code.UNAVAILABLE,
 }
 JSON_HEADERS: Final[Headers] = (("content-type", "application/json"),)
+_default_setter: Final = remembered(default_setter)
 
 
 class HttpError(RpcError):
@@ -120,6 +123,8 @@ def _declared_body(error: Exception, codec: MethodCodec) -> bytes:
         fields: Any = {"args": msgspec.msgpack.decode(packed)}
     else:
         fields = declared.plan.decode_record(packed)
+        if (set_defaults := _default_setter(declared.plan.type)) is not None:
+            set_defaults(fields)
     return _body(info.code, info.reason, str(error) or type(error).__name__, fields)
 
 

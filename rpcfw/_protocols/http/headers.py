@@ -38,6 +38,7 @@ _FRAMING: Final = frozenset(
 )
 _SPECIAL: Final = _FRAMING | {*RESERVED_METADATA, "accept-encoding", "content-type", "grpc-timeout", TIMEOUT}
 """The request headers that are not copied to the metadata as they are."""
+_FRAMING_FIX: Final = "the server controls this header and sends downloads in chunks, so use another name"
 _NAME: Final = re.compile(r"[0-9a-z!#$%&'*+.^_`|~-]+")
 _PRINTABLE: Final = string.punctuation + " "
 _pack = msgspec.msgpack.Encoder().encode
@@ -91,8 +92,9 @@ def headers_of(metadata: Metadata) -> Iterator[tuple[str, str]]:
     """
     for name, value in metadata.items():
         if not _NAME.fullmatch(name) or name in _FRAMING:
+            fix = _FRAMING_FIX if name in _FRAMING else "use lowercase letters, digits and hyphens"
             raise RpcError(
-                Code.INTERNAL, f"the reply metadata key {name!r} is not allowed as an HTTP header name"
+                Code.INTERNAL, f"the reply metadata key {name!r} is not allowed as an HTTP header name; {fix}"
             )
         if isinstance(value, bytes) or name.endswith("-bin"):
             data = value if isinstance(value, bytes) else value.encode()

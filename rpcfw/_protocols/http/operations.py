@@ -16,6 +16,7 @@ from rpcfw._core.codec.structure import LISTS, bare, is_union, sort_of
 from rpcfw._core.hints import MAPS
 from rpcfw._core.interface import MethodSpec, Parameter
 from rpcfw._protocols.http.errors import HttpError
+from rpcfw._protocols.http.fastapi_parameters import check_parameters
 from rpcfw._protocols.http.markers import PARAMETER, Route
 from rpcfw.errors import InterfaceError
 
@@ -50,6 +51,7 @@ class Operation:
 
 def operations_of(method: MethodSpec) -> Iterator[Operation]:
     """Yield the REST operations of a method, and then ``POST /Service/method``. Raises InterfaceError if invalid."""
+    check_parameters(method)
     for marker in method.markers:
         if isinstance(marker, Route):
             yield _rest_operation(method, marker)

@@ -14,13 +14,13 @@ import rpcfw
 from rpcfw.telemetry import PrometheusMetrics
 from tests.protocols.calls.place import limits, until
 from tests.protocols.calls.virtual import now, virtual_time
-from tests.protocols.http.raw import Connection, request
+from tests.protocols.http.raw import CHUNKED, Connection, chunk, request
 from tests.protocols.http.service import Service
 
 
-async def statuses_of(app, target, receive):
+async def statuses_of(app, target, receive, *more_headers):
     path, _, query = target.partition("?")
-    headers, sent = [(b"content-type", b"application/json")], []
+    headers, sent = [(b"content-type", b"application/json"), *more_headers], []
     scope = {
         "type": "http",
         "method": "POST",
@@ -57,6 +57,15 @@ async def test_a_disconnect_after_a_large_upload_cancels_the_handler():
     app = rpcfw.http.asgi(service, limits=limits())
     assert await statuses_of(app, "/T/upload?waits=1", lambda: asyncio.sleep(1, messages.pop())) == []
     assert service.cancelled.is_set()
+
+
+@pytest.mark.parametrize("target", ["/T/add", "/T/upload"])
+@virtual_time
+async def test_a_body_shorter_than_its_content_length_is_rejected(target):
+    app, message = rpcfw.http.asgi(Service(), limits=limits()), {"type": "http.request", "body": b"{}"}
+    assert await statuses_of(app, target, lambda: asyncio.sleep(1, message), (b"content-length", b"3")) == [
+        400
+    ]
 
 
 def client_of(rpc, **options):
@@ -121,6 +130,14 @@ async def test_services_run_under_uvicorn(parser):
         assert (await first.ask("GET /numbers?count=1&then=fail")).lines()[1]["error"]["code"] == "UNKNOWN"
         with pytest.raises(asyncio.IncompleteReadError):
             await first.ask("GET /download?chunks=1&fails=1")
+        upgrade = {"connection": "Upgrade, HTTP2-Settings", "upgrade": "h2c"}
+        for body, framing in ((b"abc", {}), (chunk(b"abc") + chunk(b""), CHUNKED)):
+            with contextlib.closing(await Connection.open(address)) as third:
+                response = await third.ask("/T/upload", body, upgrade | framing)
+            if response.status == 200 or parser == "h11":
+                assert response.json() == 3
+            else:
+                assert (response.status, b"uvicorn --http h11" in response.body) == (400, True)
         second.write(request("/T/wait"))
         await service.started.wait()
         second.close()

@@ -35,6 +35,7 @@ async def test_reply_metadata_cannot_add_a_header_line_or_change_the_framing():
         for name in ("a\r\nset-cookie", "content-length", "transfer-encoding"):
             response = await site.ask("/T/metadata", {"reply": {name: "1"}})
             assert response.json()["code"] == "INTERNAL"
+            assert ("lowercase" if "\n" in name else "in chunks") in response.json()["message"]
 
 
 @virtual_time

@@ -1,0 +1,56 @@
+"""Rejects parameter declarations that work in FastAPI but would be silently ignored here.
+
+FastAPI's classes are recognized by name, so FastAPI is never imported.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final, get_args
+
+from rpcfw._core.codec.structure import is_union
+from rpcfw._core.hints import aliased, is_alias
+from rpcfw._core.interface import MethodSpec
+from rpcfw._core.interface.kinds import without_annotations
+from rpcfw._protocols.http.markers import Route
+from rpcfw.errors import InterfaceError
+
+_FIXES: Final = {
+    "Depends": "remove the parameter, and pass the dependency to the service's constructor",
+    "Security": "remove the parameter, and authenticate callers with the rpcfw.auth.Login middleware",
+    "Header": "remove the parameter, and read the header from rpcfw.current_call().metadata",
+    "Cookie": "remove the parameter, and read rpcfw.current_call().metadata['cookie']",
+    "Form": "remove Form(), and send the value as JSON",
+    "File": "declare the parameter as AsyncIterator[bytes], and send the file as the request body",
+}
+
+
+def check_parameters(method: MethodSpec) -> None:
+    """Raise InterfaceError if a parameter uses `Depends`, `Header` or similar, or has an alias in a REST route."""
+    is_rest = any(isinstance(marker, Route) for marker in method.markers)
+    for parameter in method.parameters:
+        where = f"{method.path}: parameter {parameter.name!r}"
+        for item in _metadata_of(parameter.type):
+            for cls in type(item).__mro__:
+                if cls.__module__ == "fastapi.params" and cls.__name__ in _FIXES:
+                    raise InterfaceError(
+                        f"{where} uses FastAPI's {cls.__name__}(), which is not supported, so the caller would "
+                        f"pass it as an ordinary argument; {_FIXES[cls.__name__]}"
+                    )
+            alias = getattr(item, "validation_alias", None) or getattr(item, "alias", None)
+            if is_rest and alias not in (None, parameter.name):
+                raise InterfaceError(
+                    f"{where} has the alias {alias!r}, which is not supported; "
+                    "remove the alias, and rename the parameter if necessary"
+                )
+
+
+def _metadata_of(declared: Any) -> Iterator[Any]:
+    """Yield the `Annotated` metadata of a type, including that inside type aliases and unions."""
+    declared, metadata = without_annotations(declared)
+    yield from metadata
+    if is_alias(declared):
+        yield from _metadata_of(aliased(declared))
+    elif is_union(declared):
+        for member in get_args(declared):
+            yield from _metadata_of(member)
