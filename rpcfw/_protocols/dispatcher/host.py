@@ -153,7 +153,7 @@ class ProtocolDetector(asyncio.BufferedProtocol):
             self._link.set_protocol(selected)
         self._host.connections.discard(self)
         if hasattr(selected, "set_handshake_deadline"):  # the time for detection counts against its timeout
-            selected.set_handshake_deadline(self._expires_at)
+            selected.set_handshake_deadline(self._expires_at)  # pyright: ignore[reportAttributeAccessIssue]
         selected.connection_made(self._link)
         while data and not self._link.is_closing():
             buffer = memoryview(selected.get_buffer(len(data)))

@@ -79,7 +79,8 @@ def error_response(
             error = unsendable(codec, error, problem)
         except Exception as problem:
             error = unreadable_exception(codec, error, problem)
-    headers, message, details = [*JSON_HEADERS], error.message, error.details
+    headers: list[tuple[str, str]] = [*JSON_HEADERS]
+    message, details = error.message, error.details
     if error.code is Code.UNKNOWN and not dev:  # the message names the exception's class
         message, details = "internal server error", {}
     elif dev and error.remote_traceback:
