@@ -151,9 +151,9 @@ def _is_argument(parameter: Any) -> bool:
     return bool(parameter.param_type_name == "argument")
 
 
-def _as_typed(argument: Any) -> str:
-    """Return the placeholder for a positional argument in help text: its metavar, or its name in uppercase."""
-    return str(argument.metavar or argument.name.upper())
+def _as_typed(parameter: Any) -> str:
+    """Return the placeholder for a parameter's value in help text: its metavar, or its name in uppercase."""
+    return str(parameter.metavar or parameter.name.upper())
 
 
 def _name(parameter: Any) -> str:
@@ -163,7 +163,7 @@ def _name(parameter: Any) -> str:
     if parameter.secondary_opts:
         names = [f"{names[-1]} / {parameter.secondary_opts[0]}"]
     indent = "" if len(names) > 1 else "    "
-    value = "" if parameter.is_flag else f" {parameter.metavar or parameter.name.upper()}"
+    value = "" if parameter.is_flag else f" {_as_typed(parameter)}"
     return f"{indent}{', '.join(names)}{value}"
 
 

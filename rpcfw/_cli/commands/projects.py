@@ -50,7 +50,7 @@ def gen(  # noqa: PLR0913  # one parameter per option
     ] = False,
     lang: Annotated[
         Literal["python", "openapi", "proto"],
-        typer.Option("--lang", help="Generate Python code, openapi.json or .proto files."),
+        typer.Option("--lang", metavar="LANG", help="The output: python, openapi or proto."),
     ] = "python",
     from_proto: Annotated[
         bool,

@@ -16,6 +16,7 @@ from rpcfw._core.codec.structure import LISTS, bare, fields_of, is_union, sort_o
 from rpcfw._core.hints import MAPS
 from rpcfw._core.interface import MethodSpec, Parameter
 from rpcfw._protocols.http.errors import HttpError
+from rpcfw._protocols.http.fastapi_parameters import check_parameters
 from rpcfw._protocols.http.markers import PARAMETER, VARIABLE, HttpRule, Route
 from rpcfw.errors import InterfaceError
 
@@ -56,6 +57,7 @@ class Operation:
 
 def operations_of(method: MethodSpec) -> Iterator[Operation]:
     """Yield the REST operations of a method, and then ``POST /Service/method``. Raises InterfaceError if invalid."""
+    check_parameters(method)
     for marker in method.markers:
         if isinstance(marker, HttpRule):
             yield _rule_operation(method, marker)
