@@ -13,7 +13,8 @@ import functools
 import os
 import threading
 import warnings
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+import weakref
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future
 from types import TracebackType
 from typing import Any, ClassVar, Self, TypeVar
@@ -24,7 +25,7 @@ from rpcfw._client.client import DEFAULT_TIMEOUT_S, Client
 from rpcfw._client.client import connect as connect_async
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.thread_streams import Feed, Pipe
-from rpcfw._core.call import Middleware
+from rpcfw._core.call import Call, Middleware
 from rpcfw._core.call_route import CallRoute
 from rpcfw._core.checks.arguments import explains_names
 from rpcfw._core.endpoint import Endpoint
@@ -33,6 +34,7 @@ from rpcfw._core.metadata import MetadataChanges
 from rpcfw._core.observers.observer import Observer
 from rpcfw._protocols.calls.stub import Stub, bind_arguments
 from rpcfw._protocols.native.client.options import ConnectionOptions
+from rpcfw._server.references.proxies import Handle, Proxy, release
 from rpcfw.balancer import Balancer
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.middleware import Retry
@@ -42,6 +44,7 @@ from rpcfw.transport import Transport
 __all__ = ["BlockingClient", "BlockingStub", "connect"]
 
 T = TypeVar("T")
+_END = object()
 
 
 class BlockingClient:
@@ -49,6 +52,9 @@ class BlockingClient:
 
     The client is thread-safe. Its event loop runs in a background thread that starts on the first call. That thread
     does not survive a fork, so create a new client in each child process.
+
+    The references that the client receives have blocking methods and support ``with``. If you pass an object by
+    reference, define its methods with ``def``. They run in a thread pool, and may call the server again.
 
     Example:
         ```python
@@ -64,6 +70,7 @@ class BlockingClient:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._closed = False
+        client._callbacks.adapt = functools.partial(_blocking_proxy, weakref.ref(self))
 
     def __del__(self) -> None:
         # The attribute is missing if __init__ failed.
@@ -272,6 +279,92 @@ class BlockingStub:
             filling.cancel()
 
 
+class _BlockingProxy(BlockingStub):
+    """The base class of the references that a blocking client receives. Each wraps an asynchronous proxy."""
+
+    _stub: Proxy
+
+    def __init__(self, client: BlockingClient, proxy: Proxy) -> None:
+        self._client, self._stub = client, proxy
+
+    @property
+    def __rpcfw_handle__(self) -> Handle:
+        return self._stub.__rpcfw_handle__
+
+    def __repr__(self) -> str:
+        return f"<Blocking{repr(self._stub)[1:]}"
+
+    def __eq__(self, other: object) -> bool:
+        return self._stub == other
+
+    def __hash__(self) -> int:
+        return hash(self._stub)
+
+    def __deepcopy__(self, memo: Any) -> Self:
+        return self
+
+    def __enter__(self) -> Self:
+        self.__rpcfw_handle__.check(self.service.name)
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        release(self)
+
+    def _call(self, method: MethodSpec, arguments: tuple[Any, ...]) -> Any:
+        self.__rpcfw_handle__.check(method.path)  # raises ReferenceLost even if the client is closed
+        return super()._call(method, arguments)
+
+    def _stream(self, method: MethodSpec, arguments: tuple[Any, ...]) -> Iterator[Any]:
+        self.__rpcfw_handle__.check(method.path)
+        return super()._stream(method, arguments)
+
+    async def __rpcfw_forward__(self, call: Call) -> Any:
+        """Run a call from a third party that this reference was passed on to. The call may be on another event loop."""
+        method, handle, here = call.method, self.__rpcfw_handle__, asyncio.get_running_loop()
+        handle.check(method.path)
+        arguments = tuple(
+            _items_from(here, value) if parameter.is_stream else value
+            for parameter, value in zip(method.parameters, call.arguments, strict=True)
+        )
+        if method.kind.streams_out:
+            return _items_from(handle.holder.loop, self._stub._stream(method, arguments))
+        return await _run_on(handle.holder.loop, lambda: self._stub._call(method, arguments))
+
+
+def _blocking_proxy(known: weakref.ref[BlockingClient], proxy: Proxy) -> object:
+    """Wrap a new proxy. The client is referenced weakly, so that an unclosed client can be garbage collected."""
+    client = known()
+    return proxy if client is None else _proxy_class(proxy.service.interface)(client, proxy)
+
+
+@functools.lru_cache(maxsize=1024)
+def _proxy_class(interface: type) -> type[_BlockingProxy]:
+    return type(f"{interface.__name__}BlockingRef", (_BlockingProxy, stub_class(interface)), {})
+
+
+async def _run_on(loop: asyncio.AbstractEventLoop, make: Callable[[], Awaitable[T]]) -> T:
+    """Await `make()` on the given event loop."""
+
+    async def run() -> T:
+        return await make()
+
+    if loop.is_closed():
+        raise RpcError(Code.UNAVAILABLE, "the client that holds this reference was closed")
+    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(run(), loop))
+
+
+async def _items_from(loop: asyncio.AbstractEventLoop, items: Any) -> AsyncIterator[Any]:
+    """Yield the items of a stream that belongs to the given event loop."""
+    try:
+        while (item := await _run_on(loop, lambda: anext(items, _END))) is not _END:
+            yield item
+    finally:
+        if hasattr(items, "aclose") and not loop.is_closed():
+            await _run_on(loop, items.aclose)
+
+
 def _with_stream(
     method: MethodSpec, arguments: tuple[Any, ...], *, in_thread: bool = False
 ) -> tuple[tuple[Any, ...], Feed | None]:
@@ -304,10 +397,9 @@ def stub_class(interface: type) -> type[BlockingStub]:
 
 
 def _method(method: MethodSpec) -> Callable[..., Any]:
-    make = BlockingStub._stream if method.kind.streams_out else BlockingStub._call
-
     def call(self: BlockingStub, *arguments: Any, **named: Any) -> Any:
-        return make(self, method, bind_arguments(method, arguments, named))
+        make = self._stream if method.kind.streams_out else self._call
+        return make(method, bind_arguments(method, arguments, named))
 
     call.__name__ = method.attribute
     call.__doc__ = method.doc
@@ -325,6 +417,7 @@ def connect(  # noqa: PLR0913  # the arguments of a client
     transports: Mapping[str, Transport] | None = None,
     cluster: ClusterOptions | None = None,
     observers: Sequence[Observer] = (),
+    callback_middleware: Sequence[Middleware] = (),
 ) -> BlockingClient:
     """Create a blocking client for the given servers. Takes the same arguments as `rpcfw.connect`.
 
@@ -345,5 +438,6 @@ def connect(  # noqa: PLR0913  # the arguments of a client
             transports=transports,
             cluster=cluster,
             observers=observers,
+            callback_middleware=callback_middleware,
         )
     )

@@ -88,6 +88,11 @@ class DatagramChannel:
 
     async def _send(self, call: Call) -> None:
         spec = call.method
+        if codec_of(spec).has_references:
+            message = (
+                f"{spec.path} passes objects by reference, which requires a connection; use a tcp:// endpoint"
+            )
+            raise RpcError(Code.UNIMPLEMENTED, message, executed=False)
         if not spec.oneway:
             raise RpcError(
                 Code.UNIMPLEMENTED,

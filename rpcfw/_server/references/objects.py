@@ -38,6 +38,8 @@ logger = get_logger("rpcfw")
 
 REFERENCE_KEY: Final = ":ref"
 """The metadata key for the ID of the reference that a call is made on."""
+_FORWARD: Final = "__rpcfw_forward__"
+"""The method of a blocking proxy that handles the calls of a third party."""
 
 
 @dataclasses.dataclass(eq=False, slots=True)
@@ -137,7 +139,9 @@ class ExportedObjects:
 
     def _new_kind(self, target: Any, interface: type) -> Kind:
         spec = spec_of(interface)
-        if not isinstance(target, Stub):  # a proxy is passed on as it is
+        if not isinstance(target, Stub) and not hasattr(
+            type(target), _FORWARD
+        ):  # a proxy is passed on as it is
             spec = implemented_spec(spec, target)
             for method in spec.methods.values():
                 if hasattr(target, method.attribute) and offload_of(method, target) == "process":
@@ -188,6 +192,8 @@ class ExportedObjects:
     def _handler(self, exported: Exported, method: MethodSpec) -> Handler:
         if isinstance(exported.target, Stub):
             handler = _forwarder(with_keywords(getattr(exported.target, method.attribute), method), method)
+        elif hasattr(type(exported.target), _FORWARD):
+            handler = getattr(exported.target, _FORWARD)
         else:
             handler = handler_of(exported.target, method, self._executors)
         exported.handlers[method] = handler

@@ -122,7 +122,6 @@ class ConnectionReferences:
             handle.check(interface.__name__)
             if handle.holder is self:
                 return f"{handle.number:x}", 0
-            target = target if hasattr(target, "_handler") else proxy_class(interface)(handle)
         objects = self._references.objects
         exported, kind = objects.acquire(target, interface)
         if self.lost or len(self.exports) >= self._references.max_references:
