@@ -11,6 +11,7 @@ the argument ``requests``. Messages are dicts, and enum values are names.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import types
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
@@ -154,14 +155,43 @@ class GenericStub(Stub):
         """Look up a method by its wire name.
 
         Raises:
-            RpcError: With code UNIMPLEMENTED, if there is no such method. The message lists the available methods.
+            RpcError: With code UNIMPLEMENTED, if the method passes objects by reference, or if there is no such
+                method. In that case, the message lists the available methods.
         """
         found = self.spec.methods.get(name)
         if found is None:
             known = ", ".join(self.spec.methods)
             message = f"{self.spec.name} has no method {name!r}; available methods: {known}"
             raise RpcError(Code.UNIMPLEMENTED, message, executed=False)
+        _check_callable(found)
         return found
+
+
+@functools.lru_cache(maxsize=1024)
+def _check_callable(method: MethodSpec) -> None:
+    if has_references(method.schema, method.definitions):
+        message = (
+            f"{method.path} passes objects by reference; call it from Python with a stub for its interface"
+        )
+        raise RpcError(Code.UNIMPLEMENTED, message, executed=False)
+
+
+def has_references(method: Schema, definitions: Mapping[str, Schema]) -> bool:
+    """Return whether the schema of a method has a reference in its parameters or its result, at any depth."""
+    pending, seen = [method["result"], *(each["type"] for each in method["parameters"])], set[str]()
+    while pending:
+        part = pending.pop()
+        kind = part["kind"]
+        if "reference" in part:
+            return True
+        if kind == "ref" and part["name"] not in seen:
+            seen.add(part["name"])
+            pending += [field["type"] for field in definitions[part["name"]]["fields"]]
+        elif kind in ("array", "set", "map"):
+            pending.append(part["values" if kind == "map" else "items"])
+        elif kind in ("tuple", "union"):
+            pending += part["items" if kind == "tuple" else "members"]
+    return False
 
 
 class GenericError(Exception):

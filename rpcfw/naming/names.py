@@ -177,7 +177,7 @@ async def names(url: str) -> dict[str, Registration]:
 
 
 @contextlib.asynccontextmanager
-async def lookup(
+async def lookup(  # noqa: PLR0913  # the arguments of a client
     url: str,
     interface: Callable[..., S],
     *,
@@ -185,8 +185,11 @@ async def lookup(
     middleware: Sequence[Middleware] | None = None,
     options: ConnectionOptions | None = None,
     transports: Mapping[str, Transport] | None = None,
+    callback_middleware: Sequence[Middleware] = (),
 ) -> AsyncIterator[S]:
     """Look up a name and yield a stub for its server. The client is closed when the block exits.
+
+    References from the stub stay valid until then, even if the name is unbound or the registry stops.
 
     Args:
         url: the registry URL, with the name as its path.
@@ -195,6 +198,7 @@ async def lookup(
         middleware: the client middleware, as for `rpcfw.connect`.
         options: the connection options, as for `rpcfw.connect`.
         transports: the transports by URL scheme, used for both the server and the registry.
+        callback_middleware: server middleware for the calls on references that you pass, as for `rpcfw.connect`.
 
     Raises:
         ValueError: if the URL has no registry or no name.
@@ -219,7 +223,12 @@ async def lookup(
             executed=False,
         )
     async with Client(
-        [found.endpoint], timeout_s=timeout_s, middleware=middleware, options=options, transports=transports
+        [found.endpoint],
+        timeout_s=timeout_s,
+        middleware=middleware,
+        options=options,
+        transports=transports,
+        callback_middleware=callback_middleware,
     ) as client:
         yield client.stub(interface)
 

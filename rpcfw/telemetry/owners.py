@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from rpcfw._client.client import Client
 from rpcfw._client.cluster.events import EventKind
 from rpcfw._client.cluster.node import Node
+from rpcfw._server.references.table import References
 from rpcfw._server.server import Server
 from rpcfw.breaker import State
 from rpcfw.telemetry.measurement import Measurement, MetricKind, Point
@@ -35,10 +36,13 @@ class Owners:
         servers = list(self._servers)
         if servers:
             yield from _of_servers(servers)
+            yield _of_references("server", [server._references for server in servers])
         self._settle()
         clients = [client for known, _ in self._clients if (client := known()) is not None]
         if clients or self._past:
             yield from self._of_clients(clients)
+            used = (client._callbacks.references for client in clients)
+            yield _of_references("client", [each for each in used if each is not None])
 
     def _settle(self) -> None:
         """Preserve the event counts of garbage-collected clients, because counters must not decrease."""
@@ -102,6 +106,22 @@ def _open_breakers(node: Node) -> int:
 def _add(events: Counter[EventKind], counts: Mapping[tuple[EventKind, str], int]) -> None:
     for (kind, _), number in list(counts.items()):
         events[kind] += number
+
+
+def _of_references(side: str, references: list[References]) -> Measurement:
+    # Copy the sets first, because metrics are collected in another thread.
+    tables = [table for each in references for table in list(each.tables)]
+    return Measurement(
+        f"rpcfw.{side}.references",
+        MetricKind.GAUGE,
+        "",
+        "Remote references that are exported to peers, or held from peers.",
+        ("role",),
+        [
+            Point({"role": "exported"}, sum(len(table.exports) for table in tables)),
+            Point({"role": "held"}, sum(len(table.held) for table in tables)),
+        ],
+    )
 
 
 def _of_servers(servers: list[Server]) -> Iterator[Measurement]:

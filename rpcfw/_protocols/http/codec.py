@@ -42,6 +42,8 @@ class OperationCodec:
     """
 
     def __init__(self, operation: Operation, method: ServedMethod, encodings: Mapping[str, Encoding]) -> None:
+        if method.codec.has_references:
+            raise TypeError("it passes objects by reference, which requires the native protocol")
         self.operation = operation
         self.method = method
         self._encodings = encodings

@@ -60,7 +60,8 @@ class Gateway:
                     self._codecs[operation] = OperationCodec(operation, method, by_type)
                 except TypeError as error:
                     self._codecs[operation] = f"{method.path} is not available over HTTP: {error}"
-                    logger.warning("%s", self._codecs[operation])
+                    if not operation.is_rest:  # each method has one such operation
+                        logger.warning("%s", self._codecs[operation])
         self._router = Router(self._codecs)
 
     def __call__(self, exchange: Exchange) -> None:

@@ -11,6 +11,7 @@ from rpcfw._core.codec import plan_of
 from rpcfw._core.codec.json_plan import json_decoder, json_encoder
 from rpcfw._core.hints import class_hints
 from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter, ServiceSpec, implemented_spec, specs_of
+from rpcfw._core.method_codec import codec_of
 from rpcfw._protocols.http.encodings import BINARY, EVENT_STREAM, JSON, NDJSON
 from rpcfw._protocols.http.errors import status_of_declared
 from rpcfw._protocols.http.json_schema import Json, Schemas, any_of, description_of, object_of, unique_name
@@ -101,7 +102,7 @@ def _is_available(method: MethodSpec) -> bool:
         json_encoder(method.result, plan_of(method.result))
     except TypeError:
         return False
-    return True
+    return not codec_of(method).has_references
 
 
 def _is_public(method: MethodSpec, logins: Sequence[Login]) -> bool:

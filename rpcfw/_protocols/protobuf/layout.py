@@ -12,6 +12,7 @@ from typing import Any, Final
 from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto
 
 from rpcfw._core.interface import MethodSpec
+from rpcfw._core.method_codec import codec_of
 from rpcfw._protocols.protobuf.forms import Form, Forms, Member
 from rpcfw._protocols.protobuf.lock import Lock
 from rpcfw.errors import InterfaceError
@@ -68,11 +69,18 @@ class Layout:
         self._lock, self._service = Lock(None), ""
 
     def add(self, methods: Sequence[MethodSpec], lock: Lock, doc: str = "") -> None:
-        """Add a service. Raises InterfaceError if protobuf cannot represent it, or if the lock is out of date."""
+        """Add a service. Methods that pass objects by reference are only mentioned in its comment.
+
+        Raises InterfaceError if protobuf cannot represent the service, or if the lock is out of date.
+        """
         self._lock, self._service = lock, methods[0].service.rpartition(".")[2]
         service = self.file.service.add(name=self._service)
+        omitted = [method for method in methods if codec_of(method).has_references]
+        if omitted:
+            names = ", ".join(method.name for method in omitted)
+            doc = f"{doc}\n\nMethods that pass objects by reference are not available over gRPC: {names}".strip()
         self.comments[service.name] = doc
-        for method in methods:
+        for method in (method for method in methods if method not in omitted):
             name = pascal_case(method.name)
             try:
                 if not _IDENTIFIER.fullmatch(name) or not method.name.isascii():

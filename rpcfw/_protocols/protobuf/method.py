@@ -20,8 +20,9 @@ from rpcfw._protocols.protobuf.descriptors import describe
 from rpcfw._protocols.protobuf.expansion import MessageTooLarge
 from rpcfw._protocols.protobuf.forms import Form, Forms
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
+from rpcfw.errors import Code, RpcError
 
-__all__ = ["NO_ITEM", "CustomCodec", "MessageTooLarge", "ProtoMethod", "proto_method"]
+__all__ = ["NO_ITEM", "CustomCodec", "MessageTooLarge", "ProtoMethod", "proto_method", "unavailable"]
 
 NO_ITEM: Final = ABSENT
 """Returned by `ProtoMethod.decode_item` for a message that only carries the arguments of a client stream."""
@@ -58,6 +59,8 @@ class ProtoMethod:
 
     def __init__(self, spec: MethodSpec) -> None:
         native, forms = codec_of(spec), Forms()
+        if native.has_references:
+            raise RpcError(Code.UNIMPLEMENTED, unavailable(spec), executed=False)
         self.descriptor, error_names = describe(spec)
         self.path = f"/{spec.service}/{self.descriptor.name}"
         request, response = self.descriptor.input_type, self.descriptor.output_type
@@ -140,6 +143,11 @@ class CustomCodec(Marker):
 def proto_method(spec: MethodSpec) -> ProtoMethod:
     """Return the cached protobuf codec of a method. Raises InterfaceError if protobuf cannot carry one of its types."""
     return custom.codec if (custom := spec.marker(CustomCodec)) else ProtoMethod(spec)
+
+
+def unavailable(spec: MethodSpec) -> str:
+    """Return the error message for a method that has references."""
+    return f"{spec.path} is not available over gRPC: it passes objects by reference, which requires the native protocol"
 
 
 def _whole(descriptor: Any, form: Form, plan: Plan) -> _Codec:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.host import Host, ProtocolDetector
 from rpcfw._protocols.grpc.http2.server import Http2Connection, Http2Exchange
@@ -19,8 +20,11 @@ from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.headers import metadata_of
 from rpcfw._protocols.http.listening import HttpProtocol
 from rpcfw._protocols.http.protocol import Http
-from rpcfw._protocols.protobuf.method import proto_method
+from rpcfw._protocols.protobuf.layout import pascal_case
+from rpcfw._protocols.protobuf.method import proto_method, unavailable
 from rpcfw.errors import Code, RpcError
+
+logger = get_logger("rpcfw")
 
 
 class Grpc(HttpProtocol):
@@ -64,12 +68,20 @@ class Grpc(HttpProtocol):
         self._has_own_policy = bool(cors_origins or allowed_hosts)
         self._gzip, self.has_reflection = gzip, reflection
         self._routes: dict[str, Route] = {}
+        self._unavailable: dict[str, str] = {}
 
     def attach(self, host: Host) -> None:
         """Build the protobuf codecs of a server's methods. Raises InterfaceError if a type is not supported."""
         super().attach(host)
         services = {spec.name for spec in host.specs}
         methods = [method for method in host.dispatcher.methods.values() if method.spec.service in services]
+        omitted = [method.spec for method in methods if method.codec.has_references]
+        self._unavailable = {
+            f"/{spec.service}/{pascal_case(spec.name)}": unavailable(spec) for spec in omitted
+        }
+        for reason in self._unavailable.values():
+            logger.warning("%s", reason)
+        methods = [method for method in methods if not method.codec.has_references]
         codecs = [proto_method(method.spec) for method in methods]
         self._routes = standard_routes(host, codecs, reflection=self.has_reflection)
         self._routes |= {
@@ -128,7 +140,8 @@ class Grpc(HttpProtocol):
         try:
             metadata = metadata_of(headers, dispatcher.settings.max_metadata_bytes)
             if route is None or exchange.method != "POST":
-                raise RpcError(Code.UNIMPLEMENTED, f"unknown method {exchange.path!r:.200}")
+                reason = self._unavailable.get(exchange.path, f"unknown method {exchange.path!r:.200}")
+                raise RpcError(Code.UNIMPLEMENTED, reason)
             method, codec, call_class = route
             timeout_s = (
                 dialect.timeout_s(headers) if dialect.timeout_header in headers else method.spec.timeout_s
