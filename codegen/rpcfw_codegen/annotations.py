@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import Annotated, Any, Literal, NewType, Union, get_args, get_origin
 
 from rpcfw._core.hints import is_alias
+from rpcfw._core.references import is_reference
 from rpcfw_codegen.aliases import Alias
 from rpcfw_codegen.defaults import literal
 from rpcfw_codegen.errors import CodegenError
@@ -21,7 +22,9 @@ from rpcfw_codegen.layout import Either, Node, subscript
 from rpcfw_codegen.names import Names
 
 
-def annotation(hint: Any, names: Names, homes: Homes, aliases: Sequence[Alias] = ()) -> Node:
+def annotation(
+    hint: Any, names: Names, homes: Homes, aliases: Sequence[Alias] = (), *, blocking: bool = False
+) -> Node:
     """Convert a type annotation to source code.
 
     Args:
@@ -29,8 +32,10 @@ def annotation(hint: Any, names: Names, homes: Homes, aliases: Sequence[Alias] =
         names: Records the names that the source refers to.
         homes: The modules whose globals the annotation may use.
         aliases: The aliases from the original annotation, which are preserved.
+        blocking: Write references as ``Any``, because a blocking client's references do not have the interface's
+            async methods.
     """
-    return _Writer(names, homes, aliases).node(hint)
+    return _Writer(names, homes, aliases, blocking).node(hint)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -38,12 +43,16 @@ class _Writer:
     names: Names
     homes: Homes
     aliases: Sequence[Alias]
+    blocking: bool
 
     def node(self, hint: Any) -> Node:
         if hint is None or hint is types.NoneType:
             return "None"
         if hint is Ellipsis:
             return "..."
+        if is_reference(hint):
+            interface = self.names.refer("typing", "Any") if self.blocking else self._name(hint.interface)
+            return subscript(f"{self.names.refer('rpcfw')}.Ref", [interface])
         if generic := getattr(hint, "__pydantic_generic_metadata__", {}).get("origin"):
             arguments = hint.__pydantic_generic_metadata__["args"]
             return subscript(self._name(generic), map(self.node, arguments))

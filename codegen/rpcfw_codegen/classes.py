@@ -15,6 +15,7 @@ from typing import Any
 
 from rpcfw._core.hints import UnresolvedAnnotation, function_hints
 from rpcfw._core.interface.spec import REQUIRED, MethodSpec, Parameter
+from rpcfw._core.references import Remote
 from rpcfw_codegen.aliases import aliases_in
 from rpcfw_codegen.annotations import annotation
 from rpcfw_codegen.defaults import is_of, literal
@@ -110,7 +111,9 @@ class ServiceClasses:
         self, ending: str, default_doc: str, write: Callable[[MethodSpec], Iterator[str]]
     ) -> Iterator[str]:
         spec = self.interface.spec
-        yield from ("", "", f"class {self.interface.name}{ending}({self.names.refer('rpcfw')}.{ending}):")
+        is_remote = ending == "Skeleton" and Remote in spec.interface.__mro__
+        bases = ", ".join(f"{self.names.refer('rpcfw')}.{base}" for base in [ending, *["Remote"] * is_remote])
+        yield from ("", "", f"class {self.interface.name}{ending}({bases}):")
         yield from docstring(spec.doc or default_doc, INDENT)
         yield from ("", f"    service = {self.constants.service(self.interface)}")
         for method in spec.methods.values():
@@ -154,7 +157,7 @@ class ServiceClasses:
         return self.layout.signature(f"{keyword} {method.attribute}", parameters, result, INDENT, end)
 
     def _parameter(self, method: MethodSpec, index: int, parameter: Parameter, stream: str | None) -> Node:
-        written = self._type(method, parameter.name, parameter.type)
+        written = self._type(method, parameter.name, parameter.type, blocking=stream == "Iterable")
         if parameter.is_stream:
             container = stream or self._declared_stream(method, parameter)
             written = subscript(self.names.refer("collections.abc", container), [written])
@@ -175,7 +178,7 @@ class ServiceClasses:
         return Labelled(label, written, f" = {self.constants.default(self.interface, method, index)}")
 
     def _result(self, method: MethodSpec, stream: str) -> Node:
-        item = self._type(method, "return", method.result)
+        item = self._type(method, "return", method.result, blocking=stream == "Iterator")
         return (
             subscript(self.names.refer("collections.abc", stream), [item])
             if method.kind.streams_out
@@ -191,9 +194,9 @@ class ServiceClasses:
             call(head, [self.constants.method(self.interface, method), arguments]), 2 * INDENT
         )
 
-    def _type(self, method: MethodSpec, parameter: str, hint: Any) -> Node:
+    def _type(self, method: MethodSpec, parameter: str, hint: Any, *, blocking: bool) -> Node:
         aliases = aliases_in(self.interface.function(method), parameter)
-        return annotation(hint, self.names, self._homes(method), aliases)
+        return annotation(hint, self.names, self._homes(method), aliases, blocking=blocking)
 
     def _homes(self, method: MethodSpec) -> tuple[str, ...]:
         declared_in = getattr(self.interface.function(method), "__module__", self.interface.module)

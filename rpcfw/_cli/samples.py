@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from rpcfw._core.interface import CallKind, Schema
+from rpcfw.generic import has_references
 
 _SAMPLES: Mapping[str, Any] = {
     "bool": True,
@@ -34,6 +35,12 @@ def sample_arguments(method: Schema, definitions: Mapping[str, Schema]) -> list[
     return [f"{shlex.quote(p['name'])}={_typed(Sampler(definitions).of(p['type']))}" for p in needed]
 
 
+def callable_methods(schema: Schema) -> dict[str, Schema]:
+    """Return the methods of a service that can be called from a shell: those without references."""
+    definitions = schema["definitions"]
+    return {name: one for name, one in schema["methods"].items() if not has_references(one, definitions)}
+
+
 def simplest_method(schema: Schema) -> Schema:
     """Choose the method for an example call, preferring methods with no stream, few arguments and short values."""
 
@@ -42,7 +49,7 @@ def simplest_method(schema: Schema) -> Schema:
         sizes = [len(_typed(Sampler(schema["definitions"]).of(p["type"]))) for p in needed]
         return CallKind(method["kind"]).streams_in, len(needed), sum(sizes) // 20
 
-    found: Schema = min(schema["methods"].values(), key=effort)
+    found: Schema = min(callable_methods(schema).values(), key=effort)
     return found
 
 

@@ -19,7 +19,7 @@ from rpcfw._cli.bench.load import Plan
 from rpcfw._cli.bench.report import BenchReport, time_in_words
 from rpcfw._cli.bench.results import Results
 from rpcfw._cli.call.arguments import read_arguments
-from rpcfw._cli.call.show import method_in
+from rpcfw._cli.call.show import callable_method
 from rpcfw._cli.output import CommandError, Exit, put_rendered, to_json
 from rpcfw._cli.progress import ProgressLine
 from rpcfw._cli.serve.run import loop_factory
@@ -112,7 +112,7 @@ async def _resolved(options: BenchOptions) -> BenchTarget:
             f"{', '.join(schema['methods'])}"
         )
         raise CommandError(message, Exit.USAGE)
-    method = method_in(schema, name)
+    method = callable_method(schema, name)
     _check_method_supported(schema, method)
     try:
         arguments = read_arguments(method, schema["definitions"], options.pairs, document=options.arguments)

@@ -14,7 +14,7 @@ from typing import Any
 from rpcfw._cli.access import Access
 from rpcfw._cli.call.arguments import read_arguments
 from rpcfw._cli.call.item_input import ItemInput
-from rpcfw._cli.call.show import method_in
+from rpcfw._cli.call.show import callable_method
 from rpcfw._cli.output import CommandError, Exit, put, put_content, put_text, say, say_text, to_json
 from rpcfw._cli.targets import TargetServers
 from rpcfw._cli.values import ValueProblem, ValueReader
@@ -66,7 +66,7 @@ async def _call(options: CallOptions) -> None:
                 f"{', '.join(schema['methods'])}",
                 Exit.USAGE,
             )
-        method = method_in(schema, name)
+        method = callable_method(schema, name)
         try:
             arguments = _arguments(method, schema["definitions"], options)
         except ValueProblem as problem:

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 
 from rpcfw._cli.access import Access
 from rpcfw._cli.notation import indented, messages, remarks, sample_call, signature
 from rpcfw._cli.output import CommandError, Exit, put, put_table, put_text, say, suggestion, to_json
+from rpcfw._cli.samples import callable_methods
 from rpcfw._cli.targets import TargetServers
 from rpcfw._core.interface import Schema
 from rpcfw._core.interface.schema_file import document_of
 from rpcfw._core.text.printable import as_line
+from rpcfw._protocols.native.client.channel import Channel
+from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw.errors import Code, RpcError
+from rpcfw.generic import has_references
 
 
 def list_services(access: Access, *, as_json: bool, timeout_s: float) -> None:
@@ -38,14 +43,14 @@ def list_services(access: Access, *, as_json: bool, timeout_s: float) -> None:
 def describe(name: str | None, access: Access, *, as_json: bool, as_schema: bool, timeout_s: float) -> None:
     """Print the documentation of a service or method, or of all services if `name` is None."""
 
-    async def ask() -> tuple[list[Schema], str | None]:
+    async def ask() -> tuple[list[Schema], str | None, int | None]:
         async with TargetServers(access, timeout_s, show_notices=not as_json) as servers:
-            if name is None:
-                return await _all_schemas(servers), None
-            service, method = await servers.split(name)
-            return [await servers.schema(service)], method
+            service, method = (None, None) if name is None else await servers.split(name)
+            found = await _all_schemas(servers) if service is None else [await servers.schema(service)]
+            has_any = any(len(callable_methods(schema)) < len(schema["methods"]) for schema in found)
+            return found, method, await _references(servers, timeout_s) if has_any else None
 
-    schemas, method = asyncio.run(ask())
+    schemas, method, references = asyncio.run(ask())
     schemas = [{key: value for key, value in schema.items() if key != "protobuf"} for schema in schemas]
     if as_schema and method is not None:
         raise CommandError(
@@ -58,6 +63,22 @@ def describe(name: str | None, access: Access, *, as_json: bool, as_schema: bool
         put(to_json(_chosen(schemas[0], method) if name else schemas))
     else:
         put_text("\n\n".join(_in_words(_chosen(schema, method), access.options) for schema in schemas))
+        if references is not None:
+            put("", f"references held by the clients of this server: {references}")
+
+
+async def _references(servers: TargetServers, timeout_s: float) -> int | None:
+    """Return the number of references in a server's load report, or None if no single server can be asked."""
+    with contextlib.suppress(TimeoutError, ConnectionError, RpcError):
+        async with asyncio.timeout(timeout_s):
+            for node in servers.client.nodes:
+                if isinstance(node, Channel) and isinstance(
+                    found := await node.connected(), ClientConnection
+                ):
+                    await found.session.ping()
+                    count = found.session.peer_load.get("references", 0)
+                    return count if isinstance(count, int) else None
+    return None
 
 
 async def _all_schemas(servers: TargetServers) -> list[Schema]:
@@ -86,6 +107,18 @@ def method_in(schema: Schema, name: str) -> Schema:
     return found
 
 
+def callable_method(schema: Schema, name: str) -> Schema:
+    """Return a method's schema. Raises CommandError if the method does not exist, or passes objects by reference."""
+    method = method_in(schema, name)
+    if has_references(method, schema["definitions"]):
+        raise CommandError(
+            f"{schema['service']}.{name} passes objects by reference, which the command line does not support; "
+            "call it from Python with a stub for its interface",
+            Exit.USAGE,
+        )
+    return method
+
+
 def _chosen(schema: Schema, method: str | None) -> Schema:
     return schema if method is None else {**schema, "methods": {method: method_in(schema, method)}}
 
@@ -101,6 +134,6 @@ def _in_words(schema: Schema, options: str) -> str:
         lines += [as_line(f"        [{'; '.join(remarks(method))}]")] if remarks(method) else []
         parts.append("\n".join(lines))
     parts += [indented(message) for message in messages(schema, methods)]
-    if not methods:  # a gRPC service can be empty
+    if not callable_methods(schema):
         return "\n\n".join(parts)
     return "\n\n".join([*parts, as_line(f"try: {sample_call(schema)}{f' {options}' if options else ''}")])

@@ -20,8 +20,10 @@ from typing import Any, NamedTuple
 from rpcfw._cli.notation import DEFAULT_ENDPOINT
 from rpcfw._cli.output import CommandError, Exit, say
 from rpcfw._cli.serve.module_server import dropped_settings, server_of
+from rpcfw._core.codec.foreign import nested_types
 from rpcfw._core.hints import signature_of
-from rpcfw._core.interface import spec_of
+from rpcfw._core.interface import spec_of, specs_of
+from rpcfw._core.references import is_reference
 from rpcfw._core.text.module_files import is_path, make_importable
 from rpcfw._server.lifespan import PATIENCE_S, entered, is_manager
 from rpcfw._server.server import Server
@@ -198,11 +200,8 @@ def _served_by(module: ModuleType, where: str) -> Server | list[Any]:
         return found
     name, server = made
     names = {spec.name for spec in server.specs}
-    others = [
-        value.__name__
-        for value in vars(module).values()
-        if _is_service_class(value, module) and spec_of(value).name not in names
-    ]
+    classes = _service_classes(module, server.implementations)
+    others = [value.__name__ for value in classes if spec_of(value).name not in names]
     if others:
         say(f"not served: {', '.join(others)} (not included in the server {where}:{name})")
     return server
@@ -210,9 +209,7 @@ def _served_by(module: ModuleType, where: str) -> Server | list[Any]:
 
 def _services_in(module: ModuleType) -> list[Any]:
     found: dict[str, Any] = {}
-    for value in list(vars(module).values()):
-        if not _is_service_class(value, module):
-            continue
+    for value in _service_classes(module):
         name = spec_of(value).name
         other = found.setdefault(name, value)
         if other is not value:
@@ -228,6 +225,27 @@ def _services_in(module: ModuleType) -> list[Any]:
             Exit.USAGE,
         )
     return list(found.values())
+
+
+def _service_classes(module: ModuleType, served: Sequence[Any] = ()) -> list[type]:
+    """Return a module's service classes, except for those that other services pass by reference.
+
+    Args:
+        module: The module that defines the classes.
+        served: The objects that the module's server serves, if it has one.
+    """
+    classes = [value for value in vars(module).values() if _is_service_class(value, module)]
+    passed = {
+        spec_of(part.interface).name
+        for owner in (*classes, *served)
+        for spec in specs_of(owner)
+        for method in spec.methods.values()
+        for declared in (method.result, *(parameter.type for parameter in method.parameters))
+        for part in nested_types(declared)
+        if is_reference(part) and spec_of(part.interface).name != spec.name
+    }
+    roots = [value for value in classes if spec_of(value).name not in passed]
+    return roots if roots or served else classes  # the services may all refer to each other
 
 
 def _is_service_class(value: Any, module: ModuleType) -> bool:

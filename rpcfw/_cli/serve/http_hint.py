@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Any
 from urllib.parse import urlencode
 
-from rpcfw._cli.samples import Sampler, simplest_method
+from rpcfw._cli.samples import Sampler, callable_methods, simplest_method
 from rpcfw._core.interface import CallKind, Schema, ServiceSpec, service_schema
 from rpcfw.http import Http
 
@@ -38,7 +38,9 @@ def http_hint(http: Http, spec: ServiceSpec, tls_options: str, *, uses_tokens: b
 
 def _request(schema: Schema, url: str, *, uses_tokens: bool) -> str:
     """Return curl's arguments for calling the simplest method of a service, preferring public methods."""
-    public = {name: one for name, one in schema["methods"].items() if _is_public(one.get("markers", ()))}
+    public = {
+        name: one for name, one in callable_methods(schema).items() if _is_public(one.get("markers", ()))
+    }
     method = simplest_method({**schema, "methods": public or schema["methods"]})
     values = {
         parameter["name"]: _JsonSampler(schema["definitions"]).of(parameter["type"])

@@ -8,6 +8,7 @@ from typing import Any
 
 from rpcfw import Server
 from rpcfw._cli.notation import sample_call
+from rpcfw._cli.samples import callable_methods
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.interface import service_schema
 from rpcfw.auth import ClientCertificates, Login
@@ -20,14 +21,15 @@ _TOKEN_OPTION = " --token-file FILE"
 
 
 def hint_of(server: Server) -> str:
-    """Return an example command for calling a running server, or an empty string if it has no services.
+    """Return an example command for calling a running server, or an empty string if it has no method to call.
 
     If the server has custom middleware that might require authentication, a second line explains how to pass
     credentials. If the server serves HTTP or gRPC, further lines show how to use them.
     """
-    if not server.specs:
+    spec = next((spec for spec in server.specs if callable_methods(service_schema(spec))), None)
+    if spec is None:
         return ""
-    sample = sample_call(service_schema(server.specs[0]), _address(server.endpoint))
+    sample = sample_call(service_schema(spec), _address(server.endpoint))
     tls, login = tls_options([str(endpoint) for endpoint in server.listen]), _login_options(server.middleware)
     lines = [sample + tls + login]
     if server.protocols:
@@ -39,7 +41,7 @@ def hint_of(server: Server) -> str:
             if isinstance(protocol, HttpProtocol) and protocol.endpoints:
                 options = tls if protocol.listen is None else tls_options([str(protocol.listen)])
                 hint: Any = http_hint if isinstance(protocol, Http) else _grpc_hint
-                lines += hint(protocol, server.specs[0], options, uses_tokens=login == _TOKEN_OPTION)
+                lines += hint(protocol, spec, options, uses_tokens=login == _TOKEN_OPTION)
     return "\n".join(lines)
 
 

@@ -122,6 +122,10 @@ class Comparison:
             self._types(old["items"], new["items"], f"{path}[]", found, always=always)
         elif kinds[0] != kinds[1] or kinds[0] == "tuple" or ("reference" in old) != ("reference" in new):
             found.add(self._other_type(old, new, path), always)
+        elif old.get("reference") != new.get("reference"):
+            # The message can still be decoded. The methods are compared when the reference is called.
+            text = f"{self._was(old, new)}: calls on it fail unless both are the same service; add a new field instead"
+            found.add(Drift(path, "reference changed", text, at_least="breaking"), always)
         if kinds[0] == kinds[1] and self._has_constraints:
             found.add(constraint_drift(old, new, path), always)
 

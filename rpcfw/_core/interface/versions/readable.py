@@ -24,6 +24,8 @@ def fit_of(writer: Schema, reader: Schema, definitions: tuple[Definitions, Defin
     """Return whether the receiver's type accepts all, some or none of the values of the sender's type."""
     # The two types must be of different kinds. The contents of containers are not compared, so a dict is treated as a
     # possible match for a class, and a list as a possible match for a tuple.
+    if "reference" in writer or "reference" in reader:
+        return Fit.NONE
     if reader["kind"] == "any":
         return Fit.ALL
     if writer["kind"] == "any":
