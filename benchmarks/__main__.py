@@ -21,6 +21,7 @@ from benchmarks.acceptance import criteria
 from benchmarks.catalog import Kind, chosen, entries
 from benchmarks.plan import QUICK_WARM_UP_S, stages
 from benchmarks.progress import Bar
+from benchmarks.references import __main__ as references
 from benchmarks.results import Results, load, save
 from benchmarks.runner import Runner
 from benchmarks.subject import WARM_UP, Workload
@@ -94,12 +95,15 @@ def _measure(arguments: argparse.Namespace) -> Results:
     return results
 
 
-def _compare_cpu_time(arguments: argparse.Namespace) -> bool:
-    """Print the table of `cpu_time`, unless the run is limited to a selection. Return False if a subject fails."""
+def _run_further_comparisons(arguments: argparse.Namespace) -> bool:
+    """Run `cpu_time` and `references`, unless the run is limited to a selection. Return False if a subject fails."""
     if arguments.only or arguments.subjects:
         return True
-    print()
-    return cpu_time.main(["--rounds", "1", "--seconds", "0.5"] if arguments.quick else []) != 2
+    statuses = []
+    for comparison in (cpu_time, references):
+        print()
+        statuses.append(comparison.main(["--rounds", "1", "--seconds", "0.5"] if arguments.quick else []))
+    return 2 not in statuses
 
 
 def _compare(old: Results, new: Results) -> int:
@@ -148,7 +152,7 @@ def main() -> int:
         print(f"results: {arguments.json}")
     slower = _compare(old, results) if old is not None else 0
     try:
-        is_measured = _compare_cpu_time(arguments)
+        is_measured = _run_further_comparisons(arguments)
     except KeyboardInterrupt:
         return 130
     failed = [failure for failure in results.failures if failure.kind is not Kind.PEER]

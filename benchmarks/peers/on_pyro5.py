@@ -15,6 +15,13 @@ from benchmarks.subject import STREAM_ITEMS, Workload
 OBJECT = "orders"
 
 
+def configure() -> None:
+    """Select Pyro5's fastest settings for this process."""
+    Pyro5.api.config.SERIALIZER = "msgpack"
+    Pyro5.api.config.SERVERTYPE = "multiplex"
+    Pyro5.api.config.SOCK_NODELAY = True
+
+
 class OrderBook:
     """The object."""
 
@@ -92,9 +99,7 @@ class Pyro(BlockingPeer):
     )
 
     def __init__(self) -> None:
-        Pyro5.api.config.SERIALIZER = "msgpack"
-        Pyro5.api.config.SERVERTYPE = "multiplex"
-        Pyro5.api.config.SOCK_NODELAY = True
+        configure()
 
     def listen(self, ready: Callable[[int], None]) -> None:
         daemon = Pyro5.api.Daemon(host=HOST, port=0)

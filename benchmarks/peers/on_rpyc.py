@@ -78,8 +78,7 @@ class RpycLink(BlockingLink):
     """A connection. It keeps the remote methods, as each look-up is a round trip."""
 
     def __init__(self, port: int) -> None:
-        stream = SocketStream.connect(HOST, port, nodelay=True)
-        self._connection: Any = rpyc.connect_stream(stream, config={"sync_request_timeout": None})
+        self._connection = connect(port)
         self._root = self._connection.root
         self._methods: dict[str, Any] = {}
         self._ticks = [tick(number) for number in range(KEPT)]
@@ -146,13 +145,7 @@ class Rpyc(BlockingPeer):
         Channel.COMPRESSION_THRESHOLD = sys.maxsize
 
     def listen(self, ready: Callable[[int], None]) -> None:
-        silent = logging.getLogger("rpyc")
-        silent.setLevel(logging.CRITICAL)
-        server = ThreadedServer(OrderBook(), hostname=HOST, port=0, backlog=BACKLOG, logger=silent)
-        server.listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it
-        server.listener.listen(BACKLOG)  # `start` does this too, but a client may connect earlier
-        ready(server.port)
-        server.start()
+        listen(OrderBook(), ready)
 
     def connect(self, port: int) -> BlockingLink:
         return RpycLink(port)
@@ -162,11 +155,33 @@ class Rpyc(BlockingPeer):
         for call in calls:
             assert isinstance(call.link, RpycLink)
             begins.append(partial(rpyc.async_(call.link.remote(call.method)), call.argument))
-        _round(begins, WARM_UP_S)
-        used, started = time.process_time(), time.perf_counter()
-        latencies = _round(begins, seconds)
-        elapsed = time.perf_counter() - started
-        return Sample(len(latencies), elapsed, thinned(latencies), time.process_time() - used)
+        return keep_started(begins, seconds)
+
+
+def listen(service: Any, ready: Callable[[int], None]) -> None:
+    """Serve a service forever. Calls `ready` with the port."""
+    silent = logging.getLogger("rpyc")
+    silent.setLevel(logging.CRITICAL)
+    server = ThreadedServer(service, hostname=HOST, port=0, backlog=BACKLOG, logger=silent)
+    server.listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it
+    server.listener.listen(BACKLOG)  # `start` does this too, but a client may connect earlier
+    ready(server.port)
+    server.start()
+
+
+def connect(port: int) -> Any:
+    """Open a connection whose calls have no timeout."""
+    stream = SocketStream.connect(HOST, port, nodelay=True)
+    return rpyc.connect_stream(stream, config={"sync_request_timeout": None})
+
+
+def keep_started(begins: list[Callable[[], Any]], seconds: float) -> Sample:
+    """Measure asynchronous calls, restarting each one as soon as its result arrives."""
+    _round(begins, WARM_UP_S)
+    used, started = time.process_time(), time.perf_counter()
+    latencies = _round(begins, seconds)
+    elapsed = time.perf_counter() - started
+    return Sample(len(latencies), elapsed, thinned(latencies), time.process_time() - used)
 
 
 def _expect_tuple(value: object) -> None:

@@ -39,13 +39,15 @@ def test_invalid_arguments_are_rejected(arguments, capsys):
 
 
 @pytest.mark.parametrize(("options", "is_included"), [([], True), (["--only", "echo"], False)])
-def test_the_full_benchmark_includes_the_comparison(monkeypatch, capsys, options, is_included):
+def test_the_full_benchmark_includes_the_further_comparisons(monkeypatch, capsys, options, is_included):
     monkeypatch.setattr("sys.argv", ["benchmarks", *options])
     monkeypatch.setattr("signal.signal", lambda *_: None)
     monkeypatch.setattr(command, "_measure", lambda _: made_up({}))
     monkeypatch.setattr(cpu_time, "measure", lambda comparison, *_: Result(comparison, "FastAPI", [1], [2]))
+    monkeypatch.setattr(command.references, "measure", lambda *_: {"rpcfw": [1], "Pyro5": [1], "RPyC": [1]})
     assert command.main() == 0
-    assert ("json-post" in capsys.readouterr().out) is is_included
+    output = capsys.readouterr().out
+    assert ("json-post" in output, "callbacks per second" in output) == (is_included, is_included)
 
 
 @pytest.mark.slow
