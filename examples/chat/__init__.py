@@ -1,0 +1,1 @@
+"""A chat server whose rooms and members are remote references."""
