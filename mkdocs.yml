@@ -57,6 +57,7 @@ nav:
       - guide/messages.md
       - guide/calls.md
       - guide/streaming.md
+      - guide/references.md
       - guide/errors.md
       - guide/middleware.md
       - guide/servers.md
@@ -74,6 +75,7 @@ nav:
       - recipes/migrating-from-grpcio.md
       - recipes/dubbo.md
       - examples/grpc/README.md
+      - examples/chat/README.md
   - Cluster:
       - cluster/service-discovery.md
       - cluster/health-checks.md

@@ -23,6 +23,7 @@ _QUICK = {
     "interfaces.md",
     "messages.md",
     "middleware.md",
+    "references.md",
     "retries.md",
     "streaming.md",
     "testing.md",
