@@ -13,6 +13,7 @@ from typing import Any
 
 import msgpack
 
+from rpcfw._protocols.native.references import Action, ids_in
 from rpcfw._protocols.native.wire.frames import (
     END,
     ERROR,
@@ -20,6 +21,7 @@ from rpcfw._protocols.native.wire.frames import (
     GOAWAY,
     METADATA,
     ONEWAY,
+    REFERENCES,
     REFUSED,
     RESET,
     split_metadata,
@@ -27,7 +29,14 @@ from rpcfw._protocols.native.wire.frames import (
 from tests.protocols.native.wire.links import parse
 
 FOLDER = Path(__file__).parent / "recorded"
-FLAGS = {END: "END", METADATA: "METADATA", ERROR: "ERROR", ONEWAY: "ONEWAY", REFUSED: "REFUSED"}
+FLAGS = {
+    END: "END",
+    METADATA: "METADATA",
+    ERROR: "ERROR",
+    ONEWAY: "ONEWAY",
+    REFUSED: "REFUSED",
+    REFERENCES: "REFERENCES",
+}
 _WIDTH = 16
 _HEX = re.compile(r"^ {4}([0-9a-f]{4,8})  ([0-9a-f ]{47})  \|")
 _HEAD = re.compile(r"^(client|server): ([A-Z]+)")
@@ -78,6 +87,8 @@ def render(said: Sequence[Said]) -> str:
 def _frame(who: str, data: bytes) -> Iterator[str]:
     kind, flags, method, stream, extra, body = parse(data)
     named = "|".join(name for flag, name in FLAGS.items() if flags & flag) or "0"
+    if FRAME_NAMES[kind] == "REFERENCE":
+        named = Action(flags).name
     last = f"0x{extra:08x}" if kind == 0 else str(extra)
     yield (
         f"{who}: {FRAME_NAMES[kind]}  length={len(body)} flags={named} method={method} stream={stream} last={last}"
@@ -107,6 +118,14 @@ def _body(kind: int, flags: int, body: bytes) -> Iterator[str]:
         return
     if kind in (RESET, GOAWAY):
         yield repr(body.decode())
+        return
+    if FRAME_NAMES[kind] == "REFERENCE":
+        is_tunnel = flags in (Action.TO_OWNER, Action.TO_HOLDER)
+        yield (
+            f"{len(body):,} bytes of a tunnel"
+            if is_tunnel
+            else " ".join(f"{each:x}" for each in ids_in(body))
+        )
         return
     if FRAME_NAMES[kind] == "CHUNK" or len(body) > 4096:
         yield f"{len(body):,} bytes of a message"

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import random
+import types
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
+from unittest import mock
 
 import rpcfw
+from rpcfw._client.callbacks import Callbacks
 from rpcfw._core.limits import ConnectionLimits
 from tests.protocols.calls.virtual import VirtualLoop
 from tests.protocols.native.wire.ends import Ends, serve
@@ -89,6 +93,40 @@ async def endings(ends: Ends, orders: Orders) -> None:
     await turn(3)
 
 
+@rpcfw.service("shop.Basket")
+class Basket:
+    async def size(self) -> int:
+        return 2
+
+
+@rpcfw.service("shop.Baskets")
+class Baskets:
+    async def open(self) -> rpcfw.Ref[Basket]:
+        return Basket()
+
+    async def check_out(self, basket: rpcfw.Ref[Basket]) -> None:
+        assert isinstance(basket, Basket)
+
+
+async def references(ends: Ends, orders: Orders) -> None:
+    """A reference is received, called, returned to its owner and released. The server then shuts down."""
+    resources = ends.client.session._resources
+    shared: Any = types.SimpleNamespace(options=rpcfw.ConnectionOptions(), resources=resources)
+    callbacks = Callbacks(shared, None, (), (), ())
+    resources.references = callbacks.table_for
+    baskets = ends.stub(Baskets)
+    with mock.patch("rpcfw._server.references.table.new_rng", return_value=random.Random(0)):
+        basket = await baskets.open()
+    assert await basket.size() == 2
+    await baskets.check_out(basket)
+    rpcfw.release(basket)
+    await turn(5)
+    assert ends.server.references == 0
+    ends.server._connections.send_away()
+    await turn(3)
+    await callbacks.close()
+
+
 SCENES: dict[str, Scene] = {
     "unary": unary,
     "options": options,
@@ -96,6 +134,7 @@ SCENES: dict[str, Scene] = {
     "streams": streams,
     "chunks": chunks,
     "endings": endings,
+    "references": references,
 }
 
 
@@ -108,7 +147,7 @@ def play(name: str) -> list[Said]:
 async def _play(name: str) -> list[Said]:
     settings = ConnectionLimits() if name in ("unary", "options", "errors") else SMALL
     limits = rpcfw.Limits(block_threshold_s=None, keepalive_s=None, connection=settings)
-    server = serve(Orders(), limits=limits)
+    server = serve(Baskets() if name == "references" else Orders(), limits=limits)
     server.instance = "0123456789abcdef"  # drawn by chance otherwise
     ends = await Ends(server, settings).open()
     await SCENES[name](ends, ends.stub(Orders))

@@ -14,8 +14,11 @@ from pathlib import Path
 import pytest
 
 from rpcfw._core.limits import MAX_SIZE, MIN_FRAME_BYTES, ConnectionLimits
+from rpcfw._protocols.native.references import Action
 from rpcfw._protocols.native.wire import frames
 from rpcfw._protocols.native.wire.frames import FRAME_NAMES
+from rpcfw._server.references.objects import REFERENCE_KEY
+from rpcfw._server.references.table import _TOKEN
 from rpcfw.errors import Code
 from tests.core.codec import samples
 from tests.core.codec.samples import EXACT
@@ -34,6 +37,8 @@ def spaced(text: str) -> str:
 def frame_rows() -> Iterator[str]:
     for (kind, flags, *_), recorded in FRAMES:
         named = "".join(f", {name}" for flag, name in FLAGS.items() if flags & flag)
+        if kind == frames.REFERENCE:
+            named = f", {Action(flags).name}"
         header, body = spaced(recorded)[:47], spaced(recorded)[48:]
         yield f"| {FRAME_NAMES[kind]}{named} | `{header}`{f' `{body}`' if body else ''} |"
 
@@ -97,6 +102,17 @@ def test_every_frame_is_listed_with_its_number() -> None:
 def test_every_flag_is_listed_with_its_bit() -> None:
     rows = table("| flag | name | on | meaning |")
     assert {int(row[0].strip("`"), 16): row[1] for row in rows} == FLAGS
+
+
+def test_every_reference_action_is_listed_with_its_number() -> None:
+    rows = table("| action | name | sent by | stream | body |")
+    assert [(int(row[0]), row[1]) for row in rows] == [(action.value, action.name) for action in Action]
+
+
+def test_the_example_tokens_and_the_reference_key_are_valid() -> None:
+    tokens = [row[2].strip("`") for row in table("| owner of the object | token | example |")]
+    assert [bool(_TOKEN.fullmatch(token)) for token in tokens] == [True, True]
+    assert f"`{REFERENCE_KEY}` metadata entry" in PAGE.read_text()
 
 
 def test_every_setting_is_listed_with_its_default() -> None:

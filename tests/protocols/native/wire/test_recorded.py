@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from rpcfw._core.budget import Budget
 from rpcfw._core.limits import ConnectionLimits
+from rpcfw._protocols.native.references import Action
 from rpcfw._protocols.native.wire.frames import (
     CHUNK,
     CREDIT,
@@ -27,6 +28,8 @@ from rpcfw._protocols.native.wire.frames import (
     ONEWAY,
     PING,
     PONG,
+    REFERENCE,
+    REFERENCES,
     REFUSED,
     REPLY,
     REQUEST,
@@ -42,7 +45,7 @@ from rpcfw._protocols.native.wire.reader import SCRATCH_BYTES, FrameReader
 from rpcfw.errors import Code, ProtocolError, RpcError
 from tests.protocols.native.wire.ends import CLIENT, SERVER
 from tests.protocols.native.wire.links import parse, split
-from tests.protocols.native.wire.recordings import bytes_of, load, names, read, render
+from tests.protocols.native.wire.recordings import FLAGS, bytes_of, load, names, read, render
 from tests.protocols.native.wire.scenes import SCENES, play
 from tests.seed import seeded_rng
 
@@ -73,6 +76,11 @@ FRAMES: list[tuple[Frame, str]] = [
         "0a000000 07 00 0000 00000000 01000000 81a772756e6e696e6705",
     ),
     ((GOAWAY, 0, 0, 0, 14, b"bye"), "03000000 08 00 0000 00000000 0e000000 627965"),
+    ((REQUEST, END | REFERENCES, 7, 4, 0, b"\x80"), "01000000 01 21 0700 04000000 00000000 80"),
+    (
+        (REFERENCE, 1, 0, 0, 0, (0x9F3C5A7E12D4B680).to_bytes(8, "little")),
+        "08000000 0a 01 0000 00000000 00000000 80b6d4127e5a3c9f",
+    ),
 ]
 
 
@@ -137,9 +145,9 @@ def test_a_conversation_is_as_recorded(scene: str) -> None:
 def test_every_type_of_frame_and_every_flag_is_recorded() -> None:
     frames = [parse(data) for name in names() for _, data in load(name)]
     assert {kind for kind, *_ in frames} == set(range(len(FRAME_NAMES)))
-    assert {flag for _, flags, *_ in frames for flag in (END, METADATA, ERROR, ONEWAY, REFUSED) if flags & flag} == {
-        1, 2, 4, 8, 16,
-    }  # fmt: skip
+    assert {flags for kind, flags, *_ in frames if kind == REFERENCE} == set(Action)
+    used = {flag for kind, flags, *_ in frames for flag in FLAGS if flags & flag and kind != REFERENCE}
+    assert used == {1, 2, 4, 8, 16, 32}
 
 
 def test_recordings_are_read_as_they_were_written() -> None:
