@@ -54,7 +54,8 @@ class BlockingClient:
     does not survive a fork, so create a new client in each child process.
 
     The references that the client receives have blocking methods and support ``with``. If you pass an object by
-    reference, define its methods with ``def``. They run in a thread pool, and may call the server again.
+    reference, define its methods with ``def``. They run in a thread pool, and may call the server again. As on a
+    server, methods with streams must be async.
 
     Example:
         ```python
