@@ -23,9 +23,11 @@ from rpcfw._core.codec import (
     plan_of_arguments,
     plan_of_items,
 )
-from rpcfw._core.codec.foreign import holds_references
+from rpcfw._core.codec.foreign import holds_references, nested_types
 from rpcfw._core.hints import class_hints
+from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._core.interface.spec import REQUIRED, CallKind, MethodSpec
+from rpcfw._core.references import is_reference
 from rpcfw.errors import Code, InterfaceError, RpcError
 
 
@@ -56,10 +58,7 @@ class MethodCodec:
         self.spec = spec
         self.path = spec.path
         self.has_references = any(map(holds_references, (spec.result, *(p.type for p in spec.parameters))))
-        if any(map(holds_references, spec.raises)):
-            raise InterfaceError(
-                f"{spec.path}: a declared error cannot contain a reference; return it in the result"
-            )
+        _check_references(spec)
         self.is_unary = spec.kind is CallKind.UNARY
         self.is_plain = self.is_unary and not spec.oneway
         fields = [(p.name, p.type, p.default) for p in spec.parameters if not p.is_stream]
@@ -160,6 +159,20 @@ class ErrorCodec:
         except Exception as problem:  # from the decoder, or from the error's own __init__ or __post_init__
             explained = None if self.plan is None else self.plan.decoding_error(problem, data)
             raise explained or MessageError(str(problem)) from problem
+
+
+def _check_references(spec: MethodSpec) -> None:
+    """Raise InterfaceError for a reference in a declared error, or for a quoted name that is not a service."""
+    if any(map(holds_references, spec.raises)):
+        raise InterfaceError(
+            f"{spec.path}: a declared error cannot contain a reference; return it in the result"
+        )
+    for declared in filter(holds_references, (spec.result, *(p.type for p in spec.parameters))):
+        for part in nested_types(declared):
+            if is_reference(part) and not hasattr(part.interface, SERVICE_ATTRIBUTE):
+                raise InterfaceError(
+                    f"{spec.path}: {part!r} requires a service; put @rpcfw.service on {part.interface_name}"
+                )
 
 
 def _default(field: dataclasses.Field[Any]) -> Any:

@@ -8,9 +8,17 @@ from contextvars import ContextVar
 from types import TracebackType
 from typing import TYPE_CHECKING, Annotated, Any, Protocol, Self, TypeAlias, TypeGuard, TypeVar
 
-from rpcfw.errors import InterfaceError
+from rpcfw.errors import InterfaceError, ReferenceLost, RpcError
 
 T = TypeVar("T")
+
+
+class TooManyReferences(RpcError):
+    """Raised while a message is encoded or decoded if the connection has its maximum number of references."""
+
+
+UNSENDABLE_REFERENCE = (ReferenceLost, TooManyReferences)
+"""The errors from an encoder that reach the caller unchanged, because the value does match its type."""
 
 
 class ReferenceScope(Protocol):

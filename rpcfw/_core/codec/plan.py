@@ -11,7 +11,7 @@ import copy
 import dataclasses
 import enum
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Any, get_origin
 
 import msgspec
@@ -93,9 +93,9 @@ class Plan:
             return binary.obj
         return self.decode(head + binary)
 
-    def encoding_error(self, error: Exception, value: Any) -> MessageError:
+    def encoding_error(self, error: Exception, value: Any, references: Container[int] = ()) -> MessageError:
         """Convert an exception from `encode` to an error that says which part of the value cannot be serialized."""
-        return error if isinstance(error, MessageError) else explain_encoding(error, value)
+        return error if isinstance(error, MessageError) else explain_encoding(error, value, references)
 
     def decoding_error(self, error: Exception, data: Buffer) -> MessageError:
         """Convert an exception from `decode` to an error that says which field of the message is invalid."""
@@ -267,9 +267,9 @@ class ArgumentsPlan(Plan):
                 return (*values[:place], binary.obj, *values[place + 1 :])
         return self.decode(head + binary)
 
-    def encoding_error(self, error: Exception, value: Any) -> MessageError:
+    def encoding_error(self, error: Exception, value: Any, references: Container[int] = ()) -> MessageError:
         """Convert an exception from `encode` to a `MessageError` that identifies the invalid argument."""
-        return Plan.encoding_error(self, error, dict(zip(self.names, value, strict=True)))
+        return Plan.encoding_error(self, error, dict(zip(self.names, value, strict=True)), references)
 
 
 def _decoders(

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import datetime
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from typing import Any
 
 import msgspec
@@ -113,9 +113,12 @@ def explain_decoding(
     return MessageError(summary + found, summary)
 
 
-def explain_encoding(error: Exception, value: Any) -> MessageError:
-    """Convert an encoding error to an error that names the first part of `value` that cannot be serialized."""
-    for path, part in _parts("", value, 0):
+def explain_encoding(error: Exception, value: Any, references: Container[int] = ()) -> MessageError:
+    """Convert an encoding error to an error that names the first part of `value` that cannot be serialized.
+
+    `references` contains the `id` of each object that is passed by reference. These objects are not serialized.
+    """
+    for path, part in _parts("", value, 0, references):
         place = path or "the value"
         try:
             msgspec.msgpack.encode(part, enc_hook=_as_empty)
@@ -142,23 +145,25 @@ def _as_empty(value: Any) -> Any:
     raise NotImplementedError(f"objects of type {type(value).__qualname__} cannot be serialized")
 
 
-def _parts(path: str, value: Any, depth: int) -> Iterator[tuple[str, Any]]:
+def _parts(path: str, value: Any, depth: int, skipped: Container[int]) -> Iterator[tuple[str, Any]]:
     """Yield the scalars in a value, with their paths."""
+    if id(value) in skipped:
+        return
     if depth > 100:
         yield path, value
     elif isinstance(value, dict):
         for key, part in value.items():
-            yield from _parts(f"{path}.{key}" if path else str(key), part, depth + 1)
+            yield from _parts(f"{path}.{key}" if path else str(key), part, depth + 1, skipped)
     elif isinstance(value, list | tuple | set | frozenset):
         for index, part in enumerate(value):
-            yield from _parts(f"{path}[{index}]", part, depth + 1)
+            yield from _parts(f"{path}[{index}]", part, depth + 1, skipped)
     else:
         names = getattr(type(value), "__struct_fields__", None) or getattr(
             type(value), "__dataclass_fields__", None
         )
         fields = {name: getattr(value, name) for name in names} if names else getattr(value, "__dict__", None)
         if hasattr(type(value), "__pydantic_validator__") or names:
-            yield from _parts(path, fields or {}, depth + 1)
+            yield from _parts(path, fields or {}, depth + 1, skipped)
         else:
             yield path, value
 

@@ -16,16 +16,16 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, Protocol, TypeVar
 
-from rpcfw._core.codec import Plan
+from rpcfw._core.codec import MessageError, Plan
 from rpcfw._core.method_codec import MethodCodec
-from rpcfw._core.references import current_scope
+from rpcfw._core.references import UNSENDABLE_REFERENCE, current_scope
 from rpcfw._protocols.native.frame_writer import COPIED_BYTES, FrameWriter
 from rpcfw._protocols.native.wire.frames import REFERENCE
-from rpcfw.errors import ProtocolError
+from rpcfw.errors import InterfaceError, ProtocolError
 
 P = TypeVar("P", bound=Plan)
-Sent = list[tuple[str, int, Any]]
-"""The references in a message: each token, its new ID or 0 if the receiver owns the object, and the object."""
+Sent = list[tuple[int, Any]]
+"""The references in a message: each new ID, or 0 if the receiver owns the object, and the object."""
 
 _ID: Final = struct.Struct("<Q")
 _IDS_PER_FRAME: Final = COPIED_BYTES // _ID.size - 1
@@ -53,6 +53,13 @@ class ReferenceTable(Protocol):
         """Return the token for an object, and its new ID or 0 if the peer owns the object."""
         ...
 
+    def sent_back(self, proxy: Any) -> None:
+        """Allow a proxy to be released again, because the message that returns it to its owner has been written."""
+
+    def keep(self, numbers: Sequence[int]) -> Callable[[float], None]:
+        """Delay the cleanup of exported objects. Return a function that ends the delay after a number of seconds."""
+        ...
+
     def resolve(self, token: str, interface: type) -> Any:
         """Return the proxy or the local object for a token."""
 
@@ -61,6 +68,15 @@ class ReferenceTable(Protocol):
 
     def on_congestion(self, is_congested: bool) -> None:
         """Pause or resume the calls on references."""
+
+    @property
+    def backlog(self) -> int:
+        """The number of bytes that the tunnels have queued."""
+        ...
+
+    def is_stalled(self, timeout_s: float) -> bool:
+        """Return whether an incoming message in a tunnel has made no progress for `timeout_s` seconds."""
+        ...
 
     def shut_down(self) -> None:
         """Tell the client to disconnect once its calls have finished, even if it holds references."""
@@ -90,10 +106,26 @@ class _Encoding:
     def __init__(self, table: ReferenceTable, sent: Sent) -> None:
         self._table, self._sent = table, sent
         self._objects: dict[str, Any] = {}
+        self._failure: Exception | None = None
+
+    def encode(self, plan: Plan, value: Any) -> Any:
+        """Encode a message. Raises MessageError, or one of `UNSENDABLE_REFERENCE`."""
+        try:
+            return _in_scope(self, plan.encode, value)
+        except Exception as error:
+            references = {id(target) for _, target in self._sent}
+            raise self._failure or plan.encoding_error(error, value, references) from None
+        finally:
+            self._failure = None  # its traceback refers to this object
 
     def export(self, target: Any, interface: type) -> str:
-        token, number = self._table.export(target, interface)
-        self._sent.append((token, number, target))
+        try:
+            token, number = self._table.export(target, interface)
+        except (InterfaceError, *UNSENDABLE_REFERENCE) as error:
+            # Store the error, because pydantic replaces the exceptions of a serializer.
+            self._failure = MessageError(str(error)) if isinstance(error, InterfaceError) else error
+            raise
+        self._sent.append((number, target))
         self._objects[token] = target
         return token
 
@@ -109,6 +141,11 @@ class LinkedCodecs:
     def __init__(self, table: ReferenceTable, writer: FrameWriter) -> None:
         self._table, self._writer = table, writer
         self._loop = asyncio.get_running_loop()
+        self._last_exported: list[int] = []
+
+    def keep_last(self) -> Callable[[float], None]:
+        """Call `ReferenceTable.keep` for the objects in the arguments that were just encoded."""
+        return self._table.keep(self._last_exported)
 
     def link(self, codec: MethodCodec) -> MethodCodec:
         """Return a copy of a method's codec for this session."""
@@ -128,36 +165,31 @@ class LinkedCodecs:
         changes: dict[str, Any] = {
             name: functools.partial(self._decode, getattr(plan, name)) for name in decoders
         }
-        return dataclasses.replace(
-            plan, encode=functools.partial(self._encode_message, plan.encode), **changes
-        )
+        return dataclasses.replace(plan, encode=functools.partial(self._encode_message, plan), **changes)
 
     def _items(self, plan: Plan) -> Plan:
-        return dataclasses.replace(
-            self._plan(plan), open_stream=functools.partial(self._open_stream, plan.encode)
-        )
+        return dataclasses.replace(self._plan(plan), open_stream=functools.partial(self._open_stream, plan))
 
     def _decode(self, decode: Callable[[Any], Any], data: Any) -> Any:
         return _in_scope(self._table, decode, data)
 
-    def _encode_message(self, encode: Callable[[Any], Any], value: Any) -> Any:
+    def _encode_message(self, plan: Plan, value: Any) -> Any:
         """Encode arguments or a result. The caller passes the message to the writer, or drops it, without waiting."""
         sent: Sent = []
         try:
-            return _in_scope(_Encoding(self._table, sent), encode, value)
+            return _Encoding(self._table, sent).encode(plan, value)
         finally:
+            self._last_exported = [number for number, _ in sent if number]
             if sent:
                 self._loop.call_soon(self._settle, sent)
 
-    def _open_stream(
-        self, encode: Callable[[Any], Any]
-    ) -> tuple[Callable[[Any], Any], Callable[[int | None], None]]:
+    def _open_stream(self, plan: Plan) -> tuple[Callable[[Any], Any], Callable[[int | None], None]]:
         """Return an item encoder for a new stream, and a function to call with the number of items sent or dropped."""
         unsent: deque[Sent] = deque()
 
         def encode_item(item: Any) -> Any:
             unsent.append([])
-            return _in_scope(_Encoding(self._table, unsent[-1]), encode, item)
+            return _Encoding(self._table, unsent[-1]).encode(plan, item)
 
         def on_sent(count: int | None) -> None:
             self._settle(
@@ -167,15 +199,16 @@ class LinkedCodecs:
         return encode_item, on_sent
 
     def _settle(self, sent: Sent, streams: list[int] | None = None) -> None:
-        """Send SETTLE after the chunked messages in progress. Until then, `sent` keeps returned proxies alive."""
+        """Send SETTLE after the chunked messages in progress. Until then, returned proxies cannot be released."""
         streams = self._writer.sending() if streams is None else streams
         while sent and streams:
             if self._writer.is_sending(stream := streams.pop()):
                 self._writer.when_sent(stream, functools.partial(self._settle, sent, streams))
                 return
-        if sent:
-            send_ids(self._writer, Action.SETTLE, [number for _, number, _ in sent if number])
-            self._writer.flush()  # before the release of a returned proxy, which may use another session
+        send_ids(self._writer, Action.SETTLE, [number for number, _ in sent if number])
+        for number, target in sent:
+            if not number:
+                self._table.sent_back(target)
 
 
 def _in_scope(scope: Any, function: Callable[[Any], Any], argument: Any) -> Any:

@@ -14,7 +14,6 @@ from typing import Any
 import msgpack
 
 from rpcfw._core.limits import ConnectionLimits
-from rpcfw._core.method_codec import MethodCodec
 from rpcfw._core.speedups import Receiver
 from rpcfw._core.speedups.plain import OnFrame
 from rpcfw._core.text.logs import get_logger
@@ -48,6 +47,10 @@ def _ignore() -> None:
     pass
 
 
+def _never() -> bool:
+    return False
+
+
 def _unknown(flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
     raise ProtocolError("received a frame of an unknown type")
 
@@ -68,17 +71,19 @@ class Session(Receiver, asyncio.BufferedProtocol):
     Attributes:
         context: the context variables at the time the connection was opened. Code always runs in a copy of this
             context.
+        is_tunnel: whether this session runs inside another one, and carries its calls on references.
+        has_calls: returns whether a client has calls in progress, apart from those on references.
     """
 
     # Attributes are read for every call, and slots are faster than a dict with this many entries.
     __slots__ = (
+        "_codecs",
         "_gone",
         "_lingering",
         "_liveness",
         "_on_congestion",
         "_on_lost",
         "_on_open",
-        "_owns_references",
         "_ping_guard",
         "_pings",
         "_progress",
@@ -90,6 +95,8 @@ class Session(Receiver, asyncio.BufferedProtocol):
         "_waits_for_reader",
         "budget",
         "context",
+        "has_calls",
+        "is_tunnel",
         "link",
         "load",
         "on_pong",
@@ -159,7 +166,9 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self.peer_certificate: dict[str, Any] = {}
         self.references: ReferenceTable | None = None
         self.on_references_unused: Callable[[], None] = _ignore
-        self._owns_references = True
+        self.has_calls: Callable[[], bool] = _never
+        self._codecs: LinkedCodecs | None = None
+        self.is_tunnel = False
         self.closed = False
 
     def handle(self, handlers: Sequence[OnFrame]) -> None:
@@ -260,6 +269,8 @@ class Session(Receiver, asyncio.BufferedProtocol):
         progress, now = self._reader.progress, self._loop.time()
         if progress == 0 or progress != self._progress:
             self._progress, self._progress_at = progress, now
+        if self.references is not None and not self.is_tunnel and self.references.is_stalled(timeout_s):
+            return True
         return progress != 0 and now - self._progress_at >= timeout_s
 
     @property
@@ -309,7 +320,8 @@ class Session(Receiver, asyncio.BufferedProtocol):
             self._hold_reading()
 
     def _hold_reading(self) -> None:
-        if self.writer.backlog >= _WRITE_HIGH_BYTES and not self.link.is_closing():
+        backlog = self.writer.backlog + (0 if self.references is None else self.references.backlog)
+        if backlog >= _WRITE_HIGH_BYTES and not self.link.is_closing():
             self.link.pause_reading()
 
     def eof_received(self) -> bool:
@@ -318,7 +330,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
     def pause_writing(self) -> None:
         self.writer.pause()
         self._on_congestion()
-        if self.references is not None and self._owns_references:
+        if self.references is not None and not self.is_tunnel:
             self.references.on_congestion(True)
 
     def resume_writing(self) -> None:
@@ -326,23 +338,26 @@ class Session(Receiver, asyncio.BufferedProtocol):
             # The loop runs later reads in the context of this call, which may be that of a handler that wrote a reply.
             self.context.copy().run(self.link.resume_reading)
         self.writer.resume()
-        if self.references is not None and self._owns_references:
+        if self.references is not None and not self.is_tunnel:
             self.references.on_congestion(False)
 
     # References
 
     def share_references(self, table: ReferenceTable) -> None:
         """Use the reference table of the outer session. Call this on a session that runs in a tunnel."""
-        self.references, self._owns_references = table, False
+        self.references, self.is_tunnel = table, True
 
     @property
     def has_references(self) -> bool:
         """Whether the connection must stay open for its references."""
         return self.references is not None and self.references.is_in_use
 
-    def linked(self, codec: MethodCodec) -> MethodCodec:
-        """Return a copy of a method's codec that can send and receive references over this session."""
-        return LinkedCodecs(self._reference_table(), self.writer).link(codec)
+    @property
+    def codecs(self) -> LinkedCodecs:
+        """Creates the codecs that can send and receive references over this session."""
+        if self._codecs is None:
+            self._codecs = LinkedCodecs(self._reference_table(), self.writer)
+        return self._codecs
 
     def limit_silence(self, lease_s: float) -> None:
         """Shorten the keepalive settings if necessary, so that a silent peer is disconnected within `lease_s`."""
@@ -413,6 +428,9 @@ class Session(Receiver, asyncio.BufferedProtocol):
     def _close_link(self) -> None:
         """Flush and close the transport. If the peer does not read, abort the transport after `_LINGER_S` seconds."""
         self.writer.congested = False
+        if self.references is not None and not self.is_tunnel:
+            self.references.on_congestion(False)  # flushes the tunnels
+            self.writer.congested = False
         self.writer.flush()
         self._lingering = self._loop.call_later(_LINGER_S, self.link.abort)
         self.link.close()
@@ -433,7 +451,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         for waiter in self._waiting_pongs.values():
             if not waiter.done():
                 waiter.set_exception(ConnectionError(reason))
-        self.on_references_unused = _ignore
+        self.on_references_unused, self.has_calls = _ignore, _never
         self._on_lost(reason, exc)
-        if self.references is not None and self._owns_references:
+        if self.references is not None and not self.is_tunnel:
             self.references.close(reason)

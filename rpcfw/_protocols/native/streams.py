@@ -13,6 +13,7 @@ from rpcfw._core.call import Traffic
 from rpcfw._core.codec import Plan, fitting_items
 from rpcfw._core.items import Batch, Items
 from rpcfw._core.observers.observation import exact_clock
+from rpcfw._core.references import UNSENDABLE_REFERENCE, TooManyReferences
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._protocols.native.frame_writer import FrameWriter
 from rpcfw._protocols.native.wire.frames import ITEMS
@@ -83,6 +84,9 @@ class ItemSender:
             async for item in iterator:
                 try:
                     data: Any = encode(item)  # always bytes, since items are never sent in parts
+                except UNSENDABLE_REFERENCE as error:
+                    error.executed = True
+                    raise
                 except Exception as error:
                     raise self._plan.encoding_error(error, item) from error
                 size += len(data)
@@ -350,6 +354,8 @@ class ItemReceiver:
         return items
 
     def _misfit(self, error: Exception, body: bytes | memoryview) -> RpcError:
+        if isinstance(error, TooManyReferences):
+            return RpcError(error.code, f"{self._path}: {error.message}")
         problem = self._plan.decoding_error(error, body)
         # Clients match the start of this message; see `DriftedCodec.explained`.
         message = f"{self._path}: an item does not fit the stream's declared type: {problem}"

@@ -8,6 +8,8 @@ import dataclasses
 import functools
 import inspect
 import itertools
+import weakref
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
@@ -19,6 +21,7 @@ from rpcfw._core.interface import (
     implemented_spec,
     offload_of,
     spec_of,
+    specs_of,
 )
 from rpcfw._core.interface.declare import RELEASE_HOOK
 from rpcfw._core.items import WatchedItems, through
@@ -36,6 +39,7 @@ from rpcfw.errors import Code, InterfaceError, RpcError
 
 logger = get_logger("rpcfw")
 
+_HOOKS_PER_ITERATION: Final = 64
 REFERENCE_KEY: Final = ":ref"
 """The metadata key for the ID of the reference that a call is made on."""
 _FORWARD: Final = "__rpcfw_forward__"
@@ -48,11 +52,13 @@ class Exported:
 
     Attributes:
         key: Identifies the object to its holders, so that its proxies compare equal.
+        context: The context variables for its cleanup hooks.
         uses: The number of references to the object, plus the number of its calls in progress.
     """
 
     target: Any
     key: int
+    context: contextvars.Context
     uses: int = 0
     handlers: dict[MethodSpec, Handler] = dataclasses.field(default_factory=dict)
 
@@ -65,7 +71,7 @@ current_exports: contextvars.ContextVar[Exports] = contextvars.ContextVar("rpcfw
 
 @dataclasses.dataclass(eq=False, slots=True)
 class Kind:
-    """The methods of one interface, as implemented by one class. Each kind has its own tunnel on a connection."""
+    """The methods of one interface, with the access rules of an implementation. Each kind has its own tunnel."""
 
     number: int
     interface: type
@@ -86,37 +92,79 @@ class ExportedObjects:
     ) -> None:
         self._middleware, self._executors, self._limits = middleware, executors, limits
         self._objects: dict[int, Exported] = {}
-        self._kinds: dict[tuple[type, type], Kind] = {}
+        self._kinds: dict[tuple[type, tuple[ServiceSpec, ...]], Kind] = {}
+        self._kinds_by_class = weakref.WeakKeyDictionary[type, dict[type, Kind]]()
+        self._delayed: dict[object, tuple[asyncio.TimerHandle, Sequence[Exported]]] = {}
         self._keys = itertools.count(1)
+        self._due: deque[Exported] = deque()
         self._hooks: set[asyncio.Task[None]] = set()
 
-    def acquire(self, target: Any, interface: type) -> tuple[Exported, Kind]:
+    def acquire(self, target: Any, interface: type, context: contextvars.Context) -> tuple[Exported, Kind]:
         """Count a new reference to an object. Raises InterfaceError if the object does not implement the interface."""
-        kind = self._kinds.get((interface, type(target))) or self._new_kind(target, interface)
+        kinds = self._kinds_by_class.setdefault(type(target), {})
+        kind = kinds.get(interface) or kinds.setdefault(interface, self._kind_of(target, interface))
         exported = self._objects.get(id(target))
         if exported is None:
-            exported = self._objects[id(target)] = Exported(target, next(self._keys))
+            exported = self._objects[id(target)] = Exported(target, next(self._keys), context)
         exported.uses += 1
         return exported, kind
 
-    def release(self, exported: Exported, context: contextvars.Context | None = None) -> None:
+    def release(self, exported: Exported) -> None:
         """Count the end of a reference or a call. After the last one, run the object's cleanup hooks."""
         exported.uses -= 1
         if exported.uses:
             return
         del self._objects[id(exported.target)]
         exported.handlers.clear()
+        if not self._objects:
+            self._objects.clear()  # a dict only frees its table when it is cleared
         cls: Any = type(exported.target)
         if _hooks_of(cls):
-            task = asyncio.get_running_loop().create_task(self._run_hooks(exported.target), context=context)
+            self._due.append(exported)
+            if len(self._due) == 1:
+                asyncio.get_running_loop().call_soon(self._start_hooks, context=exported.context.copy())
+
+    def _start_hooks(self) -> None:
+        """Start a batch of cleanup hooks, so that a lost connection does not create thousands of tasks at once."""
+        loop = asyncio.get_running_loop()
+        for _ in range(min(len(self._due), _HOOKS_PER_ITERATION)):
+            exported = self._due.popleft()
+            task = loop.create_task(self._run_hooks(exported.target), context=exported.context.copy())
             self._hooks.add(task)
             task.add_done_callback(self._hooks.discard)
+        if self._due:
+            loop.call_soon(self._start_hooks)
+
+    def keep(self, objects: Sequence[Exported]) -> Callable[[float], None]:
+        """Delay the cleanup of objects. Return a function that ends the delay after a number of seconds."""
+        for exported in objects:
+            exported.uses += 1
+
+        def release_after(delay_s: float) -> None:
+            if objects and delay_s > 0:
+                timer = asyncio.get_running_loop().call_later(delay_s, self._end_delay, key := object())
+                self._delayed[key] = timer, objects
+            else:
+                self._release_all(objects)
+
+        return release_after
+
+    def _end_delay(self, key: object) -> None:
+        timer, objects = self._delayed.pop(key)
+        timer.cancel()
+        self._release_all(objects)
+
+    def _release_all(self, objects: Sequence[Exported]) -> None:
+        for exported in objects:
+            self.release(exported)
 
     async def wait_released(self, timeout_s: float) -> None:
         """Wait for the remaining calls and cleanup hooks after all connections have closed, up to a timeout."""
         try:
             async with asyncio.timeout(timeout_s):
-                while self._objects or self._hooks - {asyncio.current_task()}:  # noqa: ASYNC110  # only during shutdown
+                while self._objects or self._due or self._hooks - {asyncio.current_task()}:
+                    for key in list(self._delayed):
+                        self._end_delay(key)
                     await asyncio.sleep(0.005)
         except TimeoutError:
             logger.warning(
@@ -137,25 +185,35 @@ class ExportedObjects:
             except Exception:
                 logger.exception("the cleanup hook %s.%s failed", cls.__qualname__, name)
 
-    def _new_kind(self, target: Any, interface: type) -> Kind:
-        spec = spec_of(interface)
-        if not isinstance(target, Stub) and not hasattr(
-            type(target), _FORWARD
-        ):  # a proxy is passed on as it is
-            spec = implemented_spec(spec, target)
+    def _kind_of(self, target: Any, interface: type) -> Kind:
+        """Check an object against an interface, and return its kind. Classes without their own rules share one."""
+        specs = tuple(self._implemented(spec, target) for spec in specs_of(interface))
+        return self._kinds.get((interface, specs)) or self._new_kind(interface, specs)
+
+    def _implemented(self, spec: ServiceSpec, target: Any) -> ServiceSpec:
+        if isinstance(target, Stub):  # its calls are forwarded
             for method in spec.methods.values():
-                if hasattr(target, method.attribute) and offload_of(method, target) == "process":
-                    raise InterfaceError(
-                        f"{method.path} runs in another process, so it cannot be called on a reference"
-                    )
-            handlers_of(target, spec, self._executors)  # raises if a method is missing
-        check_handled(spec.methods.values(), self._middleware)
+                if not hasattr(target, method.attribute):
+                    raise InterfaceError(f"{type(target).__name__} does not implement {method.path}")
+            return spec
+        spec = implemented_spec(spec, target)
+        for method in spec.methods.values():
+            if hasattr(target, method.attribute) and offload_of(method, target) == "process":
+                raise InterfaceError(
+                    f"{method.path} runs in another process, so it cannot be called on a reference"
+                )
+        handlers_of(target, spec, self._executors)  # raises if a method is missing
+        return spec
+
+    def _new_kind(self, interface: type, specs: tuple[ServiceSpec, ...]) -> Kind:
+        check_handled((method for spec in specs for method in spec.methods.values()), self._middleware)
         kind = Kind(len(self._kinds) + 1, interface)
-        reflection = spec_of(Reflection)
+        call, reflection = functools.partial(self._call, kind), spec_of(Reflection)
         handlers: dict[ServiceSpec, Mapping[MethodSpec, Handler]] = {
-            spec: {method: functools.partial(self._call, kind) for method in spec.methods.values()},
-            reflection: handlers_of(Reflection([spec]), reflection, self._executors),  # to compare versions
+            spec: dict.fromkeys(spec.methods.values(), call) for spec in specs
         }
+        # The holder uses reflection to compare versions of the interface.
+        handlers[reflection] = handlers_of(Reflection(specs), reflection, self._executors)
         entries: list[ServedMethod | None] = [None]
         services: dict[str, tuple[str, dict[str, MethodEntry]]] = {}
         for service, methods in handlers.items():
@@ -164,17 +222,15 @@ class ExportedObjects:
                 services[service.name][1][method.name] = MethodEntry(
                     len(entries), method.fingerprint, method.places
                 )
-                entries.append(ServedMethod(codec_of(method), handler, self._middleware))
+                middleware = (self._keep_during, *self._middleware) if method.oneway else self._middleware
+                entries.append(ServedMethod(codec_of(method), handler, middleware))
         kind.methods = MethodTable(entries, Hello(self._limits, services))
-        self._kinds[interface, type(target)] = kind
+        self._kinds[interface, specs] = kind
         return kind
 
     async def _call(self, kind: Kind, call: Call) -> Any:
         """Run a method of the object that a call refers to, and keep that object in use until the call has ended."""
-        number, method = call.metadata.get(REFERENCE_KEY), call.method
-        found = (
-            current_exports.get().get(int.from_bytes(number, "little")) if isinstance(number, bytes) else None
-        )
+        method, found = call.method, current_exports.get().get(_reference_id(call))
         if found is None or found[1] is not kind:
             raise RpcError(Code.NOT_FOUND, f"{method.path}: this connection holds no such reference")
         exported = found[0]
@@ -189,6 +245,22 @@ class ExportedObjects:
         finally:
             self.release(exported)
 
+    def _keep_during(self, handler: Handler) -> Handler:
+        """Keep a reference valid while middleware runs, because its holder does not wait for a one-way call."""
+
+        async def keep(call: Call) -> Any:
+            number = _reference_id(call)
+            if (found := current_exports.get().get(number)) is None:
+                return await handler(call)
+            current_exports.set({number: found})
+            found[0].uses += 1
+            try:
+                return await handler(call)
+            finally:
+                self.release(found[0])
+
+        return keep
+
     def _handler(self, exported: Exported, method: MethodSpec) -> Handler:
         if isinstance(exported.target, Stub):
             handler = _forwarder(with_keywords(getattr(exported.target, method.attribute), method), method)
@@ -198,6 +270,11 @@ class ExportedObjects:
             handler = handler_of(exported.target, method, self._executors)
         exported.handlers[method] = handler
         return handler
+
+
+def _reference_id(call: Call) -> int:
+    number = call.metadata.get(REFERENCE_KEY)
+    return int.from_bytes(number, "little") if isinstance(number, bytes) else 0
 
 
 def _forwarder(function: Callable[..., Any], method: MethodSpec) -> Handler:

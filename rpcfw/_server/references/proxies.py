@@ -49,6 +49,7 @@ class Handle:
         number: The ID of the reference.
         kind: The number of the tunnel for its calls.
         key: Identifies the object among those of the same owner.
+        calls: The number of calls in progress, plus the number of unsent messages that return it to its owner.
     """
 
     __slots__ = ("__weakref__", "calls", "holder", "is_released", "key", "kind", "number")
@@ -92,12 +93,6 @@ class Handle:
         if self.is_released or self.holder.lost:
             self.check(call.method.path)
         self.calls += 1
-        if call.method.oneway:
-            _in_background(self._send(call))
-            return None
-        return await self._send(call)
-
-    async def _send(self, call: Call) -> Any:
         try:
             result = await self.holder.handler_for(self.kind)(call)
             if not call.method.kind.streams_out:
@@ -108,14 +103,15 @@ class Handle:
                 lambda items: WatchedItems(items, functools.partial(self._stream_ended, call.method.path)),
             )
         finally:
-            self._call_ended()
+            self.call_ended()
 
     def _stream_ended(self, path: str, error: BaseException | None) -> None:
-        self._call_ended()
+        self.call_ended()
         if self.holder.lost and isinstance(error, RpcError) and error.origin is Origin.CONNECTION:
             raise lost_error(self.holder, path, executed=error.executed) from None
 
-    def _call_ended(self) -> None:
+    def call_ended(self) -> None:
+        """Count the end of a call, and complete a release that was waiting for it."""
         self.calls -= 1
         if self.is_released and not self.calls:
             self.holder.release(self.number)
@@ -128,17 +124,6 @@ class Handle:
                 holder.loop.call_soon_threadsafe(holder.release, self.number, context=holder.context)
 
 
-_background: set[asyncio.Task[Any]] = set()
-
-
-def _in_background(call: Any) -> None:
-    """Run a one-way call as a task that waits for the reply, so that the reference outlives the call."""
-    task = asyncio.get_running_loop().create_task(call)
-    _background.add(task)
-    task.add_done_callback(_background.discard)
-    task.add_done_callback(lambda _: task.cancelled() or task.exception())
-
-
 def lost_error(holder: Holder, what: str, *, executed: bool | None) -> ReferenceLost:
     """Return the error for a reference whose connection has closed."""
     message = f"{what}: the connection to the object's owner {holder.peer} has closed: {holder.lost}"
@@ -149,8 +134,8 @@ async def call_owner(holder: Holder, connection: ClientConnection, call: Call) -
     """Send a call through a tunnel. This is the innermost handler for calls on references."""
     try:
         if connection.hello is None:
-            async with asyncio.timeout_at(None if call.deadline == math.inf else call.deadline):
-                await connection.wait_opened()
+            # A cancelled timer keeps its context until it is due, and a handler's context contains its proxies.
+            await holder.loop.create_task(_opened(connection, call.deadline), context=holder.context.copy())
         return await connection.call(call)
     except TimeoutError:
         if connection.hello is not None:  # a declared error
@@ -160,6 +145,11 @@ async def call_owner(holder: Holder, connection: ClientConnection, call: Call) -
         if holder.lost and error.origin is Origin.CONNECTION:
             raise lost_error(holder, call.method.path, executed=error.executed) from None
         raise
+
+
+async def _opened(connection: ClientConnection, deadline: float) -> None:
+    async with asyncio.timeout_at(None if deadline == math.inf else deadline):
+        await connection.wait_opened()
 
 
 class Proxy(Stub):
@@ -204,7 +194,8 @@ class Proxy(Stub):
 @functools.lru_cache(maxsize=1024)
 def proxy_class(interface: type) -> type[Proxy]:
     """Return the class of the proxies for an interface."""
-    return type(f"{interface.__name__}Ref", (stub_class(interface), Proxy), {})
+    bases: Any = (stub_class(interface), Proxy)
+    return type(f"{interface.__name__}Ref", bases, {})
 
 
 def handle_of(value: object) -> Handle | None:

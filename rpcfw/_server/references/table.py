@@ -7,11 +7,12 @@ import dataclasses
 import functools
 import re
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from rpcfw._core.budget import Budget
 from rpcfw._core.call import Handler
+from rpcfw._core.references import TooManyReferences
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._protocols.dispatcher import Dispatcher
 from rpcfw._protocols.native.client.connection import ClientConnection
@@ -23,7 +24,7 @@ from rpcfw._protocols.native.tunnel import Tunnel
 from rpcfw._protocols.native.wire.frames import REFERENCE
 from rpcfw._server.references.objects import Exported, ExportedObjects, Kind, current_exports
 from rpcfw._server.references.proxies import Handle, call_owner, handle_of, proxy_class
-from rpcfw.errors import Code, ProtocolError, RpcError
+from rpcfw.errors import Code, ProtocolError, ReferenceLost, RpcError
 
 _TOKEN: Final = re.compile(r"([0-9a-f]{1,16})(?:\.([0-9]{1,9})\.([0-9]{1,19}))?")
 """A reference's ID, followed by its tunnel number and its object's key unless the receiver owns the object."""
@@ -121,17 +122,27 @@ class ConnectionReferences:
         if (handle := handle_of(target)) is not None:
             handle.check(interface.__name__)
             if handle.holder is self:
+                handle.calls += 1
                 return f"{handle.number:x}", 0
         objects = self._references.objects
-        exported, kind = objects.acquire(target, interface)
+        exported, kind = objects.acquire(target, interface, self.context)
         if self.lost or len(self.exports) >= self._references.max_references:
-            objects.release(exported, self.context.copy())
+            objects.release(exported)
             if not self.lost:
                 raise self._too_many()
             return "0", 0
         number = self._rng.getrandbits(64) or 1
         self.exports[number], self._kinds[kind.number] = (exported, kind), kind
         return f"{number:x}.{kind.number}.{exported.key}", number
+
+    def sent_back(self, proxy: Any) -> None:
+        """Allow a proxy to be released again, because the message that returns it to its owner has been written."""
+        if (handle := handle_of(proxy)) is not None and handle.holder is self:
+            handle.call_ended()
+
+    def keep(self, numbers: Sequence[int]) -> Callable[[float], None]:
+        """Delay the cleanup of exported objects. Return a function that ends the delay after a number of seconds."""
+        return self._references.objects.keep([self.exports[number][0] for number in numbers])
 
     def resolve(self, token: str, interface: type) -> Any:
         """Return the proxy or the local object for a token. Raises ValueError if the token is invalid."""
@@ -148,7 +159,7 @@ class ConnectionReferences:
         handle = None if known is None else known()  # a message is decoded again to explain an error
         if handle is None:
             if max(len(self.held), len(self._unsettled)) >= self._references.max_references and known is None:
-                raise ValueError(self._too_many().message)
+                raise self._too_many()
             handle = Handle(self, number, int(found[2]), int(found[3]))
             self.held[number] = weakref.ref(handle)
             self._unsettled.add(number)
@@ -157,7 +168,7 @@ class ConnectionReferences:
     def _too_many(self) -> RpcError:
         limit = self._references.max_references
         message = f"the connection has its maximum of {limit:,} references; release some, or increase max_references"
-        return RpcError(Code.RESOURCE_EXHAUSTED, message)
+        return TooManyReferences(Code.RESOURCE_EXHAUSTED, message)
 
     # Releasing
 
@@ -174,16 +185,37 @@ class ConnectionReferences:
         self._released += numbers
 
     def _send_releases(self) -> None:
-        released, self._released = self._released, []
-        if not self.lost:
+        """Send the releases after all earlier messages in the tunnels, which may still use these references."""
+        if not self._released or self.lost:
+            return
+        for tunnel in list(self._tunnels.values()):
+            tunnel.inner.writer.flush()
+        if not self._session.writer.congested:  # otherwise `on_congestion` tries again
+            released, self._released = self._released, []
             send_ids(self._session.writer, Action.RELEASE, released)
-            self._check_unused()
+            self.loop.call_soon(self._check_unused, context=self.context)
+
+    def _withdraw_soon(self, numbers: list[int]) -> None:
+        """End references that the peer held, after the one-way calls that have already arrived have started."""
+        if numbers:
+            self.loop.call_soon(self._withdraw, numbers, context=self.context)
+
+    def _withdraw(self, numbers: list[int]) -> None:
+        for number in numbers:
+            if (found := self.exports.pop(number, None)) is not None:
+                self._references.objects.release(found[0])
+        if not self.exports:
+            self.exports.clear()  # a dict only frees its table when it is cleared
+        self._check_unused()
 
     def _check_unused(self) -> None:
         if not self.is_in_use:
             self._session.on_references_unused()
-        if self._is_ending and not self.lost:
-            self.loop.call_later(_ENDING_POLL_S, self._check_unused, context=self.context)
+
+    def _poll_until_closed(self) -> None:
+        self._check_unused()
+        if not self.lost:
+            self.loop.call_later(_ENDING_POLL_S, self._poll_until_closed, context=self.context)
 
     def shut_down(self) -> None:
         """Tell the client to disconnect once its calls have finished, even if it holds references."""
@@ -195,19 +227,9 @@ class ConnectionReferences:
         self._references.tables.discard(self)
         for tunnel in self._tunnels.values():
             tunnel.inner.connection_lost(None)
-        exports = list(self.exports.values())
-        for each in (
-            self.exports,
-            self.held,
-            self._unsettled,
-            self._tunnels,
-            self._handlers,
-            self._callers,
-            self._callees,
-        ):
+        for each in (self.held, self._unsettled, self._tunnels, self._handlers, self._callers, self._callees):
             each.clear()
-        for exported, _ in exports:
-            self._references.objects.release(exported, self.context.copy())
+        self._withdraw_soon(list(self.exports))
 
     # Frames
 
@@ -222,16 +244,12 @@ class ConnectionReferences:
             self._release_soon([each for each in sent if each not in self._unsettled])
             self._unsettled.difference_update(sent)
         elif action == Action.RELEASE:
-            for each in ids_in(body):
-                if (found := self.exports.pop(each, None)) is not None:
-                    self._references.objects.release(found[0], self.context.copy())
-            if not self._is_ending:
-                self._check_unused()
+            self._withdraw_soon(list(ids_in(body)))
         elif action != Action.ENDING:
             raise ProtocolError(f"invalid REFERENCE frame with the action {action} for the tunnel {number}")
         elif not self._is_ending:
             self._is_ending = True
-            self._check_unused()
+            self._poll_until_closed()
 
     def on_congestion(self, is_congested: bool) -> None:
         """Pause or resume writing on all tunnels."""
@@ -240,12 +258,33 @@ class ConnectionReferences:
                 tunnel.inner.pause_writing()
             elif not self._session.writer.congested:  # an earlier tunnel may have filled the buffer again
                 tunnel.inner.resume_writing()
+        if not is_congested:
+            self._send_releases()
+
+    @property
+    def backlog(self) -> int:
+        """The number of bytes that the tunnels have queued."""
+        return sum(tunnel.inner.writer.backlog for tunnel in self._tunnels.values())
+
+    def is_stalled(self, timeout_s: float) -> bool:
+        """Return whether an incoming message in a tunnel has made no progress for `timeout_s` seconds."""
+        return any(each.session.is_stalled(timeout_s) for each in self._callees)
 
     # Tunnels
 
     def handler_for(self, kind: int) -> Handler:
         """Return the handler for calls through a tunnel to the owner. The tunnel is opened on first use."""
+        if self._is_ending and not self._may_need_calls():
+            raise ReferenceLost("the server that owns this object is shutting down")
         return self._handlers.get(kind) or self.context.copy().run(self._connect, kind)
+
+    def _may_need_calls(self) -> bool:
+        """Return whether a call in progress could depend on new calls on references, as a callback or a stream can."""
+        return (
+            self._session.has_calls()
+            or any(each.running for each in self._callees)
+            or any(each.has_streams for each in self._callers)
+        )
 
     def _connect(self, kind: int) -> Handler:
         references = self._references

@@ -19,9 +19,11 @@ from rpcfw._core.speedups import Pool
 from rpcfw._protocols.calls.attempts import Abandoned, Unsent, deadline_passed
 from rpcfw._protocols.calls.connection import PooledConnection
 from rpcfw._protocols.native.client.connector import ConnectionFactory, Connector, Shared
+from rpcfw._protocols.native.session import Session
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport import Transport
 
+_AGE_CHECK_S = 1.0
 _LEFT_S = 1.0
 """How long idle connections stay open after their client was garbage collected without being closed."""
 _SPREAD_S = 0.25
@@ -208,7 +210,7 @@ class Channel(Pool, RetryableHandler):
         options, loop = self._shared.options, asyncio.get_running_loop()
         if options.max_age_s is not None:
             age_s = options.max_age_s * self._shared.rng.uniform(0.9, 1.1)
-            self._age_timers[connection] = loop.call_later(age_s, self._replace, connection)
+            self._age_timers[connection] = loop.call_later(age_s, self._replace_old, connection)
         if options.idle_s is not None and self._reaper is None:
             self._reaper = loop.call_later(options.idle_s, self._reap)
         if self._on_change is not None:
@@ -230,6 +232,15 @@ class Channel(Pool, RetryableHandler):
             self._draining.add(connection)
         if self._on_change is not None and not self._closed:
             self._on_change()
+
+    def _replace_old(self, connection: PooledConnection) -> None:
+        """Replace a connection that has reached its maximum age, once it has no references."""
+        # A reference only arrives as the original object if it is sent back over the same connection.
+        if isinstance(connection.session, Session) and connection.session.has_references:
+            loop = asyncio.get_running_loop()
+            self._age_timers[connection] = loop.call_later(_AGE_CHECK_S, self._replace_old, connection)
+        else:
+            self._replace(connection)
 
     def _replace(self, connection: PooledConnection) -> None:
         if not connection.session.closed:

@@ -43,6 +43,7 @@ class ClientConnection(ClientRequests):
         super().__init__(peer, session, on_closed, max_waiting)
         self._opened: asyncio.Future[None] = self._loop.create_future()
         session.on_references_unused = self._ended
+        session.has_calls = lambda: bool(self._pending)
         unexpected = self._unexpected
         session.handle(
             [

@@ -58,7 +58,7 @@ class PendingCalls(Caller, PooledConnection):
             self._create_future = futures.Futures(self._loop).create
         self.clock = clock_of(self._loop)
         self.peer = peer
-        self.session = session
+        self.session = session  # pyright: ignore[reportIncompatibleVariableOverride]
         self.hello: Hello | None = None
         self.draining = False
         self.farewell = ""
@@ -77,6 +77,11 @@ class PendingCalls(Caller, PooledConnection):
     def pending(self) -> int:
         """The number of calls in progress."""
         return len(self._pending)
+
+    @property
+    def has_streams(self) -> bool:
+        """Whether any streaming call is in progress."""
+        return not self._streams.is_empty()
 
     @property
     def is_full(self) -> bool:

@@ -11,6 +11,7 @@ from rpcfw._core.call import Call
 from rpcfw._core.interface.refusals import label
 from rpcfw._core.metadata import unpack_metadata
 from rpcfw._core.method_codec import MethodCodec
+from rpcfw._core.references import TooManyReferences
 from rpcfw._protocols.native.client.drifted import DriftedCodec
 from rpcfw._protocols.native.failures import unpack_failure
 from rpcfw._protocols.native.session import Session
@@ -81,6 +82,8 @@ def settle(pending: Pending, flags: int, body: bytes | memoryview, connection: R
 
 def unreadable(codec: MethodCodec, error: Exception, body: bytes | memoryview) -> RpcError:
     """Return the error for a result that cannot be decoded."""
+    if isinstance(error, TooManyReferences):
+        return RpcError(error.code, f"{codec.path}: {error.message}", executed=True)
     problem = codec.result.decoding_error(error, body)
     message = (
         f"{codec.path}: the reply does not match the declared type {label(codec.spec.result)}: {problem}"

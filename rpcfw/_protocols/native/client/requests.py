@@ -17,6 +17,7 @@ from rpcfw._core.codec import Encoded, size_of
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.metadata import pack_metadata
 from rpcfw._core.method_codec import MethodCodec
+from rpcfw._core.references import UNSENDABLE_REFERENCE
 from rpcfw._core.reflection import DESCRIBE
 from rpcfw._core.speedups.choice import calls, compiled
 from rpcfw._protocols.calls.attempts import (
@@ -47,6 +48,9 @@ from rpcfw.transport import is_hung_up
 _SMALL_BYTES = 1024
 """Requests up to this size are within every peer's limits and are sent in one frame."""
 _DESCRIBE_TIMEOUT_S = 5.0
+_RETRIED = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED)
+_RETRY_WAIT_S = 5.0
+"""How long the objects that a failed attempt passed by reference wait for a retry before they are cleaned up."""
 _FOREVER = math.inf
 _pack_header = HEADER.pack
 
@@ -127,6 +131,9 @@ class ClientRequests(PendingCalls):
         if body is None:
             try:
                 body = codec.encode_call(call.arguments)
+            except UNSENDABLE_REFERENCE as error:
+                error.executed = False
+                raise
             except Exception as error:
                 raise codec.unsendable(call.arguments, error) from error
         flags, extra = END, 0
@@ -144,9 +151,8 @@ class ClientRequests(PendingCalls):
     async def _send(self, call: Call, codec: MethodCodec, head: tuple[int, int, int], body: Encoded) -> Any:
         """Write a request to the connection, including large and streaming requests, and wait for its result."""
         flags, method, extra = head
-        if codec.has_references:
-            flags |= REFERENCES
-            head = flags, method, extra
+        if codec.has_references and not flags & REFERENCES:
+            return await self._send_references(call, codec, (flags | REFERENCES, method, extra), body)
         stream, writer = self.next_stream, self.session.writer
         self.next_stream = stream + 1
         if call.traffic is not None:
@@ -171,6 +177,21 @@ class ClientRequests(PendingCalls):
             raise
         finally:
             del future  # break the reference cycle, as in `call`
+
+    async def _send_references(
+        self, call: Call, codec: MethodCodec, head: tuple[int, int, int], body: Encoded
+    ) -> Any:
+        """Send a request, and delay the cleanup of the objects in it while a hedge or a retry could send them again."""
+        release_after, delay_s = self.session.codecs.keep_last(), 0.0
+        try:
+            return await self._send(call, codec, head, body)
+        except RpcError as error:
+            is_safe = error.executed is False or codec.spec.idempotent or has_key(call.metadata_bytes)
+            if is_safe and error.code in _RETRIED and not self.session.is_tunnel:
+                delay_s = min(call.deadline - self.clock(), _RETRY_WAIT_S)
+            raise
+        finally:
+            release_after(delay_s)
 
     async def _until_sent(self, call: Call, codec: MethodCodec, stream: int) -> None:
         """Wait until a large one-way request has been written. Raise RpcError on a timeout or a lost connection."""
@@ -236,7 +257,7 @@ class ClientRequests(PendingCalls):
         spec = call.method
         bound = await self._binder.bind(spec, self.hello, describe, call.deadline)
         if bound[1].has_references:
-            bound = bound[0], self.session.linked(bound[1])
+            bound = bound[0], self.session.codecs.link(bound[1])
         if self._binder.is_settled(spec):
             self._methods[spec] = bound
         return bound

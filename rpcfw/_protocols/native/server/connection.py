@@ -96,7 +96,7 @@ class ServerConnection(ServerRequests):
         self.greeted = True
         self.session.writer.limits = Hello.unpack(body).settings
         self.session.link.write(self._table.hello.pack())
-        if self.dispatcher.draining:
+        if self.dispatcher.draining and not self.session.is_tunnel:
             self.send_away("the server is shutting down")
 
     def _goaway(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:

@@ -14,6 +14,7 @@ from typing import Any, Protocol
 from rpcfw._core.codec import Encoded, MessageError, size_of
 from rpcfw._core.metadata import Metadata, pack_metadata
 from rpcfw._core.method_codec import MethodCodec
+from rpcfw._core.references import UNSENDABLE_REFERENCE
 from rpcfw._core.speedups import choice
 from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext
 from rpcfw._protocols.dispatcher.result_error import no_stream_error, result_error
@@ -123,6 +124,9 @@ class ServerExchange(ServerContext, eq=False):
             encode = method.encode
             try:
                 body = encode(result)
+            except UNSENDABLE_REFERENCE as error:
+                error.executed = True
+                raise
             except Exception as error:
                 raise result_error(method.codec, method.written, error, result) from None
         if type(body) is bytes and (size := len(body)) < COPIED_BYTES and self.reply_metadata is None:

@@ -16,6 +16,7 @@ from msgspec.structs import astuple
 from rpcfw._core.call import Call
 from rpcfw._core.metadata import unpack_metadata
 from rpcfw._core.method_codec import codec_of
+from rpcfw._core.references import TooManyReferences
 from rpcfw._core.reflection import DESCRIBE
 from rpcfw._core.runtime.deadlines import Deadlines
 from rpcfw._core.text.logs import get_logger
@@ -199,10 +200,12 @@ class ServerRequests:
             message = f"{method.path} passes objects by reference, so it requires a typed stub and rpcfw 0.3 or later"
             raise RpcError(Code.UNIMPLEMENTED, message, executed=False)
         if method not in self._linked_methods:
-            self._linked_methods[method] = method.with_codec(self.session.linked(method.codec))
+            self._linked_methods[method] = method.with_codec(self.session.codecs.link(method.codec))
         return self._linked_methods[method]
 
     def _undecodable(self, entry: ServedMethod, error: Exception, body: bytes | memoryview) -> RpcError:
+        if isinstance(error, TooManyReferences):
+            return RpcError(error.code, f"{entry.path}: {error.message}", executed=False)
         problem = entry.codec.arguments.decoding_error(error, body)
         return RpcError(Code.INVALID_ARGUMENT, f"{entry.path}: {problem}", executed=False)
 
