@@ -109,7 +109,15 @@ async def test_a_stream_without_credit_keeps_its_references_until_it_is_closed(s
 
 @simulated
 async def test_a_release_does_not_overtake_messages_on_a_congested_connection(simulation):
+    barrier = asyncio.Barrier(300)
+
+    class ReplyingAtOnce(LocalFile):
+        async def give_back(self, file, padding):
+            await barrier.wait()
+            return await super().give_back(file, padding)
+
     node = Node(simulation)
+    node.files.make = ReplyingAtOnce
     simulation.network.set("owner", "test", Conditions(bandwidth_bytes_s=1_000_000))
     async with node.stub(timeout_s=60.0) as stub:
         file, originals = await stub.open(), [LocalFile() for _ in range(300)]
@@ -172,9 +180,8 @@ async def test_the_cleanup_does_not_run_between_attempts(simulation, middleware)
             attempts.append(list(local.log))
             if len(attempts) > 1:
                 return await handler(call)
-            if middleware is not Retry:
-                rpcfw.release(call.arguments[0])
-                await asyncio.sleep(1.0)
+            rpcfw.release(call.arguments[0])
+            await asyncio.sleep(1.0)
             raise RpcError(Code.UNAVAILABLE, "try again")
 
         return run

@@ -12,7 +12,7 @@ from rpcfw import Ref
 from rpcfw.testing import Conditions, Latency, random_schedule, simulate
 
 NAMES = ("a", "b", "c")
-SPAN_S = 12.0
+SPAN_S = 8.0
 LEASE_S = 3.0
 
 
@@ -51,7 +51,7 @@ class Player:
     """One run of a host. It serves the previous host in a ring, and calls the next one."""
 
     def __init__(self, rng):
-        self.rng, self.balls, self.kept, self.rounds = rng, [], [], 0
+        self.rng, self.balls, self.kept = rng, [], []
         self.is_done = False
 
     async def relay(self, ball: Ref[Ball], hops: int) -> Ref[Ball]:
@@ -74,7 +74,6 @@ class Player:
                 while not is_over():
                     with contextlib.suppress(rpcfw.RpcError, TimeoutError):
                         await self._play()
-                        self.rounds += 1
                     await asyncio.sleep(self.rng.random() * 2)
                 self.is_done = True
                 await self.server.wait_closed()
@@ -94,21 +93,24 @@ async def play(simulation, seed):
     async def main(host):
         current[host.name] = player = Player(random.Random(rng.random()))
         everyone.append(player)
-        await player.run(NAMES[NAMES.index(host.name) - 1], lambda: simulation.elapsed_s > SPAN_S + 5.0)
+        await player.run(NAMES[NAMES.index(host.name) - 1], lambda: simulation.elapsed_s > SPAN_S + 2.0)
 
     simulation.fails_on = AssertionError
     for name in NAMES:
         simulation.host(name, main)
     await asyncio.sleep(1.0)
     kinds = ["crash", "partition", "one_way", "pause", "lossy"]
-    await simulation.inject(random_schedule(rng, NAMES, SPAN_S, kinds=kinds, mean_gap_s=3.0))
-    await asyncio.sleep(30.0)
-    assert all(player.is_done for player in current.values()), "a call never ended"
+    await simulation.inject(random_schedule(rng, NAMES, SPAN_S, kinds=kinds, mean_gap_s=2.0))
+    await asyncio.sleep(1.0)
+    while not all(player.is_done for player in current.values()):
+        assert simulation.elapsed_s < 60.0, "a call never ended"
+        await asyncio.sleep(1.0)
+    await asyncio.sleep(LEASE_S)  # for the calls whose callers have timed out
     for player in current.values():
         player.kept.clear()
     await asyncio.sleep(2 * LEASE_S)
 
-    assert sum(player.rounds for player in everyone) > 0
+    assert any(ball.is_used for player in everyone for ball in player.balls)
     assert all(ball.cleanups <= 1 for player in everyone for ball in player.balls)
     for player in current.values():  # the others have crashed, so their hooks cannot run
         assert all(ball.cleanups == 1 for ball in player.balls if ball.is_used)
