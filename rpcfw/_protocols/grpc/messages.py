@@ -42,6 +42,8 @@ def too_large(limit: int) -> RpcError:
 
 def decompress(data: bytes, limit: int) -> bytes:
     """Decompress gzip or zlib data. Raises RpcError if the data is invalid or expands to more than `limit` bytes."""
+    if not data:  # some peers set the compression flag on empty messages
+        return data
     inflater = zlib.decompressobj(_GZIP_OR_ZLIB)
     try:
         message = inflater.decompress(data, limit + 1)

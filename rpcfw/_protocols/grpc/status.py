@@ -30,6 +30,8 @@ _DOMAIN: Final = "rpcfw"
 _UNESCAPED: Final = string.punctuation.replace("%", "") + " "
 _MAX_MESSAGE_BYTES: Final = 2048
 """gRPC clients reject more than 8 KiB of trailers by default, and the message is sent twice."""
+_MAX_DETAILS_BYTES: Final = 40_000
+"""Clients that use libnghttp2 close the whole connection if one header exceeds 64 KiB."""
 
 
 class Status(NamedTuple):
@@ -45,6 +47,9 @@ class Status(NamedTuple):
 
     def trailers(self) -> list[tuple[str, str]]:
         """Return the gRPC trailers for this status."""
+        if sum(len(_TYPE_PREFIX + name) + len(data) for name, data in self.details) > _MAX_DETAILS_BYTES:
+            note = f"the error details are too large for gRPC, which allows {_MAX_DETAILS_BYTES:,} bytes"
+            return Status(self.code, f"{self.message[:200]} ({note})").trailers()
         message = self.message.encode(errors="backslashreplace")[:_MAX_MESSAGE_BYTES].decode(errors="ignore")
         while len(quoted := quote(message, _UNESCAPED)) > _MAX_MESSAGE_BYTES:
             message = message[: len(message) // 2]
@@ -89,7 +94,7 @@ def status_of(error: Exception, method: ServedMethod | None, codec: ProtoMethod 
             details.append(
                 _packed(error_details_pb2.ErrorInfo(reason=error.code.name, domain=_DOMAIN, metadata=values))
             )
-    except (TypeError, ValueError, RecursionError):
+    except (TypeError, ValueError, OverflowError, RecursionError):
         return Status(error.code, f"{error.message} (the details cannot be serialized)")
     return Status(error.code, str(error.message), details)
 

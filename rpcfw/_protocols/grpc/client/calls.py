@@ -63,7 +63,7 @@ class ClientCall:
 
     Attributes:
         stream: The ID of the HTTP/2 stream.
-        future: Receives the result or the error. For a streamed response, the result is None.
+        future: Receives the result or the error. For a streamed response, it only receives None when the call ends.
         sender: The task that sends the client stream, if there is one.
     """
 
@@ -71,6 +71,7 @@ class ClientCall:
     sender: asyncio.Task[None] | None = None
     _reader: MessageReader | None = None
     _message: bytes | None = None
+    _headers: Mapping[str, str]
     _held = 0
 
     def __init__(self, owner: CallOwner, call: Call, codec: ProtoMethod, future: asyncio.Future[Any]) -> None:
@@ -97,7 +98,7 @@ class ClientCall:
                 message = f"{self.codec.path}: {owner.peer} sent HTTP status {status} with {kind!r:.60} instead of gRPC"
                 raise RpcError(_CODE_OF_STATUS.get(status, Code.UNKNOWN), message, origin=Origin.CONNECTION)
             else:
-                limit = owner.session.limits.max_message_bytes
+                limit, self._headers = owner.session.limits.max_message_bytes, headers
                 self._reader = MessageReader(limit, headers.get("grpc-encoding", "identity"))
         except RpcError as error:
             self.fail(self._unreadable(error))
@@ -118,10 +119,22 @@ class ClientCall:
                 self._hold(len(self._reader.pending))
         except RpcError as error:
             self.fail(self._unreadable(error))
+        else:
+            if is_last:
+                self._on_missing_trailers()
+
+    def _on_missing_trailers(self) -> None:
+        """End a call whose response ends with data. Some proxies append empty data to a status-only response."""
+        try:
+            if "grpc-status" not in self._headers:
+                raise self._broken("the response ended without a grpc-status")
+            self._on_status(self._headers)
+        except RpcError as error:
+            self.fail(self._unreadable(error))
 
     def on_closed(self, code: int) -> None:
         """Fail the call, because its stream closed before the status arrived."""
-        if code == ResetCode.REFUSED_STREAM:
+        if code == ResetCode.REFUSED_STREAM and self._reader is None:
             # A client stream may be partly consumed, which only `Retry` takes into account.
             kind = RpcError if self.call.method.kind.streams_in else Unsent
             message = f"{self.codec.path}: {self.owner.peer} refused the call before processing it"
@@ -136,11 +149,12 @@ class ClientCall:
         """End the call with an error, or silently if `error` is None, and cancel it on the server."""
         self._end(reset=True)
         if not self.future.done():
-            self.future.set_exception(
-                error or RpcError(Code.CANCELLED, f"{self.codec.path}: the call was cancelled")
-            )
+            self._set_error(error or RpcError(Code.CANCELLED, f"{self.codec.path}: the call was cancelled"))
             if error is None:
                 self.future.exception()  # mark it as retrieved
+
+    def _set_error(self, error: Exception) -> None:
+        self.future.set_exception(error)
 
     def _end(self, *, reset: bool) -> None:
         if self._held:
@@ -234,20 +248,22 @@ class StreamingCall(ClientCall):
         self._chunks: deque[bytes] = deque()
         self._messages: Iterator[bytes] = iter(())
         self._changed = changed = Notifier()
-        self._error: BaseException | None = None
+        self._error: Exception | None = None
         self._is_over = False
+        future.add_done_callback(lambda _: changed.notify())
 
-        def wake(future: asyncio.Future[Any]) -> None:
-            future.exception()  # mark it as retrieved, in case the stream is never read
-            changed.notify()
-
-        future.add_done_callback(wake)
+    def _set_error(self, error: Exception) -> None:
+        # In the future, the error would be part of a cycle through its traceback once it has been raised.
+        self._error = self._error or error
+        self.future.set_result(None)
 
     def on_data(self, data: bytes, is_last: bool) -> None:
         """Buffer a part of the response. The flow control window limits how much can be buffered."""
         self.owner.on_response()
         self._chunks.append(data)
         self._changed.notify()
+        if is_last:
+            self._on_missing_trailers()
 
     def _result(self) -> Any:
         if self.call.traffic is not None:
@@ -266,7 +282,7 @@ class StreamingCall(ClientCall):
             elif self.future.done():
                 await self.wait_for_sender()
                 if not self._is_over:
-                    self._is_over, self._error = True, self._error or self.future.exception()
+                    self._is_over = True
                     if self._error is None and self._reader is not None and self._reader.pending:
                         self._error = self._broken("the stream ended in the middle of a message")
             else:
@@ -296,8 +312,10 @@ class StreamingCall(ClientCall):
 
     def discard(self) -> None:
         """Cancel the call and drop its unread items. A task that is waiting for an item receives CANCELLED."""
-        self._is_over = self._is_over or not self._changed
+        is_awaited = bool(self._changed)
         self._drop()
+        if not is_awaited:
+            self._is_over, self._error = True, None
 
     def _drop(self) -> None:
         self.owner.session.consume(self.stream, sum(map(len, self._chunks)))

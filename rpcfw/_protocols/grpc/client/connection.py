@@ -108,6 +108,8 @@ class GrpcConnection(PooledConnection):
         if self.draining:
             raise self._closing(has_waited)
         started = self._send(call, self.clock())
+        if call.method.kind is not CallKind.UNARY or call.method.oneway:
+            self.session.must_write = True
         if isinstance(started, StreamingCall):
             return Items(ReplyBatches(started))
         try:
@@ -121,6 +123,7 @@ class GrpcConnection(PooledConnection):
             raise
         finally:
             await started.wait_for_sender()
+            del started  # break the cycle: future -> error -> traceback -> this frame
 
     def _send(self, call: Call, now: float) -> ClientCall:
         """Send the headers and the first message of a call. Raises RpcError if the call is invalid or has expired."""
@@ -133,7 +136,7 @@ class GrpcConnection(PooledConnection):
             headers.append(timeout_header(call.deadline - now))
         if metadata := call.metadata_bytes:
             if metadata != self._metadata[0]:
-                self._metadata = metadata, request_headers(metadata)
+                self._metadata = metadata, request_headers(metadata, session.max_header_bytes)
             headers += self._metadata[1]
         items = _client_stream(call) if spec.kind.streams_in else None
         try:

@@ -19,8 +19,8 @@ _TRANSPORT: Final = frozenset(
 )
 
 
-def request_headers(packed: bytes) -> list[tuple[bytes, bytes]]:
-    """Return the headers for encoded call metadata. Raises RpcError if gRPC cannot carry an entry."""
+def request_headers(packed: bytes, max_bytes: int) -> list[tuple[bytes, bytes]]:
+    """Return the headers for encoded call metadata. Raises RpcError if they are invalid or exceed `max_bytes`."""
     headers = []
     for key, value in unpack_metadata(packed).items():
         name = _HEADER_OF.get(key, key)
@@ -42,6 +42,9 @@ def request_headers(packed: bytes) -> list[tuple[bytes, bytes]]:
                 f"send other values under the key '{name}-bin'"
             )
         headers.append((name.encode(), value.encode()))
+    if (size := sum(len(name) + len(value) for name, value in headers)) > max_bytes:
+        message = f"the metadata is {size:,} bytes, which exceeds the server's limit of {max_bytes:,} bytes"
+        raise RpcError(Code.RESOURCE_EXHAUSTED, message, executed=False)
     return headers
 
 

@@ -1,8 +1,9 @@
 """The client side of an HTTP/2 connection to a gRPC server, with keepalive that follows the server's ping policy.
 
-By default, a gRPC server disconnects a client that pings more than once in five minutes, unless the server has sent
-headers or data in between (gRFC A8). The session never exceeds that rate. It saves its one ping for a time when calls
-are waiting and the server is silent. While it may not ping, it assumes that the server is alive.
+By default, a gRPC server allows one ping in five minutes plus two early ones, and starts counting again whenever it
+sends headers or data (gRFC A8). The session pings only if calls are waiting and the server is silent. It uses one early
+ping for a call that started after the last ping, and leaves the other for a ping that crosses a response. While it may
+not ping, it assumes that the server is alive.
 """
 
 from __future__ import annotations
@@ -39,8 +40,10 @@ class ClientSession(Http2Link):
     """An HTTP/2 connection to a gRPC server, with the methods that a cluster uses for heartbeats.
 
     Attributes:
-        may_ping_at: The loop time from which the server's ping policy allows another ping.
+        may_ping_at: The loop time from which the server's ping policy allows another ping, or 0 after a response.
         written: The highest stream ID whose request may have been written to the transport.
+        must_write: Whether an unwritten request cannot be resent. It is written before a GOAWAY frame can be read,
+            because that frame discards unwritten requests.
         peer_load: Always empty, because gRPC servers do not report their load in heartbeats.
     """
 
@@ -48,8 +51,9 @@ class ClientSession(Http2Link):
         super().__init__(limits, buffer, is_client=True)
         self.peer_load: dict[str, Any] = {}
         self.on_pong: Callable[[], None] | None = None
-        self.may_ping_at = -math.inf
-        self.written = self.last_stream = 0
+        self.may_ping_at = 0.0
+        self.written = self.last_stream = self._pinged_stream = 0
+        self.must_write = self._may_ping_early = False
         self._events = events
         self._assumed_at = self._pinged_at = -math.inf
         self._is_pinging = self._has_settings = False
@@ -84,18 +88,22 @@ class ClientSession(Http2Link):
     def _ping_after(self, silence_s: float) -> bool:
         """Send a ping if one is needed and allowed. Return whether a ping is unanswered."""
         now = self.loop.time()
-        if (
-            self.streams
-            and not self._is_pinging
-            and now - self.read_at >= silence_s
-            and now >= self.may_ping_at
-        ):
-            self._is_pinging, self._pinged_at, self.may_ping_at = True, now, now + MIN_PING_INTERVAL_S
-            self.send_ping()
-        return self._is_pinging
+        if not self.streams or self._is_pinging or now - self.read_at < silence_s:
+            return self._is_pinging
+        if now >= self.may_ping_at:
+            self._may_ping_early = self._may_ping_early or not self.may_ping_at
+        elif self._may_ping_early and self.last_stream > self._pinged_stream:
+            self._may_ping_early = False
+        else:
+            return False
+        self._is_pinging, self._pinged_at, self.may_ping_at = True, now, now + MIN_PING_INTERVAL_S
+        self._pinged_stream = self.last_stream
+        self.flush()  # a ping would overtake the requests, and a server without calls allows no pings
+        self.send_ping()
+        return True
 
     def flush(self) -> None:
-        self.written = self.last_stream
+        self.written, self.must_write = self.last_stream, False
         super().flush()
 
     def close(self, reason: str = "the connection was closed") -> None:
@@ -115,6 +123,8 @@ class ClientSession(Http2Link):
     def buffer_updated(self, nbytes: int) -> None:
         if not self._has_settings and bytes(self._buffer[: min(nbytes, 6)]) == b"HTTP/1":
             self.abort("the server only supports HTTP/1; if it is an rpcfw server, start it with --grpc")
+        if self.must_write:
+            self.flush()
         super().buffer_updated(nbytes)
 
     def connection_lost(self, exc: BaseException | None) -> None:
@@ -123,8 +133,8 @@ class ClientSession(Http2Link):
             self._timer.cancel()
         self._gone.notify()
 
-    def on_settings(self, max_streams: int) -> None:
-        self._has_settings = True
+    def on_settings(self, max_streams: int, max_header_bytes: int) -> None:
+        self._has_settings, self.max_header_bytes = True, max_header_bytes
         self._events.on_settings(max_streams)
 
     def on_ping_ack(self, data: bytes) -> None:

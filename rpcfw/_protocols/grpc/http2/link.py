@@ -32,6 +32,8 @@ _MIN_HEADER_BYTES: Final = 1024 * 1024
 """The library closes the whole connection if headers exceed its limit, so that limit is far above rpcfw's own."""
 _RESET_RATE: Final = (50_000, 5_000)
 """The number of stream resets that a client may send at once, and per second after that."""
+_STRAY_FRAME_RATE: Final = (200_000, 20_000)
+"""The same limits for frames on closed streams. Each response that crosses a cancellation has several of them."""
 
 
 class ResetCode(enum.IntEnum):
@@ -66,6 +68,7 @@ class Http2Link(asyncio.BufferedProtocol):
     Attributes:
         streams: The receiver of each open stream.
         read_at: The loop time at which data last arrived.
+        max_header_bytes: The size of the largest request headers that the server accepts.
         closed: Whether the connection has stopped processing frames.
         reason: Why the connection closed.
         write_paused: Whether the transport's write buffer is full.
@@ -76,17 +79,20 @@ class Http2Link(asyncio.BufferedProtocol):
         configuration = ngh2.Configuration(
             auto_window_update=False,
             stream_reset_rate_limit=_RESET_RATE,
+            glitch_rate_limit=_STRAY_FRAME_RATE,
             max_continuations=header_bytes // 16_384 + 1,
             max_inbound_header_list_size=header_bytes,
             max_inbound_header_count=4096,
             max_send_header_block_length=header_bytes,
         )
         self._engine = ngh2.Connection(ngh2.Role.CLIENT if is_client else ngh2.Role.SERVER, configuration)
-        own = (
-            {ngh2.Setting.ENABLE_PUSH: 0}
-            if is_client
-            else {ngh2.Setting.MAX_CONCURRENT_STREAMS: limits.max_streams}
-        )
+        self.max_header_bytes = _MAX_WINDOW if is_client else min(4 * limits.max_metadata_bytes, _MAX_WINDOW)
+        own = {ngh2.Setting.ENABLE_PUSH: 0}
+        if not is_client:
+            own = {
+                ngh2.Setting.MAX_CONCURRENT_STREAMS: limits.max_streams,
+                ngh2.Setting.MAX_HEADER_LIST_SIZE: self.max_header_bytes,
+            }
         self._engine.initiate_connection(
             {
                 **own,
@@ -109,7 +115,7 @@ class Http2Link(asyncio.BufferedProtocol):
     def on_request(self, stream: int, headers: RawHeaders, is_last: bool) -> None:
         """Handle the headers of a new request."""
 
-    def on_settings(self, max_streams: int) -> None:
+    def on_settings(self, max_streams: int, max_header_bytes: int) -> None:
         """Handle the peer's settings."""
 
     def on_ping_ack(self, data: bytes) -> None:
@@ -303,8 +309,10 @@ class Http2Link(asyncio.BufferedProtocol):
             elif kind is RequestReceived:
                 self.on_request(event.stream_id, event.headers, event.end_stream)
             elif kind is ngh2.SettingsReceived:
+                settings = self._engine.remote_settings
                 self.on_settings(
-                    self._engine.remote_settings.get(ngh2.Setting.MAX_CONCURRENT_STREAMS, _MAX_WINDOW)
+                    settings.get(ngh2.Setting.MAX_CONCURRENT_STREAMS, _MAX_WINDOW),
+                    settings.get(ngh2.Setting.MAX_HEADER_LIST_SIZE, _MAX_WINDOW),
                 )
             elif kind is ngh2.PingAcknowledged:
                 self.on_ping_ack(event.opaque_data)

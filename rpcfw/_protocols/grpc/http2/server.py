@@ -5,14 +5,14 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.grpc.http2.link import Http2Link, RawHeaders, ResetCode
 from rpcfw._protocols.http.connection import MIN_BODY_RATE, HttpSettings
-from rpcfw._protocols.http.errors import HttpError, fail_request, send_error
+from rpcfw._protocols.http.errors import HttpError, send_error
 from rpcfw._protocols.http.exchange import Exchange, HeaderDecoder, Headers
 from rpcfw.errors import Code, RpcError
 from rpcfw.transport import peer_name
@@ -22,6 +22,8 @@ logger = get_logger("rpcfw")
 _SHUTDOWN_PING: Final = b"shutdown"
 _LINGER_S: Final = 1.0
 """How long the server waits for a client to acknowledge a shutdown, or to close its end of a stream or connection."""
+_FEW_HEADERS: Final = 16
+_KEPT_HEADERS: Final = (b":method", b":path", b"content-type")
 
 
 def encode_headers(headers: Headers) -> list[tuple[bytes, bytes]]:
@@ -41,6 +43,7 @@ class Http2Exchange(Exchange):
         raw_headers: The request headers as they were received, including repeated ones.
         received: Whether the whole request has been received.
         finished: Whether the response has ended or the stream was reset.
+        is_streaming: Whether the response may wait indefinitely for the client to read it.
     """
 
     received = finished = is_streaming = _has_continued = False
@@ -159,17 +162,26 @@ class Http2Exchange(Exchange):
             self._read_by = min(now + limits.stall_s, self._read_by + self._arrived / MIN_BODY_RATE)
             self._arrived = 0
             if now >= self._read_by:
-                fail_request(self, HttpError(408, "timed out while waiting for the request body"))
+                connection.fail_request(self, HttpError(408, "timed out while waiting for the request body"))
 
 
 class Http2Connection(Http2Link):
-    """The server side of an HTTP/2 connection."""
+    """The server side of an HTTP/2 connection.
+
+    Attributes:
+        fail_request: Responds to a request that cannot be read, in the format that its client expects.
+    """
 
     streams: dict[int, Any]
 
-    def __init__(self, settings: HttpSettings, limits: ConnectionLimits) -> None:
+    def __init__(
+        self,
+        settings: HttpSettings,
+        limits: ConnectionLimits,
+        fail_request: Callable[[Exchange, HttpError], None],
+    ) -> None:
         super().__init__(limits, settings.connections.buffer, is_client=False)
-        self.settings = settings
+        self.settings, self.fail_request = settings, fail_request
         self.peer = ""
         self.certificate: Mapping[str, Any] = {}
         self._decode_headers = HeaderDecoder().decode
@@ -205,10 +217,17 @@ class Http2Connection(Http2Link):
         if not self.link.is_closing():
             self.context.copy().run(self.link.resume_reading)
 
-    def on_settings(self, max_streams: int) -> None:
+    def on_settings(self, max_streams: int, max_header_bytes: int) -> None:
         self._handshake_by = math.inf
 
     def on_request(self, stream: int, headers: RawHeaders, is_last: bool) -> None:
+        # Header compression can repeat a large header in one byte, so do not keep such headers in memory.
+        if len(headers) > _FEW_HEADERS and sum(len(value) for _, value in headers) > self.max_header_bytes:
+            kept = list({name: value for name, value in headers if name in _KEPT_HEADERS}.items())
+            self.streams[stream] = exchange = Http2Exchange(self, stream, kept, self._decode_headers(kept))
+            message = f"the request headers exceed the limit of {self.limits.max_metadata_bytes:,} bytes"
+            self.fail_request(exchange, HttpError(431, message))
+            return
         self.streams[stream] = exchange = Http2Exchange(self, stream, headers, self._decode_headers(headers))
         self._active_at = self.read_at
         try:
@@ -243,6 +262,7 @@ class Http2Connection(Http2Link):
         if not self._is_leaving:
             self._is_leaving, self._final_goaway_at = True, self.loop.time() + _LINGER_S
             self.send_goaway(is_final=False)
+            self.flush()  # otherwise the ping would overtake the GOAWAY frame
             self.send_ping(_SHUTDOWN_PING)
 
     def check_timeouts(self, now: float) -> None:

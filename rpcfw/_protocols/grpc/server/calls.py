@@ -9,12 +9,13 @@ import asyncio
 import base64
 import re
 from collections.abc import Awaitable, Iterable, Iterator
-from typing import Any
+from typing import Any, Final
 
 from rpcfw._core.codec import MessageError
 from rpcfw._core.metadata import Metadata
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.result_error import no_stream_error, result_error
+from rpcfw._protocols.grpc.http2.server import Http2Exchange
 from rpcfw._protocols.grpc.messages import MessageReader, decompress, send_items, too_large
 from rpcfw._protocols.grpc.server.dialects import Dialect
 from rpcfw._protocols.grpc.status import EXECUTED, status_of
@@ -28,6 +29,8 @@ from rpcfw.errors import Code, RpcError
 
 Pairs = Iterable[tuple[str, str | bytes]]
 
+_MAX_PADDING: Final = 4096
+
 
 class GrpcCall(ExchangeContext, eq=False):
     """A call that arrived over gRPC, gRPC-Web or Connect.
@@ -36,6 +39,7 @@ class GrpcCall(ExchangeContext, eq=False):
         method: The method to run, or None if the request is being rejected because there is none.
         encoding: The compression of the request's messages.
         use_gzip: Whether to compress large messages in the response.
+        streams_in: Whether the request is a stream.
         body: The part of the request that has arrived before the handler started.
     """
 
@@ -45,6 +49,7 @@ class GrpcCall(ExchangeContext, eq=False):
     timeout_s: float | None = None
     encoding: str = "identity"
     use_gzip: bool = False
+    streams_in: bool = False
     body: bytes | bytearray = b""
     upload: Upload | None = None
     trailers: Headers = ()
@@ -54,7 +59,7 @@ class GrpcCall(ExchangeContext, eq=False):
         """Start receiving the request. If it is a stream without other arguments, also start the handler."""
         self.exchange.listener = self
         if self.codec.descriptor.client_streaming:
-            self.exchange.is_upload = True
+            self.streams_in = self.exchange.is_upload = True
             if not self.codec.has_header:
                 self._dispatch()
         elif "expect" in self.exchange.headers:
@@ -73,18 +78,19 @@ class GrpcCall(ExchangeContext, eq=False):
         else:
             self.body = data
         size, limit = len(self.body), self.dispatcher.settings.max_message_bytes
-        if size < LARGE_BYTES <= limit and not self.exchange.is_upload:
+        if size < LARGE_BYTES <= limit and not self.streams_in:
             return
+        self.exchange.is_upload = False  # a first message that has begun must arrive at the minimum rate
         is_plain = self.dialect.is_framed and not self.dialect.is_base64 and size >= 5
         length = int.from_bytes(self.body[1:5], "big") if is_plain else 0
         try:
-            if length > limit or (size > limit * 4 // 3 + 16 and not self.exchange.is_upload):
+            if length > limit or (size > limit * 4 // 3 + 16 and not self.streams_in):
                 raise too_large(limit)
             self._hold(size)
         except RpcError as error:
             self.reject(self.method, error)
             return
-        if self.exchange.is_upload and is_plain and size >= 5 + length:
+        if self.streams_in and is_plain and size >= 5 + length:
             self._dispatch()
 
     def on_body_end(self) -> None:
@@ -107,8 +113,8 @@ class GrpcCall(ExchangeContext, eq=False):
             self.dispatcher.hold(self, size - self.held)
 
     def _dispatch(self) -> None:
-        if self.exchange.is_upload:
-            self.upload = MessageUpload(self)
+        if self.streams_in:
+            self.upload, self.exchange.is_upload = MessageUpload(self), True
             if self.body:
                 self.upload.feed(bytes(self.body))
         else:
@@ -139,11 +145,11 @@ class GrpcCall(ExchangeContext, eq=False):
         if not self.dialect.is_framed:
             if len(body) > limit:
                 raise too_large(limit)
-            message = (
-                bytes(body) if self.encoding == "identity" or not body else decompress(bytes(body), limit)
-            )
+            message = bytes(body) if self.encoding == "identity" else decompress(bytes(body), limit)
         else:
             if self.dialect.is_base64:  # each part of the body has its own padding
+                if body.count(b"=") > _MAX_PADDING:
+                    raise RpcError(Code.INVALID_ARGUMENT, "the base64 body consists of too many parts")
                 body = b"".join(map(base64.b64decode, re.findall(rb"[^=]+=*", body)))
             reader = MessageReader(limit, self.encoding)
             messages = reader.feed(memoryview(body))
@@ -196,7 +202,10 @@ class GrpcCall(ExchangeContext, eq=False):
     def _checked(pairs: Pairs) -> Headers:
         headers = [header for name, value in pairs for header in headers_of({name: value})]
         for name, _ in headers:
-            if (name.startswith("grpc-") and name != "grpc-retry-pushback-ms") or name == "content-type":
+            if (name.startswith("grpc-") and name != "grpc-retry-pushback-ms") or name in (
+                "content-type",
+                EXECUTED,
+            ):
                 raise RpcError(Code.INTERNAL, f"the reply metadata key {name!r} is reserved by gRPC")
         return headers
 
@@ -260,6 +269,10 @@ class GrpcCall(ExchangeContext, eq=False):
         """End the response with an error status."""
         trailers = [*self.trailers, (EXECUTED, "false")] if refused else self.trailers
         self.dialect.end(self.exchange, status_of(error, method, self.codec), trailers)
+        if self.cancelled and isinstance(self.exchange, Http2Exchange):
+            self.exchange.is_streaming = (
+                False  # the deadline has passed, so unread items must not stay forever
+            )
 
     def finish(self) -> None:
         """Release the request, and respond if the call was cancelled before its handler started."""
@@ -290,6 +303,8 @@ class MessageUpload(Upload):
             else:
                 self._record(len(message))
                 yield item
+            if len(message) >= LARGE_BYTES:  # a small compressed body can hold many large messages
+                yield YIELD_TO_LOOP
         call._hold(len(self._reader.pending))
         if final:
             self._reader.finish()

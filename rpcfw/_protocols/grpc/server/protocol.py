@@ -13,8 +13,9 @@ from rpcfw._protocols.grpc.messages import ENCODINGS
 from rpcfw._protocols.grpc.server.calls import GrpcCall
 from rpcfw._protocols.grpc.server.dialects import Dialect, dialect_of
 from rpcfw._protocols.grpc.server.standard import Route, standard_routes
+from rpcfw._protocols.grpc.status import EXECUTED, status_of
 from rpcfw._protocols.http.browsers import BrowserPolicy
-from rpcfw._protocols.http.errors import HttpError, send_error
+from rpcfw._protocols.http.errors import HttpError, fail_request, send_error
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.headers import metadata_of
 from rpcfw._protocols.http.listening import HttpProtocol
@@ -86,7 +87,7 @@ class Grpc(HttpProtocol):
 
     def _connection(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol:
         if first.startswith(b"PRI "):
-            return Http2Connection(self.settings(endpoint), self._host.dispatcher.settings)
+            return Http2Connection(self.settings(endpoint), self._host.dispatcher.settings, _fail_request)
         return self.http1(endpoint)
 
     def handle(self, exchange: Exchange) -> None:
@@ -161,3 +162,14 @@ class Grpc(HttpProtocol):
             )
         if descriptor.client_streaming and dialect.is_base64:
             raise RpcError(Code.UNIMPLEMENTED, "gRPC-Web does not support client streams in its text format")
+
+
+def _fail_request(exchange: Exchange, error: HttpError) -> None:
+    """Respond to an HTTP/2 request that cannot be read, before its handler has started."""
+    dialect, listener = dialect_of(exchange.headers.get("content-type", "")), exchange.listener
+    if dialect is None or not dialect.is_framed or exchange.started:
+        fail_request(exchange, error)
+        return
+    dialect.end(exchange, status_of(error, None, None), [(EXECUTED, "false")])
+    if listener is not None:
+        listener.on_disconnect()
