@@ -3,11 +3,16 @@
 To add a protocol, write a class with the methods of `HttpCaller` and add it to `CALLERS`.
 """
 
+import asyncio
 import base64
 import json
 
+from google.rpc import error_details_pb2, status_pb2
+
 import rpcfw
+from rpcfw.grpc import Grpc
 from rpcfw.http import Http
+from tests.protocols.grpc.raw import GRPC, Peer, codec_of, framed, unframed
 from tests.protocols.http.raw import Connection
 
 
@@ -68,4 +73,62 @@ class HttpCaller:
         return base64.b64decode(result)
 
 
-CALLERS = {"http": HttpCaller}
+class GrpcCaller:
+    """Calls methods over one gRPC connection. See `HttpCaller`."""
+
+    protocol = Grpc
+
+    def __init__(self, endpoint, transports=None):
+        self._address = endpoint, transports
+
+    async def __aenter__(self):
+        self._peer = await Peer.open(*self._address)
+        return self
+
+    async def __aexit__(self, *error):
+        self._peer.close()
+
+    async def call(
+        self, method, arguments=None, *, items=None, metadata=None, timeout_s=None, reply_metadata=None
+    ):
+        """Call a method like `HttpCaller.call`. Cancelling this call resets its stream."""
+        codec, spec = codec_of(*method), rpcfw.spec_of(method[0]).methods[method[1]]
+        if items is not None:
+            messages = map(codec.encode_item, items)
+        elif arguments or not spec.parameters:
+            messages = [codec.encode_request(tuple((arguments or {}).values()))]
+        else:  # protobuf has a default for each missing argument, so send an invalid message instead
+            messages = [b"\xff"]
+        headers = {**GRPC, "grpc-timeout": timeout_s and f"{timeout_s * 1000:.0f}m", **(metadata or {})}
+        stream = self._peer.start(codec.path, b"".join(map(framed, messages)), headers)
+        try:
+            response = await self._peer.response(stream)
+        except asyncio.CancelledError:
+            self._peer.engine.reset_stream(stream)
+            self._peer.flush()
+            raise
+        received = {**response.headers, **response.trailers}
+        if reply_metadata is not None:
+            reply_metadata.update(received)
+        if response.code != "OK":
+            raise self._error(codec, rpcfw.Code[response.code], received)
+        results = [codec.decode_result(message) for _, message in unframed(response.body)]
+        return results if spec.kind.streams_out else results[0]
+
+    @staticmethod
+    def _error(codec, code, trailers):
+        status = base64.b64decode(trailers.get("grpc-status-details-bin", "") + "==")
+        details, info = status_pb2.Status.FromString(status).details, error_details_pb2.ErrorInfo()
+        if len(details) == 2 and details[1].Unpack(info):
+            declared = codec.decode_error(details[0].TypeName(), details[0].value)
+            return DeclaredError(info.reason, vars(declared))
+        executed = trailers.get("rpcfw-executed") != "false"
+        return rpcfw.RpcError(code, trailers["grpc-message"], executed=executed)
+
+    @staticmethod
+    def as_bytes(result):
+        """Return the value of a result that is declared as `bytes`."""
+        return result
+
+
+CALLERS = {"http": HttpCaller, "grpc": GrpcCaller}
