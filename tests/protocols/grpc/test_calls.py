@@ -19,7 +19,7 @@ from rpcfw._protocols.grpc.server.calls import GrpcCall
 from rpcfw.grpc import Grpc
 from rpcfw.transport import TlsTransport
 from tests.protocols.calls.virtual import virtual_time
-from tests.protocols.grpc.raw import GRPC, codec_of, framed, unframed
+from tests.protocols.grpc.raw import GRPC, codec_of, framed, scripted, unframed
 from tests.protocols.grpc.service import Gone, Lab, error_of, grpc_url, listed, request, served, stream_of
 from tests.transport.issue import write_certificate
 
@@ -58,6 +58,27 @@ async def test_every_kind_of_call_works_with_eager_tasks_and_compression():
     async with served() as setup:
         await call_every_kind(setup.connect("&compression=gzip"))
         await setup.lab.diary.until("note")
+
+
+@pytest.mark.parametrize(("count", "size"), [(1, 300_000), (1000, 1000)])
+async def test_one_way_calls_are_delivered_if_the_client_closes_immediately(count, size):
+    async with served(listen="tcp://127.0.0.1:0") as setup:
+        stub = setup.connect()
+        for _ in range(count):
+            await stub.note(bytes(size))
+        await setup.client.close()
+        await asyncio.wait_for(setup.lab.diary.until("note", count), 30)
+
+
+@virtual_time
+async def test_closing_a_client_does_not_wait_forever_for_one_way_calls():
+    async with scripted(lambda peer, stream: None, timeout_s=None) as (client, peers):
+        await client.stub(Lab).note(b"")
+        waiting = asyncio.ensure_future(error_of(client.stub(Lab).echo()))
+        await asyncio.sleep(1)
+        closing = asyncio.ensure_future(client.close())
+        assert (await asyncio.wait_for(waiting, 1)).code is Code.UNAVAILABLE
+        await asyncio.wait_for(asyncio.gather(closing, peers[0].lost.wait()), 10)
 
 
 @pytest.mark.both_loops

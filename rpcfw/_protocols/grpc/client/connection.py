@@ -240,6 +240,18 @@ class GrpcConnection(PooledConnection):
         if not self._calls:
             self._loop.call_soon(self.session.close, f"{self.peer} asked this client to disconnect: {reason}")
 
+    def on_closing(self, reason: str) -> bool:
+        """Fail the calls that have a waiting caller. Return whether one-way calls are still in progress."""
+        if not any(started.call.method.oneway for started in self._calls.values()):
+            return False
+        self.draining = True
+        self._queue.dismiss()
+        for started in list(self._calls.values()):
+            if not started.call.method.oneway:
+                message = f"the connection to {self.peer} was lost: {reason}"
+                started.fail(RpcError(Code.UNAVAILABLE, message, origin=Origin.CONNECTION))
+        return True
+
     def on_lost(self) -> None:
         """Fail the handshake and all calls in progress."""
         self.draining = True

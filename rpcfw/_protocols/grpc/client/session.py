@@ -32,6 +32,10 @@ class SessionEvents(Protocol):
     def on_goaway(self, reason: str) -> None:
         """Handle the server's request not to start more calls."""
 
+    def on_closing(self, reason: str) -> bool:
+        """Prepare to close the connection. Return True to postpone that until `close` is called again."""
+        ...
+
     def on_lost(self) -> None:
         """Handle the end of the connection."""
 
@@ -107,11 +111,15 @@ class ClientSession(Http2Link):
         super().flush()
 
     def close(self, reason: str = "the connection was closed") -> None:
+        """Close the connection. One-way calls get a few seconds to finish, because closing could discard them."""
         if not self.closed:
-            super().close(reason)
+            if not self._events.on_closing(reason):
+                super().close(reason)
             self._linger()
 
     def _linger(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
         if not self._is_lost:
             self._timer = self.loop.call_later(_LINGER_S, self.abort, context=self.context)
 
