@@ -191,10 +191,10 @@ async def test_a_grpcio_server_accepts_the_pings_of_a_cluster_during_silent_call
     try:
         async with rpcfw.connect(url, cluster=rpcfw.ClusterOptions(), retry=None, timeout_s=60) as client:
             calls = []
-            for _ in range(8):  # each silence would trigger a ping on a native connection
+            for silence_s in (1, 2.5):  # a native connection would be pinged several times a second
                 calls.append(asyncio.ensure_future(client.stub(Lab).echo()))
-                await asyncio.sleep(0.3)
+                await asyncio.sleep(silence_s)
             finished.set()
-            assert await asyncio.gather(*calls) == [b""] * 8
+            assert await asyncio.gather(*calls) == [b""] * 2
     finally:
         await server.stop(None)

@@ -1,5 +1,8 @@
 """`GrpcConnection`, a connection to a gRPC server that a client's connection pool can use like a native one."""
 
+# pyright: reportIncompatibleVariableOverride=false
+# `session` has a narrower type than in the base class, which is safe because it is never reassigned.
+
 from __future__ import annotations
 
 import asyncio

@@ -30,6 +30,7 @@ from rpcfw.errors import Code, RpcError
 Pairs = Iterable[tuple[str, str | bytes]]
 
 _MAX_PADDING: Final = 4096
+_RESERVED: Final = ("content-type", EXECUTED)
 
 
 class GrpcCall(ExchangeContext, eq=False):
@@ -202,10 +203,7 @@ class GrpcCall(ExchangeContext, eq=False):
     def _checked(pairs: Pairs) -> Headers:
         headers = [header for name, value in pairs for header in headers_of({name: value})]
         for name, _ in headers:
-            if (name.startswith("grpc-") and name != "grpc-retry-pushback-ms") or name in (
-                "content-type",
-                EXECUTED,
-            ):
+            if (name.startswith("grpc-") and name != "grpc-retry-pushback-ms") or name in _RESERVED:
                 raise RpcError(Code.INTERNAL, f"the reply metadata key {name!r} is reserved by gRPC")
         return headers
 
