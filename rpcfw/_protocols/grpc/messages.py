@@ -21,6 +21,7 @@ pack_prefix = _PREFIX.pack
 """Encodes the flags and the length of a message."""
 _GZIP_OR_ZLIB: Final = 32 + zlib.MAX_WBITS
 _BATCH_BYTES: Final = 16 * 1024
+_SMALL_PART_BYTES: Final = 4096
 _BATCH_S: Final = 0.005
 
 
@@ -58,49 +59,63 @@ def decompress(data: bytes, limit: int) -> bytes:
     return message
 
 
+def append_part(parts: list[Any], data: bytes | memoryview) -> None:
+    """Append data to a list of buffers. Small parts are merged, so that the list stays short."""
+    if len(data) >= _SMALL_PART_BYTES:
+        parts.append(data)
+    elif parts and type(parts[-1]) is bytearray:
+        parts[-1] += data
+    else:
+        parts.append(bytearray(data))
+
+
 class MessageReader:
-    """Splits the body of a call into messages.
+    """Splits the body of a call into messages. A message that arrives in several parts is copied only once.
 
     Attributes:
-        pending: The start of a message that has not arrived completely, including its prefix.
+        pending: The number of bytes received of a message that is not complete yet.
     """
 
-    pending: bytes | bytearray = b""
+    pending = 0
+    _prefix = b""
+    _flags = _missing = 0
+    _parts: list[Any]
 
     def __init__(self, limit: int, encoding: str) -> None:
         self._limit, self._encoding = limit, encoding
 
     def feed(self, data: bytes | memoryview) -> Iterator[bytes]:
         """Yield the messages that `data` completes. Raises RpcError if a message is too large or is invalid."""
-        view: bytes | memoryview = data
-        if pending := self.pending:
-            pending += data
-            if len(pending) < 5 or len(pending) < 5 + self._length(pending, 0):
+        start = 0
+        if self._missing:
+            start = min(self._missing, len(data))
+            append_part(self._parts, memoryview(data)[:start])
+            self._missing, self.pending = self._missing - start, self.pending + start
+            if self._missing:
                 return
-            view, self.pending = memoryview(pending), b""
-        start, size = 0, len(view)
+            message, self._parts, self.pending = b"".join(self._parts), [], 0
+            yield self._decompress(message, self._flags) if self._flags else message
+        elif self._prefix:
+            data, self._prefix, self.pending = self._prefix + data, b"", 0
+        size = len(data)
         while size - start >= 5:
-            flags, length = _PREFIX.unpack_from(view, start)
+            flags, length = _PREFIX.unpack_from(data, start)
             end = start + 5 + length
             if length > self._limit:
                 raise too_large(self._limit)
             if end > size:
-                break
-            message, start = bytes(view[start + 5 : end]), end
+                self._flags, self._missing, self.pending = flags, end - size, size - start
+                self._parts = [memoryview(data)[start + 5 :]]
+                return
+            message, start = bytes(data[start + 5 : end]), end
             yield self._decompress(message, flags) if flags else message
         if start < size:
-            self.pending = bytearray(view[start:])
+            self._prefix, self.pending = bytes(data[start:]), size - start
 
     def finish(self) -> None:
         """Raise RpcError if the body ended in the middle of a message."""
         if self.pending:
             raise RpcError(Code.INTERNAL, "the stream ended in the middle of a message")
-
-    def _length(self, data: bytes | bytearray, start: int) -> int:
-        length: int = _PREFIX.unpack_from(data, start)[1]
-        if length > self._limit:
-            raise too_large(self._limit)
-        return length
 
     def _decompress(self, message: bytes, flags: int) -> bytes:
         if flags != 1 or self._encoding not in ENCODINGS[1:]:

@@ -10,6 +10,7 @@ from typing import Any, Final
 from google.protobuf import json_format
 from google.protobuf.message_factory import GetMessageClass
 
+from rpcfw._core.budget import LARGE_BYTES
 from rpcfw._core.codec import MessageError, Plan, plan_of
 from rpcfw._core.codec.json_limits import check_json
 from rpcfw._core.interface import Marker, MethodSpec
@@ -23,6 +24,7 @@ from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 
 __all__ = ["NO_ITEM", "CustomCodec", "MessageTooLarge", "ProtoMethod", "proto_method"]
 
+_LENGTH_DELIMITED: Final = 2
 NO_ITEM: Final = ABSENT
 """Returned by `ProtoMethod.decode_item` for a message that only carries the arguments of a client stream."""
 
@@ -155,7 +157,23 @@ def _wrapped(descriptor: Any, form: Form, plan: Plan) -> _Codec:
             return converter.message(Form("null"), descriptor)
         return converter.wrapper(form.members[0], descriptor.fields[-1])
 
-    return message_codec(descriptor, form, plan, build)
+    encode, decode = message_codec(descriptor, form, plan, build)
+    field = descriptor.fields[-1] if form.members else None
+    if field is None or field.type != field.TYPE_BYTES or field.is_repeated:
+        return encode, decode
+    tag = _varint(field.number << 3 | _LENGTH_DELIMITED)
+
+    def encode_bytes(value: Any) -> bytes:
+        if type(value) is bytes and len(value) >= LARGE_BYTES:  # protobuf would copy the data three times
+            return tag + _varint(len(value)) + value
+        return encode(value)
+
+    return encode_bytes if plan.type is bytes else encode, decode
+
+
+def _varint(number: int) -> bytes:
+    groups = [number >> shift & 0x7F for shift in range(0, max(number.bit_length(), 1), 7)]
+    return bytes([*(group | 0x80 for group in groups[:-1]), groups[-1]])
 
 
 def _error(descriptor: Any, form: Form, native: ErrorCodec) -> _Codec:

@@ -295,3 +295,14 @@ def test_methods_with_the_same_grpc_name_are_rejected():
 
     with pytest.raises(rpcfw.InterfaceError, match="gRPC name GetA"):
         proto_method(rpcfw.spec_of(Clash).methods["get_a"])
+
+
+@pytest.mark.parametrize("size", [65_535, 65_536, 2**21 - 1, 2**21])
+def test_a_large_bytes_result_is_encoded_as_protobuf_would(size):
+    @rpcfw.service
+    class Blobs:
+        async def get(self) -> bytes: ...
+
+    codec, data = proto_method(rpcfw.spec_of(Blobs).methods["get"]), b"x" * size
+    expected = GetMessageClass(codec.descriptor.output_type)(value=data).SerializeToString()
+    assert codec.encode_result(data) == expected

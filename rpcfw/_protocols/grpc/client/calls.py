@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 from collections import deque
 from collections.abc import AsyncIterable, Callable, Iterator, Mapping
 from typing import Any, Final, Protocol, Self
@@ -15,7 +16,8 @@ from rpcfw._core.items import Batch
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._protocols.calls.attempts import Unsent
 from rpcfw._protocols.grpc.client.headers import reply_metadata
-from rpcfw._protocols.grpc.http2.link import Http2Link, RawHeaders, ResetCode
+from rpcfw._protocols.grpc.client.session import ClientSession
+from rpcfw._protocols.grpc.http2.link import RawHeaders, ResetCode
 from rpcfw._protocols.grpc.messages import MessageReader, send_items
 from rpcfw._protocols.grpc.status import error_from
 from rpcfw._protocols.protobuf.expansion import MessageTooLarge
@@ -39,20 +41,24 @@ _CODE_OF_RESET: Final[Mapping[int, Code]] = {
 
 
 class CallOwner(Protocol):
-    """The parts of a connection that its calls use."""
+    """The parts of a connection that its calls use.
+
+    Attributes:
+        usual_head: The last valid response headers, their decoded form, and an unused reader for such a response.
+        usual_trailers: The last trailers of a successful call. A server usually repeats both.
+    """
 
     peer: str
     budget: Budget
     use_gzip: bool
+    usual_head: tuple[RawHeaders, Mapping[str, str], MessageReader] | None
+    usual_trailers: RawHeaders
     decode_headers: Callable[[RawHeaders], dict[str, str]]
 
     @property
-    def session(self) -> Http2Link:
+    def session(self) -> ClientSession:
         """The HTTP/2 connection."""
         ...
-
-    def on_response(self) -> None:
-        """Record that the server has sent headers or data."""
 
     def end(self, call: ClientCall, *, reset: bool) -> None:
         """Remove a call that has ended. If `reset` is true, also cancel its stream."""
@@ -73,6 +79,7 @@ class ClientCall:
     _message: bytes | None = None
     _headers: Mapping[str, str]
     _held = 0
+    _owns_reader = False
 
     def __init__(self, owner: CallOwner, call: Call, codec: ProtoMethod, future: asyncio.Future[Any]) -> None:
         self.owner, self.call, self.codec, self.future = owner, call, codec, future
@@ -80,12 +87,21 @@ class ClientCall:
     def on_headers(self, raw: RawHeaders, is_last: bool) -> None:
         """Handle the response headers or the trailers."""
         owner = self.owner
-        headers = owner.decode_headers(raw)
-        owner.on_response()
+        owner.session.may_ping_at = 0.0
         try:
+            if self.call.reply_metadata is None:
+                if is_last and raw == owner.usual_trailers:
+                    self._succeed()
+                    return
+                if not is_last and (usual := owner.usual_head) and raw == usual[0]:
+                    _, self._headers, self._reader = usual
+                    return
+            headers = owner.decode_headers(raw)
             if self.call.reply_metadata is not None:
                 self.call.reply_metadata.update(reply_metadata(headers))
             if is_last and "grpc-status" in headers:
+                if headers["grpc-status"] == "0":
+                    owner.usual_trailers = raw
                 self._on_status(headers)
             elif self._reader is not None:
                 raise self._broken("the trailers have no grpc-status")
@@ -100,6 +116,7 @@ class ClientCall:
             else:
                 limit, self._headers = owner.session.limits.max_message_bytes, headers
                 self._reader = MessageReader(limit, headers.get("grpc-encoding", "identity"))
+                owner.usual_head = raw, headers, self._reader
         except RpcError as error:
             self.fail(self._unreadable(error))
 
@@ -107,21 +124,33 @@ class ClientCall:
         """Handle a part of the response."""
         assert self._reader is not None
         self.owner.session.consume(self.stream, len(data))
-        self.owner.on_response()
+        self.owner.session.may_ping_at = 0.0
+        is_whole = data[:5] == (len(data) - 5).to_bytes(5, "big", signed=True)
+        is_first = self._message is None and not self._owns_reader
+        if is_whole and is_first and not is_last and len(data) <= self.owner.session.limits.max_message_bytes:
+            self._message = data[5:]
+            return
         try:
-            for message in self._reader.feed(data):
+            for message in self._own_reader().feed(data):
                 if self._message is not None:
                     raise RpcError(
                         Code.UNIMPLEMENTED, "the server sent several messages, but the method returns one"
                     )
                 self._message = message
             if self._reader.pending:
-                self._hold(len(self._reader.pending))
+                self._hold(self._reader.pending)
         except RpcError as error:
             self.fail(self._unreadable(error))
         else:
             if is_last:
                 self._on_missing_trailers()
+
+    def _own_reader(self) -> MessageReader:
+        """Replace the unused reader that calls share by a copy, if that has not happened yet, and return it."""
+        assert self._reader is not None
+        if not self._owns_reader:
+            self._reader, self._owns_reader = copy.copy(self._reader), True
+        return self._reader
 
     def _on_missing_trailers(self) -> None:
         """End a call whose response ends with data. Some proxies append empty data to a status-only response."""
@@ -171,7 +200,10 @@ class ClientCall:
             if self.call.traffic is not None:
                 self.call.traffic.reply(self.owner.peer, 0)
             self.fail(error_from(trailers, self.codec))
-            return
+        else:
+            self._succeed()
+
+    def _succeed(self) -> None:
         result = self._result()
         self._end(reset=False)
         if not self.future.done():
@@ -259,7 +291,7 @@ class StreamingCall(ClientCall):
 
     def on_data(self, data: bytes, is_last: bool) -> None:
         """Buffer a part of the response. The flow control window limits how much can be buffered."""
-        self.owner.on_response()
+        self.owner.session.may_ping_at = 0.0
         self._chunks.append(data)
         self._changed.notify()
         if is_last:
@@ -278,7 +310,7 @@ class StreamingCall(ClientCall):
                 data = b"".join(self._chunks)
                 self._chunks.clear()
                 self.owner.session.consume(self.stream, len(data))
-                self._messages = self._reader.feed(data)
+                self._messages = self._own_reader().feed(data)
             elif self.future.done():
                 await self.wait_for_sender()
                 if not self._is_over:
@@ -302,7 +334,7 @@ class StreamingCall(ClientCall):
                 if len(batch) >= _BATCH_ITEMS or size >= LARGE_BYTES:
                     break
             if self._reader is not None and not self.future.done():
-                self._hold(len(self._reader.pending))
+                self._hold(self._reader.pending)
         except RpcError as error:
             self._error = self._unreadable(error)
             self._drop()

@@ -64,6 +64,9 @@ class GrpcConnection(PooledConnection):
         self.session = ClientSession(self, limits, buffer)
         self.use_gzip = endpoint.labels.get("compression") == "gzip"
         self.decode_headers: Callable[[RawHeaders], dict[str, str]] = HeaderDecoder().decode
+        self.usual_head: Any = None
+        self.usual_trailers: RawHeaders = [(b"grpc-status", b"0")]
+        self._checked_at = 0.0
         self.draining = False
         self.farewell = ""
         self.next_stream = 1
@@ -95,8 +98,10 @@ class GrpcConnection(PooledConnection):
         spec = call.method
         if spec.kind is not CallKind.UNARY or spec.oneway or self.draining or not self._queue.free:
             return None
-        if now - self.session.read_at > QUIET_S and is_hung_up(self.session.link):
-            return None
+        if now - self.session.read_at > QUIET_S and now - self._checked_at > QUIET_S:
+            if is_hung_up(self.session.link):
+                return None
+            self._checked_at = now
         try:
             return self._send(call, now).future
         except Exception:  # `call_with_checks` raises it again, where the caller can handle it
@@ -176,10 +181,6 @@ class GrpcConnection(PooledConnection):
         return bound
 
     # Ending calls
-
-    def on_response(self) -> None:
-        """Allow another ping, because the server has sent headers or data."""
-        self.session.may_ping_at = 0.0
 
     def end(self, call: ClientCall, *, reset: bool) -> None:
         """Remove a call that has ended. If `reset` is true, also cancel its stream."""

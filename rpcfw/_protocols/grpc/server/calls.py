@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import itertools
 import re
 from collections.abc import Awaitable, Iterable, Iterator
 from typing import Any, Final
@@ -16,7 +17,7 @@ from rpcfw._core.metadata import Metadata
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.result_error import no_stream_error, result_error
 from rpcfw._protocols.grpc.http2.server import Http2Exchange
-from rpcfw._protocols.grpc.messages import MessageReader, decompress, send_items, too_large
+from rpcfw._protocols.grpc.messages import MessageReader, append_part, decompress, send_items, too_large
 from rpcfw._protocols.grpc.server.dialects import Dialect
 from rpcfw._protocols.grpc.status import EXECUTED, status_of
 from rpcfw._protocols.http.calls import LARGE_BYTES, ExchangeContext
@@ -41,7 +42,9 @@ class GrpcCall(ExchangeContext, eq=False):
         encoding: The compression of the request's messages.
         use_gzip: Whether to compress large messages in the response.
         streams_in: Whether the request is a stream.
-        body: The part of the request that has arrived before the handler started.
+        body: The first part of the request, which has arrived before the handler started.
+        rest: The further parts.
+        size: The total size of those parts.
     """
 
     dialect: Dialect
@@ -51,7 +54,9 @@ class GrpcCall(ExchangeContext, eq=False):
     encoding: str = "identity"
     use_gzip: bool = False
     streams_in: bool = False
-    body: bytes | bytearray = b""
+    body: bytes = b""
+    rest: list[Any] | None = None
+    size: int = 0
     upload: Upload | None = None
     trailers: Headers = ()
     has_headers: bool = False
@@ -73,12 +78,15 @@ class GrpcCall(ExchangeContext, eq=False):
         if self.upload is not None:
             self.upload.feed(data)
             return
-        if self.body:
-            self.body = self.body if isinstance(self.body, bytearray) else bytearray(self.body)
+        if not self.body:
+            self.body = data
+        elif len(self.body) < 5:
             self.body += data
         else:
-            self.body = data
-        size, limit = len(self.body), self.dispatcher.settings.max_message_bytes
+            self.rest = self.rest or []
+            append_part(self.rest, data)
+        size = self.size = self.size + len(data)
+        limit = self.dispatcher.settings.max_message_bytes
         if size < LARGE_BYTES <= limit and not self.streams_in:
             return
         self.exchange.is_upload = False  # a first message that has begun must arrive at the minimum rate
@@ -117,43 +125,44 @@ class GrpcCall(ExchangeContext, eq=False):
         if self.streams_in:
             self.upload, self.exchange.is_upload = MessageUpload(self), True
             if self.body:
-                self.upload.feed(bytes(self.body))
+                self.upload.feed(b"".join([self.body, *(self.rest or ())]))
         else:
-            self.request_bytes = len(self.body)
+            self.request_bytes = self.size
         self.dispatcher.dispatch(
             self, self.method.path, self._read, timeout_s=self.timeout_s, metadata=self.metadata
         )
 
     def _read(self, method: ServedMethod) -> tuple[Any, ...]:
-        body, self.body, dialect = self.body, b"", self.dialect
+        body, rest, dialect = self.body, self.rest, self.dialect
+        self.body, self.rest = b"", None
         if self.upload is not None and not body:  # no other arguments, or the stream ended without a message
             message = b"{}" if dialect.is_json else b""
         elif (
-            type(body) is bytes
-            and body[:5] == (len(body) - 5).to_bytes(5, "big", signed=True)
-            and dialect.is_framed
+            rest is None and body[:5] == (len(body) - 5).to_bytes(5, "big", signed=True) and dialect.is_framed
         ):
             message = body[5:]  # one uncompressed message
         else:
-            message = self._first_message(body)
+            message = self._first_message([body, *(rest or ())])
+            del body, rest  # release the parts before decoding needs more memory
         if self.upload is None:
             return self.decode(self.codec.decode_request, message)  # type: ignore[no-any-return]
         arguments = self.decode(self.codec.decode_request, message) if self.codec.has_header else ()
         return method.codec.with_stream(arguments, self.upload)
 
-    def _first_message(self, body: bytes | bytearray) -> bytes:
+    def _first_message(self, parts: list[Any]) -> bytes:
         limit = self.dispatcher.settings.max_message_bytes
         if not self.dialect.is_framed:
-            if len(body) > limit:
+            if self.size > limit:
                 raise too_large(limit)
-            message = bytes(body) if self.encoding == "identity" else decompress(bytes(body), limit)
+            message = b"".join(parts) if self.encoding == "identity" else decompress(b"".join(parts), limit)
         else:
             if self.dialect.is_base64:  # each part of the body has its own padding
+                body = b"".join(parts)
                 if body.count(b"=") > _MAX_PADDING:
                     raise RpcError(Code.INVALID_ARGUMENT, "the base64 body consists of too many parts")
-                body = b"".join(map(base64.b64decode, re.findall(rb"[^=]+=*", body)))
+                parts = [b"".join(map(base64.b64decode, re.findall(rb"[^=]+=*", body)))]
             reader = MessageReader(limit, self.encoding)
-            messages = reader.feed(memoryview(body))
+            messages = itertools.chain.from_iterable(map(reader.feed, parts))
             first = next(messages, None)
             if first is None:
                 reader.finish()
@@ -278,7 +287,7 @@ class GrpcCall(ExchangeContext, eq=False):
             ExchangeContext.finish(self)
         if self.cancelled and self.exchange.listener is self:
             self.fail_unstarted(self.method)
-        self.body = b""
+        self.body, self.rest = b"", None
         if self.upload is not None:
             self.upload.discard()
             self.upload = self.exchange.listener = None
@@ -303,6 +312,6 @@ class MessageUpload(Upload):
                 yield item
             if len(message) >= LARGE_BYTES:  # a small compressed body can hold many large messages
                 yield YIELD_TO_LOOP
-        call._hold(len(self._reader.pending))
+        call._hold(self._reader.pending)
         if final:
             self._reader.finish()

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from rpcfw._core.call import MAX_TIMEOUT_S
+from rpcfw._protocols.grpc.http2.link import QUEUED_BYTES
 from rpcfw._protocols.grpc.http2.server import encode_headers
 from rpcfw._protocols.grpc.messages import ENCODINGS, MIN_GZIP_BYTES, frame, pack_prefix
 from rpcfw._protocols.grpc.status import Status, encode_base64
@@ -70,9 +71,14 @@ class Dialect:
                 self.start(exchange, headers)
             self.write(exchange, frame(message, use_gzip))
             self.end(exchange, None, trailers)
-        else:
-            stream: Any = exchange
+            return
+        stream: Any = exchange
+        if len(message) < QUEUED_BYTES:
             stream.send(self._head, pack_prefix(0, len(message)) + message, _ENCODED_OK)
+        else:  # do not copy a large message
+            stream.send(self._head, pack_prefix(0, len(message)), None)
+            stream.send(None, message, _ENCODED_OK)
+            stream.is_streaming = False
 
     def end(self, exchange: Exchange, status: Status | None, trailers: Headers) -> None:
         """End the response. `status` is None if the call succeeded."""

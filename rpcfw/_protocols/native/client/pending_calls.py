@@ -3,6 +3,9 @@
 `requests` sends the calls. This module also tracks whether the connection accepts new ones.
 """
 
+# pyright: reportIncompatibleVariableOverride=false
+# `session` has a narrower type than in the base class, which is safe because it is never reassigned.
+
 from __future__ import annotations
 
 import asyncio
