@@ -1,5 +1,8 @@
 """`GrpcConnection`, a connection to a gRPC server that a client's connection pool can use like a native one."""
 
+# pyright: reportIncompatibleVariableOverride=false
+# `session` has a narrower type than in the base class, which is safe because it is never reassigned.
+
 from __future__ import annotations
 
 import asyncio
@@ -61,6 +64,9 @@ class GrpcConnection(PooledConnection):
         self.session = ClientSession(self, limits, buffer)
         self.use_gzip = endpoint.labels.get("compression") == "gzip"
         self.decode_headers: Callable[[RawHeaders], dict[str, str]] = HeaderDecoder().decode
+        self.usual_head: Any = None
+        self.usual_trailers: RawHeaders = [(b"grpc-status", b"0")]
+        self._checked_at = 0.0
         self.draining = False
         self.farewell = ""
         self.next_stream = 1
@@ -92,8 +98,10 @@ class GrpcConnection(PooledConnection):
         spec = call.method
         if spec.kind is not CallKind.UNARY or spec.oneway or self.draining or not self._queue.free:
             return None
-        if now - self.session.read_at > QUIET_S and is_hung_up(self.session.link):
-            return None
+        if now - self.session.read_at > QUIET_S and now - self._checked_at > QUIET_S:
+            if is_hung_up(self.session.link):
+                return None
+            self._checked_at = now
         try:
             return self._send(call, now).future
         except Exception:  # `call_with_checks` raises it again, where the caller can handle it
@@ -108,6 +116,8 @@ class GrpcConnection(PooledConnection):
         if self.draining:
             raise self._closing(has_waited)
         started = self._send(call, self.clock())
+        if call.method.kind is not CallKind.UNARY or call.method.oneway:
+            self.session.must_write = True
         if isinstance(started, StreamingCall):
             return Items(ReplyBatches(started))
         try:
@@ -121,6 +131,7 @@ class GrpcConnection(PooledConnection):
             raise
         finally:
             await started.wait_for_sender()
+            del started  # break the cycle: future -> error -> traceback -> this frame
 
     def _send(self, call: Call, now: float) -> ClientCall:
         """Send the headers and the first message of a call. Raises RpcError if the call is invalid or has expired."""
@@ -133,7 +144,7 @@ class GrpcConnection(PooledConnection):
             headers.append(timeout_header(call.deadline - now))
         if metadata := call.metadata_bytes:
             if metadata != self._metadata[0]:
-                self._metadata = metadata, request_headers(metadata)
+                self._metadata = metadata, request_headers(metadata, session.max_header_bytes)
             headers += self._metadata[1]
         items = _client_stream(call) if spec.kind.streams_in else None
         try:
@@ -170,10 +181,6 @@ class GrpcConnection(PooledConnection):
         return bound
 
     # Ending calls
-
-    def on_response(self) -> None:
-        """Allow another ping, because the server has sent headers or data."""
-        self.session.may_ping_at = 0.0
 
     def end(self, call: ClientCall, *, reset: bool) -> None:
         """Remove a call that has ended. If `reset` is true, also cancel its stream."""
@@ -236,6 +243,18 @@ class GrpcConnection(PooledConnection):
         self._stop_accepting()
         if not self._calls:
             self._loop.call_soon(self.session.close, f"{self.peer} asked this client to disconnect: {reason}")
+
+    def on_closing(self, reason: str) -> bool:
+        """Fail the calls that have a waiting caller. Return whether one-way calls are still in progress."""
+        if not any(started.call.method.oneway for started in self._calls.values()):
+            return False
+        self.draining = True
+        self._queue.dismiss()
+        for started in list(self._calls.values()):
+            if not started.call.method.oneway:
+                message = f"the connection to {self.peer} was lost: {reason}"
+                started.fail(RpcError(Code.UNAVAILABLE, message, origin=Origin.CONNECTION))
+        return True
 
     def on_lost(self) -> None:
         """Fail the handshake and all calls in progress."""

@@ -7,15 +7,17 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import itertools
 import re
 from collections.abc import Awaitable, Iterable, Iterator
-from typing import Any
+from typing import Any, Final
 
 from rpcfw._core.codec import MessageError
 from rpcfw._core.metadata import Metadata
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.result_error import no_stream_error, result_error
-from rpcfw._protocols.grpc.messages import MessageReader, decompress, send_items, too_large
+from rpcfw._protocols.grpc.http2.server import Http2Exchange
+from rpcfw._protocols.grpc.messages import MessageReader, append_part, decompress, send_items, too_large
 from rpcfw._protocols.grpc.server.dialects import Dialect
 from rpcfw._protocols.grpc.status import EXECUTED, status_of
 from rpcfw._protocols.http.calls import LARGE_BYTES, ExchangeContext
@@ -28,6 +30,9 @@ from rpcfw.errors import Code, RpcError
 
 Pairs = Iterable[tuple[str, str | bytes]]
 
+_MAX_PADDING: Final = 4096
+_RESERVED: Final = ("content-type", EXECUTED)
+
 
 class GrpcCall(ExchangeContext, eq=False):
     """A call that arrived over gRPC, gRPC-Web or Connect.
@@ -36,7 +41,10 @@ class GrpcCall(ExchangeContext, eq=False):
         method: The method to run, or None if the request is being rejected because there is none.
         encoding: The compression of the request's messages.
         use_gzip: Whether to compress large messages in the response.
-        body: The part of the request that has arrived before the handler started.
+        streams_in: Whether the request is a stream.
+        body: The first part of the request, which has arrived before the handler started.
+        rest: The further parts.
+        size: The total size of those parts.
     """
 
     dialect: Dialect
@@ -45,7 +53,10 @@ class GrpcCall(ExchangeContext, eq=False):
     timeout_s: float | None = None
     encoding: str = "identity"
     use_gzip: bool = False
-    body: bytes | bytearray = b""
+    streams_in: bool = False
+    body: bytes = b""
+    rest: list[Any] | None = None
+    size: int = 0
     upload: Upload | None = None
     trailers: Headers = ()
     has_headers: bool = False
@@ -54,7 +65,7 @@ class GrpcCall(ExchangeContext, eq=False):
         """Start receiving the request. If it is a stream without other arguments, also start the handler."""
         self.exchange.listener = self
         if self.codec.descriptor.client_streaming:
-            self.exchange.is_upload = True
+            self.streams_in = self.exchange.is_upload = True
             if not self.codec.has_header:
                 self._dispatch()
         elif "expect" in self.exchange.headers:
@@ -67,24 +78,28 @@ class GrpcCall(ExchangeContext, eq=False):
         if self.upload is not None:
             self.upload.feed(data)
             return
-        if self.body:
-            self.body = self.body if isinstance(self.body, bytearray) else bytearray(self.body)
+        if not self.body:
+            self.body = data
+        elif len(self.body) < 5:
             self.body += data
         else:
-            self.body = data
-        size, limit = len(self.body), self.dispatcher.settings.max_message_bytes
-        if size < LARGE_BYTES <= limit and not self.exchange.is_upload:
+            self.rest = self.rest or []
+            append_part(self.rest, data)
+        size = self.size = self.size + len(data)
+        limit = self.dispatcher.settings.max_message_bytes
+        if size < LARGE_BYTES <= limit and not self.streams_in:
             return
+        self.exchange.is_upload = False  # a first message that has begun must arrive at the minimum rate
         is_plain = self.dialect.is_framed and not self.dialect.is_base64 and size >= 5
         length = int.from_bytes(self.body[1:5], "big") if is_plain else 0
         try:
-            if length > limit or (size > limit * 4 // 3 + 16 and not self.exchange.is_upload):
+            if length > limit or (size > limit * 4 // 3 + 16 and not self.streams_in):
                 raise too_large(limit)
             self._hold(size)
         except RpcError as error:
             self.reject(self.method, error)
             return
-        if self.exchange.is_upload and is_plain and size >= 5 + length:
+        if self.streams_in and is_plain and size >= 5 + length:
             self._dispatch()
 
     def on_body_end(self) -> None:
@@ -107,46 +122,47 @@ class GrpcCall(ExchangeContext, eq=False):
             self.dispatcher.hold(self, size - self.held)
 
     def _dispatch(self) -> None:
-        if self.exchange.is_upload:
-            self.upload = MessageUpload(self)
+        if self.streams_in:
+            self.upload, self.exchange.is_upload = MessageUpload(self), True
             if self.body:
-                self.upload.feed(bytes(self.body))
+                self.upload.feed(b"".join([self.body, *(self.rest or ())]))
         else:
-            self.request_bytes = len(self.body)
+            self.request_bytes = self.size
         self.dispatcher.dispatch(
             self, self.method.path, self._read, timeout_s=self.timeout_s, metadata=self.metadata
         )
 
     def _read(self, method: ServedMethod) -> tuple[Any, ...]:
-        body, self.body, dialect = self.body, b"", self.dialect
+        body, rest, dialect = self.body, self.rest, self.dialect
+        self.body, self.rest = b"", None
         if self.upload is not None and not body:  # no other arguments, or the stream ended without a message
             message = b"{}" if dialect.is_json else b""
         elif (
-            type(body) is bytes
-            and body[:5] == (len(body) - 5).to_bytes(5, "big", signed=True)
-            and dialect.is_framed
+            rest is None and body[:5] == (len(body) - 5).to_bytes(5, "big", signed=True) and dialect.is_framed
         ):
             message = body[5:]  # one uncompressed message
         else:
-            message = self._first_message(body)
+            message = self._first_message([body, *(rest or ())])
+            del body, rest  # release the parts before decoding needs more memory
         if self.upload is None:
             return self.decode(self.codec.decode_request, message)  # type: ignore[no-any-return]
         arguments = self.decode(self.codec.decode_request, message) if self.codec.has_header else ()
         return method.codec.with_stream(arguments, self.upload)
 
-    def _first_message(self, body: bytes | bytearray) -> bytes:
+    def _first_message(self, parts: list[Any]) -> bytes:
         limit = self.dispatcher.settings.max_message_bytes
         if not self.dialect.is_framed:
-            if len(body) > limit:
+            if self.size > limit:
                 raise too_large(limit)
-            message = (
-                bytes(body) if self.encoding == "identity" or not body else decompress(bytes(body), limit)
-            )
+            message = b"".join(parts) if self.encoding == "identity" else decompress(b"".join(parts), limit)
         else:
             if self.dialect.is_base64:  # each part of the body has its own padding
-                body = b"".join(map(base64.b64decode, re.findall(rb"[^=]+=*", body)))
+                body = b"".join(parts)
+                if body.count(b"=") > _MAX_PADDING:
+                    raise RpcError(Code.INVALID_ARGUMENT, "the base64 body consists of too many parts")
+                parts = [b"".join(map(base64.b64decode, re.findall(rb"[^=]+=*", body)))]
             reader = MessageReader(limit, self.encoding)
-            messages = reader.feed(memoryview(body))
+            messages = itertools.chain.from_iterable(map(reader.feed, parts))
             first = next(messages, None)
             if first is None:
                 reader.finish()
@@ -196,7 +212,7 @@ class GrpcCall(ExchangeContext, eq=False):
     def _checked(pairs: Pairs) -> Headers:
         headers = [header for name, value in pairs for header in headers_of({name: value})]
         for name, _ in headers:
-            if (name.startswith("grpc-") and name != "grpc-retry-pushback-ms") or name == "content-type":
+            if (name.startswith("grpc-") and name != "grpc-retry-pushback-ms") or name in _RESERVED:
                 raise RpcError(Code.INTERNAL, f"the reply metadata key {name!r} is reserved by gRPC")
         return headers
 
@@ -260,6 +276,10 @@ class GrpcCall(ExchangeContext, eq=False):
         """End the response with an error status."""
         trailers = [*self.trailers, (EXECUTED, "false")] if refused else self.trailers
         self.dialect.end(self.exchange, status_of(error, method, self.codec), trailers)
+        if self.cancelled and isinstance(self.exchange, Http2Exchange):
+            self.exchange.is_streaming = (
+                False  # the deadline has passed, so unread items must not stay forever
+            )
 
     def finish(self) -> None:
         """Release the request, and respond if the call was cancelled before its handler started."""
@@ -267,7 +287,7 @@ class GrpcCall(ExchangeContext, eq=False):
             ExchangeContext.finish(self)
         if self.cancelled and self.exchange.listener is self:
             self.fail_unstarted(self.method)
-        self.body = b""
+        self.body, self.rest = b"", None
         if self.upload is not None:
             self.upload.discard()
             self.upload = self.exchange.listener = None
@@ -290,6 +310,8 @@ class MessageUpload(Upload):
             else:
                 self._record(len(message))
                 yield item
-        call._hold(len(self._reader.pending))
+            if len(message) >= LARGE_BYTES:  # a small compressed body can hold many large messages
+                yield YIELD_TO_LOOP
+        call._hold(self._reader.pending)
         if final:
             self._reader.finish()
