@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import random
 from collections.abc import AsyncIterator
 
@@ -108,6 +109,7 @@ async def play(simulation, seed):
     await asyncio.sleep(LEASE_S)  # for the calls whose callers have timed out
     for player in current.values():
         player.kept.clear()
+    gc.collect()  # the traceback of an error can keep a proxy in a cycle, as in `asyncio.wait_for`
     await asyncio.sleep(2 * LEASE_S)
 
     assert any(ball.is_used for player in everyone for ball in player.balls)

@@ -136,6 +136,8 @@ async def call_owner(holder: Holder, connection: ClientConnection, call: Call) -
         if connection.hello is None:
             # A cancelled timer keeps its context until it is due, and a handler's context contains its proxies.
             await holder.loop.create_task(_opened(connection, call.deadline), context=holder.context.copy())
+            if holder.lost:
+                raise lost_error(holder, call.method.path, executed=False)
         return await connection.call(call)
     except TimeoutError:
         if connection.hello is not None:  # a declared error
@@ -148,8 +150,12 @@ async def call_owner(holder: Holder, connection: ClientConnection, call: Call) -
 
 
 async def _opened(connection: ClientConnection, deadline: float) -> None:
+    """Wait until a tunnel has opened or its connection has closed."""
     async with asyncio.timeout_at(None if deadline == math.inf else deadline):
-        await connection.wait_opened()
+        try:
+            await connection.wait_opened()
+        except RpcError as error:  # the connection keeps this error, so it must not keep the callers' frames
+            error.__traceback__ = None
 
 
 class Proxy(Stub):
