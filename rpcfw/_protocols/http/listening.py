@@ -15,7 +15,7 @@ from rpcfw._protocols.http.connection import Http1Connection, HttpSettings
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw.transport import Listener
 
-_TRANSPORTS = ("tcp", "tls")
+_TRANSPORTS: tuple[str, ...] = ("tcp", "tls")
 
 
 class HttpProtocol(BuiltinProtocol):

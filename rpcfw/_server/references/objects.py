@@ -26,6 +26,7 @@ from rpcfw._core.interface import (
 from rpcfw._core.interface.declare import RELEASE_HOOK
 from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.limits import ConnectionLimits
+from rpcfw._core.metadata import pack_metadata
 from rpcfw._core.method_codec import codec_of
 from rpcfw._core.reflection import Reflection
 from rpcfw._core.text.logs import get_logger
@@ -42,6 +43,7 @@ logger = get_logger("rpcfw")
 _HOOKS_PER_ITERATION: Final = 64
 REFERENCE_KEY: Final = ":ref"
 """The metadata key for the ID of the reference that a call is made on."""
+_ID_PREFIX: Final = pack_metadata({REFERENCE_KEY: bytes(8)})[:-8]
 _FORWARD: Final = "__rpcfw_forward__"
 """The method of a blocking proxy that handles the calls of a third party."""
 
@@ -273,7 +275,10 @@ class ExportedObjects:
 
 
 def _reference_id(call: Call) -> int:
-    number = call.metadata.get(REFERENCE_KEY)
+    """Return the ID of the reference that a call is made on, or 0 if there is none."""
+    packed = call.metadata_bytes
+    is_alone = len(packed) == len(_ID_PREFIX) + 8 and packed.startswith(_ID_PREFIX)  # no need to decode it
+    number = packed[-8:] if is_alone else call.metadata.get(REFERENCE_KEY)
     return int.from_bytes(number, "little") if isinstance(number, bytes) else 0
 
 

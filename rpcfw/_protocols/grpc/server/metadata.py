@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 from rpcfw._core.call import current_call, set_reply_metadata
 from rpcfw._core.metadata import Metadata
@@ -64,7 +65,9 @@ def add_trailers(metadata: Metadata | Pairs) -> None:
 
 
 def _pairs(metadata: Metadata | Pairs) -> Pairs:
-    return metadata.items() if isinstance(metadata, Mapping) else metadata
+    given: Any = metadata
+    pairs: Pairs = given.items() if isinstance(given, Mapping) else given
+    return pairs
 
 
 def _joined(metadata: Metadata | Pairs) -> Metadata:
