@@ -24,6 +24,7 @@ from rpcfw._core.interface.spec import MethodSpec, ServiceSpec
 from rpcfw._core.text.module_files import is_path, locate, root_of
 from rpcfw.errors import InterfaceError
 from rpcfw_codegen.errors import CodegenError
+from rpcfw_codegen.proto.lock_files import is_lock
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -165,7 +166,7 @@ def _modules_below(package: ModuleType, leave_out: str) -> Iterator[ModuleType]:
             f"{prefix}{folder.name}" for place in package.__path__ for folder in namespaces_in(Path(place))
         }
     for name in sorted(names):
-        if name == leave_out or name.endswith(".__main__"):
+        if name == leave_out or name.endswith(".__main__") or is_lock(name):
             continue
         try:
             module = _imported(name)

@@ -11,6 +11,7 @@ from typing import Literal
 
 from rpcfw_codegen.errors import CodegenError
 from rpcfw_codegen.generate import GeneratedFile
+from rpcfw_codegen.proto.lock_files import is_lock
 
 _MARK = re.compile(
     r'^(?:(?:// )?Made by `|  "x-generated-by": ")(rpcfw gen (\S+) -o [^`\n]+)(?:`\.|",)$', re.MULTILINE
@@ -72,7 +73,8 @@ def stale(files: Sequence[GeneratedFile]) -> list[StaleFile]:
             found.append(
                 StaleFile(file.path, reason, _diff(file.path, present or "", file.text), file.command)
             )
-    for folder in {file.path.parent for file in files if file.path.suffix == ".py"}:
+    modules = [file.path for file in files if file.path.suffix == ".py" and not is_lock(file.path.name)]
+    for folder in {path.parent for path in modules}:
         for path in sorted(set(folder.glob("*.py")) - {file.path for file in files}):
             text = _read(path) or ""
             if _is_related(_target_in(text), _target_in(files[0].text)):
@@ -90,8 +92,8 @@ def _read(path: Path) -> str | None:
 def _check_ours(file: GeneratedFile, present: str) -> None:
     is_from_proto = all(_FROM_PROTO in text[:_HEAD_CHARACTERS] for text in (present, file.text))
     if (
-        not present.strip() or is_from_proto or file.path.suffix == ".lock"
-    ):  # a lock file is only ever extended
+        not present.strip() or is_from_proto or is_lock(file.path.name)
+    ):  # a lock was validated when it was read
         return
     target = _target_in(present)
     if target is None:

@@ -19,6 +19,7 @@ import traceback
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
+from rpcfw._cli.grpc_details import readable
 from rpcfw._cli.values import jsonable
 from rpcfw._core.text.printable import as_json, as_line, as_text
 from rpcfw.errors import Code, InterfaceError, RpcError, ServiceError
@@ -98,6 +99,8 @@ def reporting(*, as_json: bool = False, debug: bool = False) -> Iterator[None]:
         else:
             # a CodegenError may include multi-line output from the user's modules
             (say_text if _is_codegen_error(error) else say)(f"error: {_in_words(error, data)}")
+            for line in _detail_lines(data):
+                say(line)
             if data.get("remote_traceback"):
                 say_text(f"\nremote traceback:\n{textwrap.indent(data['remote_traceback'].rstrip(), '  ')}")
         raise SystemExit(code) from None
@@ -202,7 +205,7 @@ def _classify(error: Exception) -> tuple[Exit, dict[str, Any]]:
             "message": error.message,
             "origin": error.origin.value,
         }
-        data |= {"details": error.details} if error.details else {}
+        data |= {"details": readable(error.details)} if error.details else {}
         data |= {"remote_traceback": error.remote_traceback} if error.remote_traceback else {}
         if error.code in _UNREACHABLE:
             return Exit.UNREACHABLE, data
@@ -224,6 +227,16 @@ def _fields(error: Exception) -> Mapping[str, Any]:
     if dataclasses.is_dataclass(error):
         return {"fields": {field.name: getattr(error, field.name) for field in dataclasses.fields(error)}}
     return {"arguments": list(error.args)}
+
+
+def _detail_lines(data: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a line for each protobuf message in the details of a gRPC error."""
+    match data:
+        case {"details": {"grpc_details": [*details]}}:
+            for detail in details:
+                match detail:
+                    case [name, value]:
+                        yield f"  {name}: {to_json(value)}"
 
 
 def _in_words(error: Exception, data: Mapping[str, Any]) -> str:

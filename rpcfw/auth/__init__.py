@@ -1,5 +1,6 @@
 """Authentication and authorization: server and client middleware, and decorators that restrict access to methods."""
 
+import importlib.util
 from typing import TYPE_CHECKING, Any
 
 from rpcfw._core.principal import NOBODY, Principal
@@ -33,6 +34,8 @@ __all__ = [
     "refused",
     "requires",
 ]
+if not TYPE_CHECKING and importlib.util.find_spec("jwt") is None:
+    __all__.remove("JwtTokens")  # `import *` would fail
 
 
 def __getattr__(name: str) -> Any:

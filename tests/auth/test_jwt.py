@@ -5,6 +5,8 @@ import base64
 import hashlib
 import hmac
 import json
+import subprocess
+import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -362,3 +364,14 @@ def test_an_unusable_key_file_is_rejected_with_the_cause(tmp_path: Path, text: s
     (tmp_path / "key").write_text(text)
     with pytest.raises(ValueError, match=cause):
         JwtTokens(tmp_path / "key", algorithms=["HS256"], **RULES)
+
+
+@pytest.mark.slow
+def test_only_an_explicit_import_of_jwt_tokens_requires_pyjwt() -> None:
+    script = (
+        "import sys; sys.modules['jwt'] = None; from rpcfw.auth import *; "
+        "print(Login.__name__); from rpcfw.auth import JwtTokens"
+    )
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
+    assert done.stdout == "Login\n"
+    assert "pip install 'rpcfw[jwt]'" in done.stderr

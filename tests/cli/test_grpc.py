@@ -37,6 +37,10 @@ class Greeter:
         """Return a greeting."""
         if name == "fool":
             raise Rude(name)
+        if name == "lost":
+            from google.rpc.error_details_pb2 import ResourceInfo
+            rpcfw.grpc.add_trailers([("trace", "7")])
+            raise rpcfw.grpc.error_with_details(rpcfw.Code.NOT_FOUND, "gone", ResourceInfo(resource_name="ada"))
         return f"{name} {tone.value} {wait.total_seconds()} {os.getpid()}"
 
     async def double(self, numbers: AsyncIterator[int]) -> AsyncIterator[int]:
@@ -221,6 +225,15 @@ def test_a_missing_extra_is_named(app, ours, arguments):
 
 
 # Calling an rpcfw server
+
+
+def test_a_failed_call_shows_its_details_and_trailers(rpcfw, ours):
+    arguments = ("call", ours, HELLO[0], "name=lost", *HELLO[2:])
+    lines = rpcfw(*arguments, "--show-metadata").err.splitlines()
+    assert "trace: 7" in lines
+    assert lines[-2:] == ["error: NOT_FOUND: gone", '  google.rpc.ResourceInfo: {"resource_name": "ada"}']
+    details = json.loads(rpcfw(*arguments, "--json").err)["details"]
+    assert details == {"grpc_details": [["google.rpc.ResourceInfo", {"resource_name": "ada"}]]}
 
 
 def test_list_and_describe_show_docstrings_and_omit_the_standard_services(rpcfw, ours):

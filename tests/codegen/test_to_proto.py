@@ -1,6 +1,7 @@
 """`rpcfw gen --lang proto`, its lock file, and the protobuf findings of `rpcfw check`."""
 
-import json
+import ast
+import runpy
 from pathlib import Path
 
 import pytest
@@ -100,16 +101,23 @@ def test_numbers_are_stable_and_never_reused(app):
 def test_a_stale_lock_file_is_an_error(app, fields):
     app()
     with pytest.raises(
-        rpcfw.InterfaceError, match=r"app\.proto\.lock is out of date.*rpcfw gen --lang proto"
+        rpcfw.InterfaceError, match=r"app_proto_lock\.py is out of date.*rpcfw gen --lang proto"
     ):
         proto_method(app(fields, locked=False))
 
 
 @pytest.mark.parametrize(
-    "text", ["<<<<<<< HEAD", "[]", '{"format": 2}', '{"format": 1, "numbers": {"Item": {"a": 1, "b": 1}}}']
+    "text",
+    [
+        "<<<<<<< HEAD",
+        "[]",
+        'LOCK = {"format": 2}',
+        "LOCK = dict(format=1, numbers={}, uses={})",
+        'LOCK = {"format": 1, "numbers": {"Item": {"a": 1, "b": 1}}, "uses": {}}',
+    ],
 )
 def test_an_invalid_lock_file_is_an_error(app, text):
-    Path("app.proto.lock").write_text(text)
+    Path("app_proto_lock.py").write_text(text)
     with pytest.raises(rpcfw.InterfaceError, match="cannot read the lock file"):
         proto_method(app(locked=False))
 
@@ -128,15 +136,15 @@ def test_check_reports_changes_that_only_break_protobuf(app):
     Path("old.json").write_text(schema_document("app"))
     app("note: str = ''; count: int = 5; sku: str")
     assert found() == {("shop.Item.count", "protobuf presence changed", "warning")}
-    lock = json.loads(Path("app.proto.lock").read_text())
+    lock = runpy.run_path("app_proto_lock.py")["LOCK"]
     lock["numbers"]["Size"] = {"'s'": 1, "'l'": 7}
-    Path("app.proto.lock").write_text(json.dumps(lock))
+    Path("app_proto_lock.py").write_text(f"LOCK = {lock}")
     app()
     assert found() == {("shop.Size.SIZE_L", "protobuf number changed", "BREAKING")}
     app("other: int", locked=False)
     with pytest.raises(CodegenError, match="out of date"):
         found()
-    Path("app.proto.lock").unlink()
+    Path("app_proto_lock.py").unlink()
     assert ("shop.Items", "lock file removed", "BREAKING") in found()
 
 
@@ -144,8 +152,107 @@ def test_check_reports_changes_that_only_break_protobuf(app):
 def test_the_command_line_generates_in_both_directions(app, project):
     app(locked=False)
     output = run_tool("rpcfw", "gen", "app", "--lang", "proto", "-o", "protos", cwd=project.root)
-    assert output.split() == ["wrote", "app.proto.lock", "wrote", "protos/shop.proto"]
+    assert output.split() == ["wrote", "app_proto_lock.py", "wrote", "protos/shop.proto"]
     run_tool(
         "rpcfw", "gen", "--from-proto", "protos/shop.proto", "-I", "protos", "-o", "api", cwd=project.root
     )
     assert list(rpcfw.spec_of(project.load("api.shop").Items).methods) == ["Get", "Item"]
+
+
+def test_the_lock_is_not_executed_and_other_generated_modules_are_kept(app, project):
+    project.module("shop/__init__.py", "")
+    project.module("shop/api.py", APP.format(fields="sku: str", sizes="S = 's'"))
+    Path("shop/stubs.py").write_text('"""\nMade by `rpcfw gen shop -o shop`.\n"""\n')
+    write(generate_proto("shop", Path("protos")))
+    lock = Path("shop/api_proto_lock.py")
+    lock.write_text(f"open('executed', 'w').close()\n{lock.read_text()}")
+    project.forget()
+    assert [path.name for path in write(generate_proto("shop", Path("protos")))] == [lock.name]
+    assert not Path("executed").exists()
+
+
+def test_ruff_does_not_reformat_the_lock(app, project):
+    app()
+    assert "already formatted" in run_tool("ruff", "format", "--check", "app_proto_lock.py", cwd=project.root)
+
+
+async def test_a_server_warns_once_if_there_is_no_lock(app, project, caplog):
+    project.module(
+        "one.py",
+        "@rpcfw.service('a.B')\nclass B:\n    async def f(self) -> None: ...\n    async def g(self) -> None: ...",
+    )
+    for _ in range(2):
+        async with rpcfw.serve(project.load("one").B(), listen="mem://b", protocols=[rpcfw.grpc.Grpc()]):
+            write(generate_proto("one", Path("protos")))
+    (warning,) = [record.message for record in caplog.records if record.levelname == "WARNING"]
+    assert warning.endswith("run `rpcfw gen one --lang proto -o protos`")
+
+
+PEOPLE = """
+class Role(enum.Enum):
+    {0}A = 'a'; {1}B = 'b'
+
+@dataclasses.dataclass
+class Home:
+    {0}city: str; {1}street: str
+
+@dataclasses.dataclass
+class User:
+    {0}name: str; {1}role: Role; homes: list[Home]; place: Home | int; pair: tuple[Role, int]
+
+@rpcfw.service("shop.People")
+class People(Protocol):
+    async def find(self, {2}) -> User: ...
+"""
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        {"User": "Person"},
+        {"Role": "Rank"},
+        {"find": "search"},
+        {"User": "Person", "Role": "Rank", "Home": "House", "find": "search", "People": "Staff"},
+    ],
+)
+def test_numbers_follow_a_rename(app, project, names):
+    def generated(source):
+        project.module("app.py", source)
+        project.forget()
+        write(generate_proto("app", Path("protos")))
+        return runpy.run_path("app_proto_lock.py")["LOCK"]["numbers"]
+
+    def renamed(text):
+        for old, new in names.items():
+            text = text.replace(old, new)
+        return text.replace("House home_value", "House house_value")
+
+    generated(PEOPLE.format("old_", "", "old: int, user: User"))
+    source = PEOPLE.format("", "", "user: User, limit: int")
+    before = generated(source)
+    assert repr(sorted(generated(renamed(source)).items())) == repr(
+        sorted(ast.literal_eval(renamed(repr(before))).items())
+    )
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "message"),
+    [
+        ("A", "B", "changed from A to B, which has different field numbers"),
+        ("A | B", "C | int", "whether C replaces A or B"),
+    ],
+)
+def test_an_unclear_rename_is_an_error(app, project, first, second, message):
+    def generate(result):
+        fields = {"A": "x: int; y: int", "B": "y: int; x: int", "C": "x: int; y: int"}
+        classes = "".join(
+            f"class {name}(msgspec.Struct, tag=True): {body}\n" for name, body in fields.items()
+        )
+        service = f"@rpcfw.service('a.S')\nclass S(Protocol):\n    async def f(self, b: B) -> {result}: ..."
+        project.module("app.py", f"import msgspec\n{classes}{service}")
+        project.forget()
+        write(generate_proto("app", Path("protos")))
+
+    generate(first)
+    with pytest.raises(CodegenError, match=message):
+        generate(second)

@@ -21,7 +21,7 @@ def test_the_proto_file_and_its_lock_are_current(monkeypatch):
     files = generate_proto("examples.grpc.warehouse", EXAMPLE.relative_to(ROOT) / "protos")
     assert [file.path.name for file in files if file.path.read_text() == file.text] == [
         "shop.proto",
-        "warehouse.proto.lock",
+        "warehouse_proto_lock.py",
     ]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ from rpcfw._protocols.protobuf.layout import Layout
 from rpcfw._protocols.protobuf.lock import Lock, lock_path
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw_codegen.errors import CodegenError
+from rpcfw_codegen.proto.renames import check_responses, follow_rename
 
 
 def proto_files(services: Sequence[ServiceSpec], output: Path, command: str) -> dict[Path, str]:
@@ -23,7 +25,22 @@ def proto_files(services: Sequence[ServiceSpec], output: Path, command: str) -> 
     if not packages:
         raise CodegenError("these interfaces were generated from .proto files; use those files instead")
     paths = {lock_path(service.interface) for members in packages.values() for service in members}
-    locks, texts = {path: Lock(path, update=True) for path in paths}, {}
+    stored = {path: Lock(path, update=True) for path in paths}
+    places = {path: list(lock.uses) for path, lock in stored.items()}
+    while True:
+        locks = copy.deepcopy(stored)
+        texts = _texts(packages, locks, output, command)
+        if not any(follow_rename(stored[path], locks[path]) for path in paths):
+            break
+    for path in paths:
+        check_responses(stored[path], locks[path], places[path])
+    return texts | {path: locks[path].text() for path in sorted(filter(None, paths))}
+
+
+def _texts(
+    packages: dict[str, list[ServiceSpec]], locks: dict[Path | None, Lock], output: Path, command: str
+) -> dict[Path, str]:
+    texts: dict[Path, str] = {}
     for package, members in packages.items():
         name = (package or members[0].interface.__module__.rpartition(".")[2]).replace(".", "_")
         while output / f"{name}.proto" in texts:
@@ -33,7 +50,7 @@ def proto_files(services: Sequence[ServiceSpec], output: Path, command: str) -> 
             layout.add(list(service.methods.values()), locks[lock_path(service.interface)], service.doc)
         pool_of(layout)  # validates the file
         texts[output / layout.file.name] = "\n".join(_FileWriter(layout).lines(command)) + "\n"
-    return texts | {path: locks[path].text() for path in sorted(filter(None, paths))}
+    return texts
 
 
 class _FileWriter:

@@ -81,12 +81,12 @@ async def _call(options: CallOptions) -> None:
         )
         try:
             await _print_reply(stub, method, arguments, options.as_json)
-        finally:  # the route is most useful when the call fails
+        finally:  # the route and the metadata are most useful when the call fails
             if options.why:
                 _print_route(route, options.as_json)
-        if options.show_metadata:
-            for key, value in replied.items():
-                say(f"{key}: {value if isinstance(value, str) else to_json(value)}")
+            if options.show_metadata:
+                for key, value in replied.items():
+                    say(f"{key}: {value if isinstance(value, str) else to_json(value)}")
 
 
 def _arguments(method: Schema, definitions: Mapping[str, Schema], options: CallOptions) -> dict[str, Any]:

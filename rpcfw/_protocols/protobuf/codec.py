@@ -7,6 +7,7 @@ dataclass.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
 from typing import Any
 
@@ -40,7 +41,13 @@ def message_codec(
         try:
             packed = plan.encode(value)
         except Exception as error:
-            raise plan.encoding_error(error, value) from None
+            problem = plan.encoding_error(error, value)
+            if (found := _protobuf_message_in(value)) is not None:
+                name = f"{type(found).__module__}.{type(found).__name__}"
+                problem = MessageError(
+                    f"{problem}; {name} is a protobuf message, use the interface's own class"
+                )
+            raise problem from None
         packed, fields = packed if isinstance(packed, bytes) else b"".join(packed), None
         try:
             fields = write_plain(msgspec.msgpack.decode(packed))
@@ -81,6 +88,23 @@ def message_codec(
             raise _decoding_error(descriptor, error) from None
 
     return encode, decode
+
+
+def _protobuf_message_in(value: Any) -> Message | None:
+    """Return a protobuf message that was passed in place of a dataclass, which often has the same name."""
+    pending, seen = [value], set[int]()
+    while pending:
+        value = pending.pop()
+        if isinstance(value, Message):
+            return value
+        if id(value) in seen:
+            continue
+        seen.add(id(value))
+        if isinstance(value, list | tuple | dict):
+            pending += value.values() if isinstance(value, dict) else value
+        elif dataclasses.is_dataclass(value):
+            pending += [getattr(value, field.name, None) for field in dataclasses.fields(value)]
+    return None
 
 
 def _serialized(cls: Any, fields: Any) -> bytes:

@@ -25,6 +25,8 @@ Pair = tuple[Convert | None, Convert | None]
 """A writer and a reader."""
 
 ABSENT: Final = object()
+_SPARSE_FIELDS: Final = 4
+"""With this many repeated or optional fields, it is faster to ask a message which of its fields are set."""
 _pack_float: Final = struct.Struct("<f").pack
 _CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "bool": (bool,), "int": (int,), "number": (int,), "float": (float,), "bytes": (bytes,), "list": (list,),
@@ -153,7 +155,7 @@ class Converter:
         # Slicing is the fastest way to copy a repeated field.
         if read is None:
             return write_list, operator.itemgetter(slice(None)) if cls is list else cls
-        return write_list, lambda items: cls(map(read, items[:]))
+        return write_list, lambda items: cls(map(read, items[:])) if items else cls()
 
     def _map(self, form: Form, _: Any, field: Any) -> Pair:
         write, read = self.single(form.parts[1], field)
@@ -173,7 +175,7 @@ class Converter:
             write_value = lambda value: cls(**write_fields(value))  # noqa: E731
         return (
             lambda values: {write_key(key): write_value(value) for key, value in values.items()},
-            lambda entries: {read_key(key): read_value(entries[key]) for key in entries},
+            lambda entries: {read_key(key): read_value(entries[key]) for key in entries} if entries else {},
         )
 
     def _enum(self, form: Form, descriptor: Any) -> Pair:
@@ -319,8 +321,12 @@ def _oneofs(fields: Sequence[Any]) -> list[list[str]]:
 
 def _check_oneofs(oneofs: list[list[str]], values: dict[str, Any]) -> None:
     for group in oneofs:
-        if len(chosen := [name for name in group if values.get(name) is not None]) > 1:
-            raise FieldError(chosen[0], f"only one field of a oneof can be set, but {chosen[1]} is also set")
+        chosen = None
+        for name in group:
+            if values.get(name) is not None:
+                if chosen:
+                    raise FieldError(chosen, f"only one field of a oneof can be set, but {name} is also set")
+                chosen = name
 
 
 def _fields_writer(fields: Sequence[Any], writers: list[Convert]) -> Convert:
@@ -352,6 +358,8 @@ def _fields_reader(
     converted = [(place, names[place], *each) for place, each in enumerate(readers) if any(each)]
     if not converted:
         return get
+    if sum(field.is_repeated or field.has_presence for field in fields) >= _SPARSE_FIELDS:
+        return _sparse_reader(fields, converted)
     has_field = GetMessageClass(fields[0].containing_type).HasField  # on an instance, a field could hide it
 
     def read_fields(message: Any) -> list[Any]:
@@ -369,11 +377,48 @@ def _fields_reader(
     return read_fields
 
 
+def _sparse_reader(fields: Sequence[Any], converted: list[tuple[int, str, Any, Any]]) -> Convert:
+    """Return a reader that only fetches the fields that are set, because protobuf creates objects for the others."""
+    list_fields = GetMessageClass(fields[0].containing_type).ListFields
+    places = {field: place for place, field in enumerate(fields)}
+    unset: list[Any] = [
+        [] if field.is_repeated else None if field.has_presence else field.default_value for field in fields
+    ]
+    steps = [
+        (place, name, read, absent)
+        for place, name, read, absent in converted
+        if read or absent is not type(None)
+    ]
+
+    def read_fields(message: Any) -> list[Any]:
+        values = unset.copy()
+        for field, value in list_fields(message):
+            if field in places:
+                values[places[field]] = value
+        for place, name, read, absent in steps:
+            try:
+                if (value := values[place]) is None:
+                    values[place] = absent()
+                elif read is not None:
+                    values[place] = read(value)
+            except Exception as error:
+                raise FieldError(name, error) from None
+        return values
+
+    return read_fields
+
+
 def _dataclass_writer(form: Form, fields: Sequence[Any], writers: list[Convert | None]) -> Convert:
     """Return the writer of a dataclass. Its errors have no path, because the caller then retries with plain data."""
     cls, oneofs = form.cls, _oneofs(fields)
     steps = [
-        (member.name, field.name, write, member.is_nullable)
+        (
+            member.name,
+            field.name,
+            write,
+            member.is_nullable,
+            (member.form.cls or dict) if field.is_repeated else None,
+        )
         for member, field, write in zip(form.members, fields, writers, strict=True)
     ]
 
@@ -381,12 +426,15 @@ def _dataclass_writer(form: Form, fields: Sequence[Any], writers: list[Convert |
         if not isinstance(record, cls):
             raise TypeError(f"expected {cls.__name__}, got {type(record).__name__}")
         written = {}
-        for attribute, name, write, is_nullable in steps:
+        for attribute, name, write, is_nullable, container in steps:
             value = getattr(record, attribute)
-            if value is not None:
-                written[name] = value if write is None else write(value)
-            elif not is_nullable:
-                written[name] = (write or _not_none)(value)
+            if value is None:
+                if not is_nullable:
+                    written[name] = (write or _not_none)(value)
+            elif write is None:
+                written[name] = value
+            elif type(value) is not container or value:
+                written[name] = write(value)
         if oneofs:
             _check_oneofs(oneofs, written)
         return written

@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import functools
 import importlib
+import shlex
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
@@ -17,7 +18,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSe
 from rpcfw._core.interface import MethodSpec, ServiceSpec
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._protocols.protobuf.layout import Layout, pascal_case
-from rpcfw._protocols.protobuf.lock import Lock, lock_path
+from rpcfw._protocols.protobuf.lock import SUFFIX, Lock, lock_path
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw.errors import InterfaceError
 
@@ -105,3 +106,23 @@ def _service_of(method: MethodSpec) -> ServiceSpec | None:
         pending += [each for each in subclasses if id(each) not in seen]
         seen.update(map(id, subclasses))
     return _services.get(key)
+
+
+def missing_locks(services: Iterable[ServiceSpec]) -> str:
+    """Return a warning about the Python interfaces that have no lock file, or an empty string if there are none."""
+    names: list[str] = []
+    commands: dict[str, None] = {}
+    for service in services:
+        path, module = lock_path(service.interface), service.interface.__module__
+        is_generated = any(method.marker(ProtoDescriptors) for method in service.methods.values())
+        if path and not path.exists() and not is_generated and not module.startswith("rpcfw."):
+            is_script = module in ("__main__", "__mp_main__")
+            target = shlex.quote(f"{str(path).removesuffix(SUFFIX)}.py") if is_script else module
+            names.append(service.name)
+            commands[f"`rpcfw gen {target} --lang proto -o protos`"] = None
+    if not names:
+        return ""
+    return (
+        f"no protobuf lock file for {', '.join(names)}, so changing the order of fields breaks gRPC callers; "
+        f"run {' and '.join(commands)}"
+    )

@@ -96,8 +96,9 @@ class Layout:
             self.comments[f"{service.name}.{name}"] = f"{method.doc}\n\n{raises}".strip()
 
     def _signature(self, method: MethodSpec, name: str) -> dict[str, Any]:
+        self._lock.use("methods", method.path)
         for error in method.raises:
-            self.errors[error] = self._type(self._forms.error(error), "", "")[1:]
+            self.errors[error] = self._type(self._forms.error(error), f"{method.path} errors", "")[1:]
         request = self._forms.arguments(each for each in method.parameters if not each.is_stream)
         request.members += self._forms.item(method).members
         result = self._forms.result(method.result)
@@ -120,6 +121,7 @@ class Layout:
             if f"google/protobuf/{file}.proto" not in self.file.dependency:
                 self.file.dependency.append(f"google/protobuf/{file}.proto")
             return f".google.protobuf.{message}"
+        self._lock.use(key, form.name)
         if (form, self._lock) not in self._defined:
             key, name = form.name or key, self._unique(pascal_case(form.name) or name)
             self._defined[form, self._lock] = self._prefix + name
@@ -155,6 +157,8 @@ class Layout:
         if form.kind == "union":
             message.oneof_decl.add(name="kind")
             members = _alternatives(form)
+            for member in members:
+                self._lock.use(key, member.form.name)
         entries = []
         for member in members:
             if not _IDENTIFIER.fullmatch(member.name):

@@ -19,7 +19,10 @@ def write_timestamp(value: Any) -> dict[str, int]:
     if type(value) is str:
         value = msgspec.convert(value, datetime.datetime)
     if value.utcoffset() is None:
-        raise ValueError("protobuf cannot represent a naive datetime; add a time zone, such as datetime.UTC")
+        raise ValueError(
+            "protobuf cannot represent a naive datetime; use `value.replace(tzinfo=datetime.UTC)` if it is in UTC, "
+            "or `value.astimezone()` if it is in local time"
+        )
     since = value - _EPOCH
     return {"seconds": since.days * 86_400 + since.seconds, "nanos": since.microseconds * 1000}
 

@@ -190,7 +190,7 @@ def test_absent_fields_get_their_python_defaults():
         (list[Line], [Line("a", 2**63)], "value.count: .*out of range"),
         (Line, Line(None), "sku: None is not allowed"),
         (list[str], "abc", "expected a list"),
-        (datetime.datetime, NOW.replace(tzinfo=None), "naive datetime"),
+        (datetime.datetime, NOW.replace(tzinfo=None), "naive datetime; use `value.replace"),
         (datetime.timedelta, datetime.timedelta.max, "10,000 years"),
         (Any, 2**53 + 1, r"2\*\*53"),
         (Any, {"a": b""}, "untyped bytes"),
@@ -306,3 +306,32 @@ def test_a_large_bytes_result_is_encoded_as_protobuf_would(size):
     codec, data = proto_method(rpcfw.spec_of(Blobs).methods["get"]), b"x" * size
     expected = GetMessageClass(codec.descriptor.output_type)(value=data).SerializeToString()
     assert codec.encode_result(data) == expected
+
+
+def test_a_protobuf_message_in_place_of_a_dataclass_is_named():
+    message = GetMessageClass(echo(Line).descriptor.output_type)(sku="a")
+    with pytest.raises(MessageError, match=r"got Line.*Line is a protobuf message"):
+        echo(list[Line]).encode_request(([message],))
+
+
+@dataclasses.dataclass
+class Wide:
+    name: str
+    line: Line
+    tags: set[str]
+    lines: list[Line]
+    counts: dict[str, int]
+    note: str | None = None
+    size: int = 4
+
+
+def test_a_message_with_many_unset_fields_gets_new_containers_and_its_defaults():
+    method = echo(Wide)
+    data = request(method, value={"line": {}})
+    (first,), (second,) = method.decode_request(data), method.decode_request(data)
+    assert first == Wide("", Line(""), set(), [], {})
+    assert first.lines is not second.lines
+    for value in (first, Wide("a", Line("b"), {"c"}, [Line("d")], {"e": 0}, "", 0)):
+        assert method.decode_result(method.encode_result(value)) == value
+    with pytest.raises(MessageError, match="line: a required value is missing"):
+        method.decode_result(b"")

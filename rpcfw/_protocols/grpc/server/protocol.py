@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.text.logs import get_logger
-from rpcfw._protocols.dispatcher import ServedMethod
+from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod
 from rpcfw._protocols.dispatcher.host import Host, ProtocolDetector
 from rpcfw._protocols.grpc.http2.server import Http2Connection, Http2Exchange
 from rpcfw._protocols.grpc.messages import ENCODINGS
@@ -21,6 +21,7 @@ from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.headers import metadata_of
 from rpcfw._protocols.http.listening import HttpProtocol
 from rpcfw._protocols.http.protocol import Http
+from rpcfw._protocols.protobuf.descriptors import missing_locks
 from rpcfw._protocols.protobuf.layout import pascal_case
 from rpcfw._protocols.protobuf.method import proto_method, unavailable
 from rpcfw.errors import Code, RpcError
@@ -88,6 +89,12 @@ class Grpc(HttpProtocol):
         self._routes |= {
             codec.path: (method, codec, GrpcCall) for method, codec in zip(methods, codecs, strict=True)
         }
+
+    async def start(self, dispatcher: Dispatcher, /) -> None:
+        """Start listening, and warn about services that have no protobuf lock file."""
+        await super().start(dispatcher)
+        if warning := missing_locks(self._host.specs):
+            logger.warning("%s", warning)
 
     def accept(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol | None:
         """Return an HTTP/2 or HTTP/1.1 connection if gRPC shares the server's ports and `first` starts a request."""

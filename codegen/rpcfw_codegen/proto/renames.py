@@ -1,0 +1,107 @@
+"""Carries the numbers in a lock file over to classes and methods that were renamed.
+
+A rename is recognized by its place: a field, response or union that used one name now uses a name that is new.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from rpcfw._protocols.protobuf.layout import pascal_case, snake_case
+from rpcfw._protocols.protobuf.lock import Lock
+from rpcfw_codegen.errors import CodegenError
+
+
+def follow_rename(stored: Lock, trial: Lock) -> bool:
+    """Apply one rename to `stored`, and return whether there was one. It can reveal renames of nested classes.
+
+    Args:
+        stored: The content of the lock file.
+        trial: A copy of `stored` that has numbered the current interfaces.
+
+    Raises:
+        CodegenError: If a class or method could be the successor of several others.
+    """
+    known = set(stored.table).union(*stored.uses.values())
+    for place, names in trial.current_uses.items():
+        for new in sorted(names - known):
+            scores = {
+                old: _similarity(stored, trial, place, old, new)
+                for old in stored.uses.get(place, set()) - names
+            }
+            best = sorted(old for old, score in scores.items() if score and score == max(scores.values()))
+            if not best:
+                continue
+            if any(_numbers(stored, old) != _numbers(stored, best[0]) for old in best):
+                raise CodegenError(
+                    f"cannot tell whether {new} replaces {' or '.join(best)}; rename one at a time, or remove "
+                    f'the names that it does not replace from "{place}" under "uses" in {stored.path}'
+                )
+            _rename(stored, best[0], new, keep=any(best[0] in each for each in trial.current_uses.values()))
+            stored.uses[place] = stored.uses[place] - {best[0]} | {new}
+            return True
+    return False
+
+
+def check_responses(stored: Lock, trial: Lock, places: Iterable[str]) -> None:
+    """Raise CodegenError if a method now returns another existing class, which its callers would misread."""
+    for place in (place for place in places if place.endswith(" response")):
+        for old in stored.uses.get(place, ()):
+            for new in trial.current_uses.get(place, set()) - {old}:
+                before, after = _numbers(stored, old).items(), _numbers(trial, new).items()
+                if any((was == now) != (number == other) for was, number in before for now, other in after):
+                    raise CodegenError(
+                        f"the {place} changed from {old} to {new}, which has different field numbers; add a new "
+                        f'method, or remove "{place}" under "uses" in {stored.path} to break existing callers'
+                    )
+
+
+def _numbers(lock: Lock, name: str) -> dict[str, int]:
+    """Return the numbers of a class, or of a method's request."""
+    return lock.table.get(name) or lock.table.get(f"{name} request", {})
+
+
+def _similarity(stored: Lock, trial: Lock, place: str, old: str, new: str) -> float:
+    """Return how likely it is that `new` is a new name for `old`, or 0 if they are unrelated."""
+    before, after = (
+        {entry.rpartition(" ")[2] for entry in entries}
+        for entries in (
+            _numbers(stored, old),
+            trial.current_entries[f"{new} request" if place == "methods" else new],
+        )
+    )
+    shared = len(before & after) / len(before | after) if before or after else 1
+    if place == "methods":
+        return shared + 2 * (pascal_case(old.rpartition("/")[2]) == pascal_case(new.rpartition("/")[2]))
+    return shared + place.endswith(" response")  # a response has no field number that could change instead
+
+
+def _rename(lock: Lock, old: str, new: str, *, keep: bool) -> None:
+    """Give `new` the numbers of `old` and of its anonymous types. If `keep` is true, `old` is still in use."""
+
+    def renamed(key: str) -> str:
+        return new + key[len(old) :] if key == old or key.startswith((f"{old}.", f"{old} ")) else key
+
+    def retyped(entry: str, owner: str) -> str:
+        label, _, field = entry.rpartition(" ")
+        if not field.isidentifier() or not f" {label}".endswith(f" {old}"):
+            return entry
+        if field == f"{snake_case(old)}_value" and owner in lock.uses:  # a member of a union
+            field = f"{snake_case(new)}_value"
+        return f"{label.removesuffix(old)}{new} {field}"
+
+    table = {renamed(key): dict(entries) for key, entries in lock.table.items() if renamed(key) != key}
+    uses = {renamed(place): set(names) for place, names in lock.uses.items() if renamed(place) != place}
+    lock.table |= table
+    lock.uses |= uses
+    if not keep:
+        lock.table = {
+            key: {retyped(entry, key): number for entry, number in entries.items()}
+            for key, entries in lock.table.items()
+            if renamed(key) == key
+        }
+        lock.uses = {
+            place: {new if name == old else name for name in names}
+            for place, names in lock.uses.items()
+            if renamed(place) == place
+        }
