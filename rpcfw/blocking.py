@@ -17,7 +17,7 @@ import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future
 from types import TracebackType
-from typing import Any, ClassVar, Self, TypeVar
+from typing import Any, ClassVar, NoReturn, Self, TypeVar
 
 from msgspec import UNSET, UnsetType
 
@@ -301,8 +301,14 @@ class _BlockingProxy(BlockingStub):
     def __hash__(self) -> int:
         return hash(self._stub)
 
+    def __copy__(self) -> Self:
+        return type(self)(self._client, self._stub)
+
     def __deepcopy__(self, memo: Any) -> Self:
         return self
+
+    def __reduce__(self) -> NoReturn:
+        self._stub.__reduce__()
 
     def __enter__(self) -> Self:
         self.__rpcfw_handle__.check(self.service.name)

@@ -90,6 +90,9 @@ class ReferenceType(type):
         serializer = core_schema.plain_serializer_function_ser_schema(cls.encode, when_used="json")
         return core_schema.no_info_plain_validator_function(validate, serialization=serializer)
 
+    def __get_pydantic_json_schema__(cls, schema: Any, handler: Any) -> dict[str, str]:
+        return {"type": "string", "description": f"A reference to a remote {cls.interface_name} object"}
+
 
 def is_reference(declared: Any) -> TypeGuard[ReferenceType]:
     """Return whether a type is ``Ref[...]``."""

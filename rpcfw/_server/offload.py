@@ -7,6 +7,7 @@ so they cannot break it.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import functools
 import traceback
@@ -22,6 +23,7 @@ from rpcfw._core.method_codec import MethodCodec, codec_of
 from rpcfw._core.runtime.exits import EXITS, ordinary
 from rpcfw._protocols.dispatcher.outcomes import declared_as, how_to_declare
 from rpcfw._protocols.native.failures import pack_failure, unpack_failure
+from rpcfw._protocols.native.server.exchange import ServerExchange
 from rpcfw._server.object_copy import ObjectCopy
 from rpcfw.errors import Code, InterfaceError, Origin, RpcError
 
@@ -165,14 +167,14 @@ def thread_handler(call_it: Callable[..., Any], executors: Executors) -> Handler
     async def handle_in_thread(call: Call) -> Any:
         context = contextvars.copy_context()
         work = functools.partial(context.run, call_it, *call.arguments)
-        result = await _run_in_thread(executors.threads(), work)
+        result = await _run_in_thread(executors.threads(), work, call)
         # A decorator may have hidden a coroutine function.
         return await result if isinstance(result, Awaitable) else result
 
     return handle_in_thread
 
 
-async def _run_in_thread(executor: Executor | None, work: Callable[[], Any]) -> Any:
+async def _run_in_thread(executor: Executor | None, work: Callable[[], Any], call: Call | None = None) -> Any:
     """Run `work` in a thread. If the call is cancelled, wait for `work` if it has started, or skip it otherwise.
 
     As a result, a handler counts as running until its thread has finished.
@@ -190,10 +192,20 @@ async def _run_in_thread(executor: Executor | None, work: Callable[[], Any]) -> 
         return await asyncio.shield(future)
     except asyncio.CancelledError:
         given_up = True
+        if call is not None:
+            future.add_done_callback(functools.partial(_discard_result, call))
         await asyncio.wait([future])
         if not future.cancelled():
             future.exception()
         raise
+
+
+def _discard_result(call: Call, future: asyncio.Future[Any]) -> None:
+    """Release the objects in the result of a cancelled call, by encoding a reply that is never sent."""
+    exchange = call.server_context
+    if isinstance(exchange, ServerExchange) and exchange.codec.has_references and not future.cancelled():
+        with contextlib.suppress(Exception):  # the call has already failed
+            exchange.codec.result.encode(future.result())
 
 
 def process_handler(implementation: Any, method: MethodSpec, executors: Executors) -> Handler:

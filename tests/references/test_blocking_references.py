@@ -146,6 +146,17 @@ def test_release_and_garbage_collection_release_the_reference(book, served):
     assert served.released.get(timeout=TIMEOUT_S) == "b"
 
 
+def test_reference_is_released_if_the_loop_runs_before_its_finalizer_returns(book, served):
+    page = book.open("a")
+    page.__rpcfw_handle__.__del__()
+    assert served.released.get(timeout=TIMEOUT_S) == "a"
+
+
+def test_reference_cannot_be_pickled(book):
+    with pytest.raises(TypeError, match="only works in the process that received it"):
+        book.open("a").__reduce_ex__(5)
+
+
 def test_references_in_a_message_are_equal_if_their_objects_are_the_same(book):
     first, again, other = book.chapter("a").pages
     assert first.title() == "a"

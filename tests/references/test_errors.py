@@ -97,7 +97,35 @@ async def test_too_many_references_in_arguments_exhaust_the_limit(side, how):
         await SENDERS[how](stub, LocalFile())
 
 
+@pytest.mark.parametrize("method", ["open_list", "open_folder"])
+async def test_objects_beyond_the_limit_are_cleaned_up(method):
+    async with limited("server") as (files, stub, _):
+        assert (await failure(getattr(stub, method)(6))).code is Code.RESOURCE_EXHAUSTED
+        await closed_once(*files.opened)
+
+
+async def test_a_repeated_object_beyond_the_limit_is_cleaned_up_once():
+    local = LocalFile()
+    async with limited("client") as (_, stub, _):
+        await stub.keep_stream(stream_of([LocalFile(), LocalFile()]))
+        await failure(stub.keep_folder(Folder(files={"a": local, "b": local})))
+        await closed_once(local)
+
+
+async def test_a_proxy_cannot_be_pickled():
+    async with connected() as (_, stub, _):
+        with pytest.raises(TypeError, match="only works in the process that received it"):
+            (await stub.open()).__reduce_ex__(5)
+
+
 # Declarations
+
+
+@pytest.mark.parametrize("mode", ["validation", "serialization"])
+def test_json_schema_describes_a_reference_as_a_string(mode):
+    assert (
+        Folder.model_json_schema(mode=mode)["properties"]["files"]["additionalProperties"]["type"] == "string"
+    )
 
 
 class Plain:

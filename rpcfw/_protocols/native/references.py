@@ -111,21 +111,29 @@ class _Encoding:
     def encode(self, plan: Plan, value: Any) -> Any:
         """Encode a message. Raises MessageError, or one of `UNSENDABLE_REFERENCE`."""
         try:
-            return _in_scope(self, plan.encode, value)
+            encoded = _in_scope(self, plan.encode, value)
         except Exception as error:
             references = {id(target) for _, target in self._sent}
             raise self._failure or plan.encoding_error(error, value, references) from None
+        else:
+            if self._failure is not None:
+                raise self._failure
+            return encoded
         finally:
             self._failure = None  # its traceback refers to this object
 
     def export(self, target: Any, interface: type) -> str:
+        if self._failure is not None and (token := f"{id(target)}!") in self._objects:
+            return token
         try:
             token, number = self._table.export(target, interface)
         except (InterfaceError, *UNSENDABLE_REFERENCE) as error:
-            # Store the error, because pydantic replaces the exceptions of a serializer.
-            self._failure = MessageError(str(error)) if isinstance(error, InterfaceError) else error
-            raise
-        self._sent.append((number, target))
+            # Continue with a placeholder, so that the remaining objects are also cleaned up, once each.
+            token = f"{id(target)}!"
+            if self._failure is None:
+                self._failure = MessageError(str(error)) if isinstance(error, InterfaceError) else error
+        else:
+            self._sent.append((number, target))
         self._objects[token] = target
         return token
 

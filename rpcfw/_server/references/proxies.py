@@ -7,14 +7,16 @@ import contextlib
 import contextvars
 import functools
 import math
+from collections.abc import Callable
 from types import TracebackType
-from typing import Any, Protocol, Self
+from typing import Any, NoReturn, Protocol, Self
 
 from rpcfw._core.call import Call, Handler
+from rpcfw._core.interface import specs_of
 from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.metadata import pack_metadata
 from rpcfw._protocols.calls.attempts import deadline_passed
-from rpcfw._protocols.calls.stub import Stub, stub_class, wrong_loop
+from rpcfw._protocols.calls.stub import Stub, as_coroutine_function, stub_class, wrong_loop
 from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw._server.references.objects import REFERENCE_KEY
 from rpcfw.errors import Origin, ReferenceLost, RpcError
@@ -120,6 +122,7 @@ class Handle:
         holder = self.holder
         runs = getattr(holder.loop, "runs", None)  # simulated loops know which hosts have crashed
         if not (self.is_released or holder.lost or (runs is not None and not runs(holder.context))):
+            self.is_released = True  # the loop's thread may run before the weak reference to this is cleared
             with contextlib.suppress(RuntimeError):  # the loop has closed
                 holder.loop.call_soon_threadsafe(holder.release, self.number, context=holder.context)
 
@@ -187,6 +190,9 @@ class Proxy(Stub):
     def __deepcopy__(self, memo: Any) -> Self:
         return self
 
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(f"cannot pickle {self!r}: a reference only works in the process that received it")
+
     async def __aenter__(self) -> Self:
         self._client.check(self.service.name)
         return self
@@ -201,7 +207,35 @@ class Proxy(Stub):
 def proxy_class(interface: type) -> type[Proxy]:
     """Return the class of the proxies for an interface."""
     bases: Any = (stub_class(interface), Proxy)
-    return type(f"{interface.__name__}Ref", bases, {})
+    every = {
+        method.attribute: method for spec in reversed(specs_of(interface)) for method in spec.methods.values()
+    }
+    methods = {
+        name: _blocking_in_threads(getattr(bases[0], name))
+        for name, method in every.items()
+        if not method.kind.streams_out
+    }
+    return type(f"{interface.__name__}Ref", bases, methods)
+
+
+def _blocking_in_threads(start: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a proxy's method so that it blocks and returns the result in a thread that has no event loop."""
+
+    async def run(proxy: Proxy, arguments: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        return await start(proxy, *arguments, **named)
+
+    @functools.wraps(start)
+    def call(proxy: Proxy, /, *arguments: Any, **named: Any) -> Any:
+        try:
+            return start(proxy, *arguments, **named)
+        except RuntimeError:
+            handle = proxy.__rpcfw_handle__
+            handle.check(start.__qualname__)
+            if asyncio._get_running_loop() is not None or not handle.holder.loop.is_running():
+                raise
+        return asyncio.run_coroutine_threadsafe(run(proxy, arguments, named), handle.holder.loop).result()
+
+    return as_coroutine_function(call)
 
 
 def handle_of(value: object) -> Handle | None:
