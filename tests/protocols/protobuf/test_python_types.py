@@ -159,7 +159,7 @@ def orders(name):
             [Card(number="1234"), Cash(url="https://example.com/", amount=decimal.Decimal("2.50"))],
         ),
     ],
-    ids=str,
+    ids=lambda value: "values" if isinstance(value, list) else str(value),  # the order of a set varies
 )
 def test_values_survive_a_round_trip(declared, values):
     method = echo(declared)
