@@ -60,6 +60,7 @@ nav:
       - guide/references.md
       - guide/errors.md
       - guide/middleware.md
+      - guide/dependencies.md
       - guide/servers.md
       - guide/http.md
       - guide/grpc.md
@@ -71,6 +72,7 @@ nav:
       - guide/versioning.md
       - guide/code-generation.md
   - Recipes:
+      - recipes/sqlalchemy.md
       - recipes/web-frameworks.md
       - recipes/migrating-from-grpcio.md
       - recipes/dubbo.md

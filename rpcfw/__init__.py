@@ -32,6 +32,7 @@ from rpcfw._core.interface import (
     spec_of,
 )
 from rpcfw._core.interface.declare import on_release
+from rpcfw._core.interface.dependencies import Depends
 from rpcfw._core.items import aclosing
 from rpcfw._core.limits import ConnectionLimits, Settings
 from rpcfw._core.metadata import Metadata
@@ -72,6 +73,7 @@ __all__ = [
     "Code",
     "ConnectionLimits",
     "ConnectionOptions",
+    "Depends",
     "Dispatcher",
     "Endpoint",
     "Event",

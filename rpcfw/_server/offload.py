@@ -11,7 +11,7 @@ import contextlib
 import contextvars
 import functools
 import traceback
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import BrokenExecutor, Executor, ThreadPoolExecutor
 from types import CoroutineType
 from typing import Any, NamedTuple, ParamSpec, TypeVar
@@ -43,6 +43,8 @@ class Executors:
         self._sizes = threads, processes
         self._threads: ThreadPoolExecutor | None = None
         self._processes: Executor | None = None
+        self._reservations = asyncio.Semaphore(threads)
+        self._unreserved: list[Executor] = []
         self._closed = False
         self._objects: dict[int, object] = {}
         self._copies: dict[int, ObjectCopy] = {}
@@ -69,6 +71,21 @@ class Executors:
             self._threads = ThreadPoolExecutor(self._sizes[0], thread_name_prefix="rpcfw-handler")
         return self._threads
 
+    @contextlib.asynccontextmanager
+    async def reserve_thread(self) -> AsyncIterator[Executor]:
+        """Wait for a thread that only the caller uses. There are as many of these as the pool has threads."""
+        async with self._reservations:
+            self._check_open()
+            idle = self._unreserved
+            thread = idle.pop() if idle else ThreadPoolExecutor(1, thread_name_prefix="rpcfw-dependency")
+            try:
+                yield thread
+            finally:
+                if self._closed:
+                    thread.shutdown(wait=False)
+                else:
+                    idle.append(thread)
+
     def processes(self) -> Executor:
         """Return the process pool."""
         if self._processes is None:
@@ -89,7 +106,7 @@ class Executors:
     def close(self) -> None:
         """Stop accepting work, without waiting for running work to finish."""
         self._closed = True
-        for executor in (self._threads, self._processes):
+        for executor in (self._threads, self._processes, *self._unreserved):
             if executor is not None:
                 executor.shutdown(wait=False, cancel_futures=True)
 
@@ -137,7 +154,7 @@ def _offloaded(function: Callable[P, T], offload: Offload) -> Callable[P, Corout
     @functools.wraps(function)
     async def run(*args: P.args, **kwargs: P.kwargs) -> T:
         work = functools.partial(contextvars.copy_context().run, function, *args, **kwargs)
-        result: T = await _run_in_thread(None, work)
+        result: T = await run_in_thread(None, work)
         return result
 
     mark_blocking(run, function, offload)
@@ -167,14 +184,14 @@ def thread_handler(call_it: Callable[..., Any], executors: Executors) -> Handler
     async def handle_in_thread(call: Call) -> Any:
         context = contextvars.copy_context()
         work = functools.partial(context.run, call_it, *call.arguments)
-        result = await _run_in_thread(executors.threads(), work, call)
+        result = await run_in_thread(executors.threads(), work, call)
         # A decorator may have hidden a coroutine function.
         return await result if isinstance(result, Awaitable) else result
 
     return handle_in_thread
 
 
-async def _run_in_thread(executor: Executor | None, work: Callable[[], Any], call: Call | None = None) -> Any:
+async def run_in_thread(executor: Executor | None, work: Callable[[], Any], call: Call | None = None) -> Any:
     """Run `work` in a thread. If the call is cancelled, wait for `work` if it has started, or skip it otherwise.
 
     As a result, a handler counts as running until its thread has finished.

@@ -14,6 +14,8 @@ from typing import Any, ClassVar
 
 from rpcfw._core.call import Call, Direct, Handler
 from rpcfw._core.interface import MethodSpec, ServiceSpec, misfit, offload_of
+from rpcfw._core.interface.dependencies import dependencies_of
+from rpcfw._server.dependencies import dependency_handler
 from rpcfw._server.offload import Executors, process_handler, thread_handler, with_keywords
 from rpcfw.errors import InterfaceError
 
@@ -63,11 +65,20 @@ def handler_of(implementation: Any, method: MethodSpec, executors: Executors) ->
     if not callable(function):
         raise InterfaceError(f"{name} does not implement the method {method.attribute!r} of {method.service}")
     _check_implemented(implementation, function, method)
-    problem = misfit(function, method)
+    dependencies = dependencies_of(function, [parameter.name for parameter in method.parameters])
+    problem = misfit(function, method, dependencies)
     if problem:
         raise InterfaceError(f"{name}.{method.attribute}{problem}")
     call_it = with_keywords(function, method)
     offload = offload_of(method, implementation)
+    if dependencies:
+        if offload == "process":
+            raise InterfaceError(
+                f"{name}.{method.attribute} runs in another process, so it cannot have dependencies; run it in a "
+                "thread, or create the value inside the method"
+            )
+        in_thread = offload == "thread" and not method.kind.streams_out
+        return dependency_handler(implementation, method, dependencies, executors, in_thread=in_thread)
     if method.kind.streams_out:
         return _stream_handler(call_it)
     if offload == "thread":

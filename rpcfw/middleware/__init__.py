@@ -23,6 +23,7 @@ from rpcfw.middleware.propagate import Propagate
 from rpcfw.middleware.rate import RateLimit, per_caller, per_method, per_service
 from rpcfw.middleware.retry import Retry
 from rpcfw.middleware.scope import only_for
+from rpcfw.middleware.whole_call import around
 
 __all__ = [
     "AdaptiveLimit",
@@ -49,6 +50,7 @@ __all__ = [
     "RateLimit",
     "Retry",
     "Shed",
+    "around",
     "only_for",
     "per_caller",
     "per_method",

@@ -8,6 +8,7 @@ not import this package.
 from typing import TYPE_CHECKING
 
 from rpcfw._aliases import submodule_getter
+from rpcfw._server.dependencies import override_dependency
 from rpcfw.testing._checkers.history import History, Operation
 from rpcfw.testing._checkers.linearizability import check_kv, check_linearizable
 from rpcfw.testing._checkers.list_append import check_list_append
@@ -54,6 +55,7 @@ __all__ = [
     "check_linearizable",
     "check_list_append",
     "current_host",
+    "override_dependency",
     "random_schedule",
     "run",
     "shrink",

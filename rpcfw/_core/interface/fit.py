@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from types import FunctionType, MethodType
 from typing import Any
 
@@ -15,16 +15,18 @@ from rpcfw._core.hints import signature_of
 from rpcfw._core.interface.spec import REQUIRED, MethodSpec
 
 
-def misfit(function: Callable[..., Any], method: MethodSpec) -> str:
-    """Check whether a bound function accepts a method's arguments.
+def misfit(function: Callable[..., Any], method: MethodSpec, provided: Collection[str] = ()) -> str:
+    """Check whether a bound function accepts a method's arguments, ignoring the parameters named in `provided`.
 
     Return a description of the problem and its fix, or an empty string if there is no problem.
     """
+    if clash := [parameter.name for parameter in method.parameters if parameter.name in provided]:
+        return f": {clash[0]!r} is a dependency, but the caller also sends it; remove it from the interface"
     if _has_same_names(function, method):
         return ""
     try:
-        shown = signature_of(function, follow_wrapped=False)
-        decorated = signature_of(function)
+        shown = _without(signature_of(function, follow_wrapped=False), provided)
+        decorated = _without(signature_of(function), provided)
     except (TypeError, ValueError):  # some functions in C have no signature
         return ""
     try:
@@ -41,6 +43,12 @@ def misfit(function: Callable[..., Any], method: MethodSpec) -> str:
     return (
         f"{_names(shown)} is incompatible with {method.service}.{method.attribute}{declared}: {problem}; "
         f"change the signature to {method.attribute}{declared}"
+    )
+
+
+def _without(signature: inspect.Signature, names: Collection[str]) -> inspect.Signature:
+    return signature.replace(
+        parameters=[each for each in signature.parameters.values() if each.name not in names]
     )
 
 

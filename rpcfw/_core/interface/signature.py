@@ -14,6 +14,7 @@ from typing import Annotated, Any, get_args, get_origin
 
 from rpcfw._core.hints import Bindings, Namespace, UnresolvedAnnotation, function_hints, signature_of
 from rpcfw._core.interface.decorated import blocking_of, is_async
+from rpcfw._core.interface.dependencies import declare_dependencies
 from rpcfw._core.interface.markers import Marker
 from rpcfw._core.interface.options import MethodOptions
 from rpcfw._core.interface.refusals import label
@@ -63,7 +64,8 @@ def read_method(service: str, declared: Declaration) -> MethodSpec:
     """Return the spec of a method, without its fingerprint. Raises InterfaceError if the method is invalid."""
     options = declared.options
     hints = _hints(declared)
-    parameters = tuple(_parameter(declared, parameter, hints) for parameter in _parameters(declared))
+    written, provided = _parameters(declared), declare_dependencies(declared.function, hints)
+    parameters = tuple(_parameter(declared, each, hints) for each in written if each.name not in provided)
     streams = [parameter.name for parameter in parameters if parameter.is_stream]
     if len(streams) > 1:
         raise declared.fault(

@@ -45,6 +45,7 @@ class ServerContext(msgspec.Struct, kw_only=True, eq=False):
         orphaned: whether the caller's connection was lost. The caller may retry with the same idempotency key.
         observation: the record of this call for observers.
         log_id: the call's ID in the access log, assigned on first use.
+        shielded: whether the exit code of a dependency is running. Only the end of the grace period cancels it.
     """
 
     request_bytes: int = 0
@@ -57,6 +58,7 @@ class ServerContext(msgspec.Struct, kw_only=True, eq=False):
     orphaned: bool = False
     observation: Observation | None = None
     log_id: str = ""
+    shielded: bool = False
 
     @property
     def ended(self) -> bool:

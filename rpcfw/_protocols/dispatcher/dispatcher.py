@@ -163,7 +163,7 @@ class Dispatcher(Counts):
         if isinstance(task, HandlerTask) and not has_begun(task):
             drop(task)
             self.finish(context)
-        else:
+        elif insist or not context.shielded:
             task.cancel()
 
     def hold(self, context: ServerContext, size: int) -> None:

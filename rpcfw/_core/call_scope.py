@@ -1,0 +1,72 @@
+"""Keeps context managers open for a whole call, including its stream. Dependencies and `around` use it."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from types import TracebackType
+from typing import Any
+
+from rpcfw._core.call import Call
+from rpcfw._core.items import aclosing
+
+Exit = Callable[[Any, Any, Any], Awaitable[object]]
+
+
+class CallScope:
+    """An exit stack for one call.
+
+    Unlike with `contextlib.AsyncExitStack`, an exit function cannot suppress an error, because the call would have no
+    result. The server does not cancel exit code, so that a deadline cannot interrupt a commit or leak a connection.
+
+    Attributes:
+        exits: The `__aexit__` functions, which run in reverse order.
+    """
+
+    __slots__ = ("call", "exits")
+
+    def __init__(self, call: Call) -> None:
+        self.call = call
+        self.exits: list[Exit] = []
+
+    async def enter(self, manager: contextlib.AbstractAsyncContextManager[Any]) -> Any:
+        """Enter a context manager until the call ends, and return its value."""
+        value = await manager.__aenter__()
+        self.exits.append(manager.__aexit__)
+        return value
+
+    async def __aenter__(self) -> None:
+        pass
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if not self.exits:
+            return
+        context: Any = self.call.server_context
+        can_shield = hasattr(context, "shielded")  # a middleware may have replaced the `ServerContext`
+        if can_shield:
+            context.shielded = True
+        try:
+            await self._exit(error)
+        finally:
+            if can_shield:
+                context.shielded = False
+
+    async def _exit(self, error: BaseException | None) -> None:
+        while self.exits:
+            try:
+                if error is None:
+                    await self.exits.pop()(None, None, None)
+                else:
+                    await self.exits.pop()(type(error), error, error.__traceback__)
+            except BaseException as problem:
+                await self._exit(problem)
+                raise
+
+
+async def scoped_items(scope: CallScope, start: Callable[[], Awaitable[Any]]) -> AsyncGenerator[Any, None]:
+    """Yield the items of the stream that `start` returns, and close the scope after the stream."""
+    async with scope, aclosing(await start()) as items:
+        async for item in items:
+            yield item

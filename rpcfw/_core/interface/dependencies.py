@@ -1,0 +1,170 @@
+"""The `Depends` marker, and the function that finds it in a signature."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import inspect
+import weakref
+from collections.abc import Callable, Collection, Hashable, Mapping
+from types import FunctionType
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn, get_args, get_origin
+
+from rpcfw._core.hints import UnresolvedAnnotation, aliased, is_alias, signature_of
+from rpcfw._core.hints.scope import Scope
+from rpcfw.errors import InterfaceError
+
+Provider = Callable[..., Any]
+
+
+@dataclasses.dataclass(frozen=True, slots=True, eq=False)
+class Dependency:
+    """The result of `Depends`, which describes its attributes."""
+
+    provider: Provider
+    use_cache: bool
+    enter: bool
+
+    def __repr__(self) -> str:
+        return f"Depends({name_of(self.provider)})"
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> NoReturn:
+            raise AttributeError(
+                f"Depends has no attribute {name!r}; only a server runs providers, so pass this argument yourself "
+                "when you call the method directly"
+            )
+
+
+def Depends(provider: Provider, *, use_cache: bool = True, enter: bool = False) -> Any:
+    """Declare a parameter that the server provides for each call. It is not part of the interface.
+
+    Use it as the parameter's default value, or in `Annotated`.
+
+    Args:
+        provider: A sync or async function that returns or yields the value. Code after `yield` runs when the call
+            ends, before the reply is sent.
+        use_cache: Whether to share the value with the other parameters of this call that have the same provider.
+        enter: Whether the provider returns a context manager that must be entered. Generators, and functions with a
+            decorator from `contextlib`, do not need this option.
+
+    Example:
+        ```python
+        async def add(self, title: str, session: AsyncSession = rpcfw.Depends(get_session)) -> None: ...
+        ```
+    """
+    if not callable(provider):
+        raise TypeError(
+            f"Depends() expects a function, got {provider!r}; write Depends(get_session), not Depends(get_session())"
+        )
+    return Dependency(provider, use_cache, enter)
+
+
+def name_of(provider: Provider) -> str:
+    """Return a provider's name for error messages."""
+    return getattr(provider, "__qualname__", None) or type(provider).__qualname__
+
+
+def key_of(provider: Provider) -> Hashable:
+    """Return a dict key for a provider, even if it is not hashable."""
+    try:
+        hash(provider)
+    except TypeError:
+        return id(provider)
+    return provider
+
+
+def function_behind(provider: Any) -> Any:
+    """Return the function that runs when a decorated function, partial, class or callable object is called."""
+    provider = inspect.unwrap(provider)
+    if isinstance(provider, functools.partial):
+        return function_behind(provider.func)
+    if inspect.isroutine(provider):
+        return getattr(provider, "__func__", provider)
+    owner: Any = provider
+    return inspect.unwrap(owner.__init__ if isinstance(provider, type) else type(owner).__call__)
+
+
+def parameters_of(function: Provider, sent: Collection[str] = ()) -> dict[str, inspect.Parameter]:
+    """Return a callable's parameters, and resolve the string annotations that may declare a dependency.
+
+    Other annotations are left alone, because an implementation may use names that do not exist at run time.
+
+    Args:
+        function: A provider, or a method of an implementation.
+        sent: The names of the parameters that the caller sends.
+    """
+    try:
+        parameters = dict(signature_of(function).parameters)
+    except (TypeError, ValueError):  # some functions in C have no signature
+        return {}
+    inner = function_behind(function)
+    if not isinstance(inner, FunctionType):
+        return parameters
+    for name, parameter in parameters.items():
+        text = getattr(parameter.annotation, "__forward_arg__", parameter.annotation)
+        if not isinstance(text, str) or isinstance(parameter.default, Dependency):
+            continue
+        is_missing = parameter.default is parameter.empty and name not in sent
+        if is_missing or "Depends(" in text or text in inner.__globals__:
+            try:
+                hints = dict(Scope(inner, inner.__globals__, {}).resolve({name: text}))
+                parameters[name] = parameter.replace(annotation=hints[name])
+            except UnresolvedAnnotation as error:
+                if "Depends(" in text:
+                    raise InterfaceError(f"{name_of(function)}, parameter {name!r}: {error}") from None
+    return parameters
+
+
+def dependency_of(where: str, parameter: inspect.Parameter) -> Dependency | None:
+    """Return the dependency that a parameter declares, or None. Raises InterfaceError for invalid declarations."""
+    hint = parameter.annotation
+    with contextlib.suppress(UnresolvedAnnotation):
+        hint = aliased(hint) if is_alias(hint) else hint
+    where = f"{where}, parameter {parameter.name!r}"
+    for marker in (parameter.default, *reversed(_metadata(hint))):
+        if isinstance(marker, Dependency):
+            return marker
+        if type(marker).__module__ == "fastapi.params" and hasattr(marker, "dependency"):
+            raise InterfaceError(
+                f"{where}: FastAPI's Depends is not supported; use rpcfw.Depends, which accepts the same provider "
+                "unless that reads the HTTP request"
+            )
+    # Otherwise the caller could send a value for `CurrentUser | None`.
+    if any(isinstance(marker, Dependency) for part in get_args(hint) for marker in _metadata(part)):
+        raise InterfaceError(
+            f"{where}: Depends must apply to the whole type, as in Annotated[User | None, rpcfw.Depends(get_user)]"
+        )
+    return None
+
+
+def _metadata(hint: Any) -> tuple[Any, ...]:
+    return get_args(hint)[1:] if get_origin(hint) is Annotated else ()
+
+
+_by_function = weakref.WeakKeyDictionary[FunctionType, Mapping[str, Dependency]]()
+
+
+def declare_dependencies(function: FunctionType, hints: Mapping[str, Any]) -> Mapping[str, Dependency]:
+    """Return the dependencies of an interface's method, whose annotations have already been resolved."""
+    parameters = signature_of(function).parameters
+    return _remember(
+        function, [each.replace(annotation=hints.get(name)) for name, each in parameters.items()]
+    )
+
+
+def dependencies_of(method: Provider, sent: Collection[str]) -> Mapping[str, Dependency]:
+    """Return the dependencies of an implementation's method by parameter name. See `parameters_of` for `sent`."""
+    function = getattr(method, "__func__", method)
+    if isinstance(function, FunctionType) and function in _by_function:
+        return _by_function[function]
+    return _remember(function, parameters_of(method, sent).values())
+
+
+def _remember(function: Provider, parameters: Collection[inspect.Parameter]) -> Mapping[str, Dependency]:
+    found = {each.name: one for each in parameters if (one := dependency_of(name_of(function), each))}
+    if isinstance(function, FunctionType):
+        _by_function[function] = found
+    return found

@@ -1,0 +1,245 @@
+"""Runs the providers of a method's dependencies for each call, and passes their values to the method."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import dataclasses
+import functools
+import inspect
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from concurrent.futures import Executor
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import Any, Final
+
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.call_scope import CallScope, scoped_items
+from rpcfw._core.hints import signature_of
+from rpcfw._core.interface import MethodSpec, blocking_of, is_async
+from rpcfw._core.interface.dependencies import (
+    Dependency,
+    Depends,
+    Provider,
+    dependency_of,
+    function_behind,
+    key_of,
+    name_of,
+    parameters_of,
+)
+from rpcfw._server.offload import Executors, run_in_thread
+from rpcfw.errors import InterfaceError
+
+# These return their argument as a context manager.
+_async_manager: Final = contextlib.asynccontextmanager(lambda generator: generator)
+_sync_manager: Final = contextlib.contextmanager(lambda generator: generator)
+_DECORATED: Final[Any] = (contextlib.ContextDecorator, contextlib.AsyncContextDecorator)
+_UNSET: Final = object()
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Plan:
+    """How to run one provider.
+
+    Attributes:
+        key: Identifies the provider in the cache of a call.
+        blocks: Whether calling the provider runs sync code, which needs a thread.
+        needs: The source of each argument: another provider, "call" or "self".
+    """
+
+    dependency: Dependency
+    key: Hashable
+    blocks: bool
+    needs: tuple[tuple[str, _Plan | str], ...]
+
+
+_overrides: dict[Hashable, _Plan] = {}
+
+
+@contextlib.contextmanager
+def override_dependency(provider: Provider, replacement: Provider, *, enter: bool = False) -> Iterator[None]:
+    """Replace the provider of a dependency in all servers of this process, until the block ends.
+
+    Args:
+        provider: The function that was passed to `rpcfw.Depends`.
+        replacement: Another provider. It can depend on the original one.
+        enter: Whether the replacement returns a context manager that must be entered.
+
+    Example:
+        ```python
+        with rpcfw.testing.override_dependency(get_user, lambda: "ada"):
+            assert await notes.whoami() == "ada"
+        ```
+    """
+    key = key_of(provider)
+    previous, _overrides[key] = _overrides.get(key), _plan(Depends(replacement, enter=enter))
+    try:
+        yield
+    finally:
+        if previous is None:
+            del _overrides[key]
+        else:
+            _overrides[key] = previous
+
+
+def _plan(dependency: Dependency, path: tuple[Provider, ...] = ()) -> _Plan:
+    """Check a provider and the providers that it depends on. Raises InterfaceError if one cannot be called."""
+    provider, name = dependency.provider, name_of(dependency.provider)
+    if any(provider is each for each in path):
+        raise InterfaceError(f"circular dependency: {' -> '.join(map(name_of, (*path, provider)))}")
+    needs: list[tuple[str, _Plan | str]] = []
+    for parameter in parameters_of(provider).values():
+        if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+            continue
+        if inner := dependency_of(name, parameter):
+            needs.append((parameter.name, _plan(inner, (*path, provider))))
+        elif parameter.annotation is Call or parameter.name == "self":
+            needs.append((parameter.name, "call" if parameter.annotation is Call else "self"))
+        elif parameter.default is parameter.empty:
+            raise InterfaceError(
+                f"the provider {name} has no value for its parameter {parameter.name!r}; annotate it as rpcfw.Call, "
+                "use rpcfw.Depends, or give it a default value"
+            )
+        else:
+            continue
+        if parameter.kind is parameter.POSITIONAL_ONLY:
+            raise InterfaceError(
+                f"the provider {name} must accept {parameter.name!r} by keyword; remove the `/`"
+            )
+    function = function_behind(provider)
+    is_lazy = inspect.isasyncgenfunction(function) or inspect.isgeneratorfunction(function)
+    blocks = not (is_lazy or is_async(provider) or is_async(function))
+    return _Plan(dependency, key_of(provider), blocks, tuple(needs))
+
+
+class _Dependencies(CallScope):
+    """The values of one call's dependencies."""
+
+    __slots__ = ("_executors", "_replacing", "_service", "_thread", "_values")
+
+    def __init__(self, call: Call, service: object, executors: Executors) -> None:
+        self.call, self.exits = call, []
+        self._service, self._executors = service, executors
+        self._values: dict[Hashable, Any] = {}
+        self._replacing: tuple[Hashable, ...] = ()
+        self._thread: Executor | None = None
+
+    async def provide(self, plan: _Plan) -> Any:
+        """Return the value of a dependency, running its provider if necessary."""
+        key, use_cache, replacing = (
+            (plan.key, plan.dependency.enter),
+            plan.dependency.use_cache,
+            self._replacing,
+        )
+        if use_cache and key in self._values:
+            return self._values[key]
+        if _overrides and plan.key in _overrides and plan.key not in replacing:
+            self._replacing, plan = (*replacing, plan.key), _overrides[plan.key]
+        arguments: dict[str, Any] = {}
+        for name, need in plan.needs:
+            if isinstance(need, str):
+                arguments[name] = self.call if need == "call" else self._service
+            else:
+                arguments[name] = await self.provide(need)
+        self._replacing, provider = replacing, plan.dependency.provider
+        value = await self.in_thread(provider, **arguments) if plan.blocks else provider(**arguments)
+        if isinstance(value, CoroutineType):
+            value = await value
+        if isinstance(value, AsyncGeneratorType):
+            value = await self.enter(_async_manager(value))
+        elif isinstance(value, GeneratorType):
+            value = await self._enter_in_thread(_sync_manager(value))
+        elif plan.dependency.enter or (isinstance(value, _DECORATED) and hasattr(value, "gen")):
+            value = await (
+                self.enter(value) if hasattr(value, "__aenter__") else self._enter_in_thread(value)
+            )
+        if use_cache:
+            self._values[key] = value
+        return value
+
+    async def in_thread(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        """Run a sync provider or method, in the call's own thread if it has one."""
+        context = contextvars.copy_context()
+        work = functools.partial(context.run, function, *arguments, **keywords)
+        result = await run_in_thread(self._thread or self._executors.threads(), work, self.call)
+        _adopt(context)
+        return result
+
+    async def _enter_in_thread(self, manager: Any) -> Any:
+        # The call keeps one thread to itself. In a shared pool, calls that wait for a database connection could occupy
+        # every thread, while the calls that hold the connections wait for a thread. sqlite3 also requires one thread.
+        if self._thread is None:
+            self._thread = await self.enter(self._executors.reserve_thread())
+        context, thread = contextvars.copy_context(), self._thread
+
+        async def leave(*error: Any) -> None:
+            loop = asyncio.get_running_loop()
+            await asyncio.shield(loop.run_in_executor(thread, context.run, manager.__exit__, *error))
+
+        def enter() -> Any:
+            value = context.run(manager.__enter__)
+            self.exits.append(leave)  # here, because the call may be cancelled while this runs
+            return value
+
+        value = await run_in_thread(thread, enter)
+        _adopt(context)
+        return value
+
+
+def _adopt(context: contextvars.Context) -> None:
+    """Copy the context variables that a thread has set to the current task."""
+    for variable, value in context.items():
+        if variable.get(_UNSET) is not value:
+            variable.set(value)
+
+
+def dependency_handler(
+    service: object,
+    method: MethodSpec,
+    dependencies: Mapping[str, Dependency],
+    executors: Executors,
+    *,
+    in_thread: bool,
+) -> Handler:
+    """Return the handler for a method that has dependencies. Raises InterfaceError if a provider is invalid."""
+    function = getattr(service, method.attribute)
+    parameters = list(signature_of(function).parameters.values())
+    if (blocking := blocking_of(function)) is not None:
+        function, _ = blocking
+    positional = sum(not parameter.keyword_only for parameter in method.parameters)
+    names = [parameter.name for parameter in method.parameters[positional:]]
+    # A dependency is passed by keyword, unless a positional argument follows it.
+    places: list[tuple[int | str, _Plan]] = []
+    end = positional
+    for index, parameter in enumerate(parameters):
+        if parameter.name in dependencies:
+            by_position = parameter.kind is parameter.POSITIONAL_ONLY or (
+                parameter.kind is parameter.POSITIONAL_OR_KEYWORD and index < end
+            )
+            end += by_position
+            places.append((index if by_position else parameter.name, _plan(dependencies[parameter.name])))
+
+    async def run(scope: _Dependencies) -> Any:
+        sent = scope.call.arguments
+        arguments = list(sent[:positional])
+        keywords = dict(zip(names, sent[positional:], strict=True)) if names else {}
+        for place, plan in places:
+            if isinstance(place, str):
+                keywords[place] = await scope.provide(plan)
+            else:
+                arguments.insert(place, await scope.provide(plan))
+        if in_thread:
+            result = await scope.in_thread(function, *arguments, **keywords)
+        else:
+            result = function(*arguments, **keywords)
+        return await result if inspect.isawaitable(result) else result
+
+    async def handle(call: Call) -> Any:
+        async with (scope := _Dependencies(call, service, executors)):
+            return await run(scope)
+
+    async def handle_stream(call: Call) -> Any:
+        scope = _Dependencies(call, service, executors)
+        return scoped_items(scope, functools.partial(run, scope))
+
+    return handle_stream if method.kind.streams_out else handle
