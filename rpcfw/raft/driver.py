@@ -231,7 +231,7 @@ class Driver:
         self.node.step(message)
         ready = self.node.ready()  # called immediately, so any reply in it belongs to this message
         self._set_timer()
-        self._redirects.release_if_elected()
+        self._redirects.look()
         return None if ready is None else (ready, self._do(ready))
 
     def take(self, answer: PeerReply) -> None:
@@ -278,7 +278,7 @@ class Driver:
         while (ready := self.node.ready()) is not None:
             self._do(ready)
         self._set_timer()
-        self._redirects.release_if_elected()
+        self._redirects.look()
         led, node = self._term_led, self.node
         self._term_led = node.term if node.role is Role.LEADER else 0
         if led and led != self._term_led and self.application.proposals.waiting:

@@ -51,7 +51,7 @@ class Redirects:
             )
             raise rpcfw.Redirect(leader, why, retry_after_s=_RETRY_AFTER_S)
 
-    def release_if_elected(self) -> None:
+    def look(self) -> None:
         """Wake the calls that are waiting for a leader, if one has been elected."""
         if self._held and self.leader is not None:
             self.release()
