@@ -176,11 +176,13 @@ async def test_connections_over_the_limit_are_rejected_until_one_closes(place: P
 
 
 @pytest.mark.slow
-async def test_a_silent_connection_is_closed_after_the_timeout() -> None:
-    async with PageServer(ANYWHERE, {}, what="probes", connection_s=0.01) as pages:
+@pytest.mark.parametrize(("sent", "expected"), [(b"", b""), (b"GET /li", b"HTTP/1.1 408 ")])
+async def test_a_silent_connection_is_closed_after_the_timeout(sent: bytes, expected: bytes) -> None:
+    async with PageServer(ANYWHERE, {}, what="probes", connection_s=2) as pages:
         reader, writer = await connected(pages)
+        writer.write(sent)
         try:
-            assert (await asyncio.wait_for(reader.read(), 30)).startswith(b"HTTP/1.1 408 ")
+            assert (await asyncio.wait_for(reader.read(), 30))[:13] == expected
         finally:
             writer.close()
 
@@ -190,6 +192,7 @@ async def test_shutdown_closes_silent_connections(place: Place) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         reader, writer = await connected(probes)
+        writer.write(b"GET /li")
         assert (await ask(probes, "/livez"))[0] == 200  # the earlier connection has been accepted too
     assert await reader.read() == b""  # a timeout would have sent a 408 response
     writer.close()

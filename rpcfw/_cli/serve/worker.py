@@ -31,7 +31,7 @@ from rpcfw.transport.forks import close_on_fork
 def main(descriptor: str, options_json: str) -> None:
     """Run the worker's server until the supervisor requests a shutdown or exits."""
     fields = json.loads(options_json)
-    options = RunOptions(protocols=ProtocolOptions(**fields.pop("protocols")), **fields)
+    options = RunOptions(protocols=ProtocolOptions(**fields.pop("protocols", {})), **fields)
     link = socket.socket(fileno=int(descriptor))
     link.set_inheritable(False)
     close_on_fork(link)
