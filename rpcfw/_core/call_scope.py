@@ -61,6 +61,8 @@ class CallScope:
                 else:
                     await self.exits.pop()(type(error), error, error.__traceback__)
             except BaseException as problem:
+                if getattr(problem, "exceptions", None) == (error,):
+                    continue  # a task group has wrapped the error, which would hide its code from the caller
                 await self._exit(problem)
                 raise
 

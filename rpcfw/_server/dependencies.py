@@ -27,6 +27,7 @@ from rpcfw._core.interface.dependencies import (
     name_of,
     parameters_of,
 )
+from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._server.offload import Executors, run_in_thread
 from rpcfw.errors import InterfaceError
 
@@ -71,6 +72,8 @@ def override_dependency(provider: Provider, replacement: Provider, *, enter: boo
             assert await notes.whoami() == "ada"
         ```
     """
+    if not callable(replacement):
+        raise TypeError(f"the replacement must be a function; use `lambda: {replacement!r}`")
     key = key_of(provider)
     previous, _overrides[key] = _overrides.get(key), _plan(Depends(replacement, enter=enter))
     try:
@@ -82,19 +85,23 @@ def override_dependency(provider: Provider, replacement: Provider, *, enter: boo
             _overrides[key] = previous
 
 
-def _plan(dependency: Dependency, path: tuple[Provider, ...] = ()) -> _Plan:
+def _plan(dependency: Dependency, service: object = None, path: tuple[Provider, ...] = ()) -> _Plan:
     """Check a provider and the providers that it depends on. Raises InterfaceError if one cannot be called."""
-    provider, name = dependency.provider, name_of(dependency.provider)
-    if any(provider is each for each in path):
-        raise InterfaceError(f"circular dependency: {' -> '.join(map(name_of, (*path, provider)))}")
+    declared, name = dependency.provider, name_of(dependency.provider)
+    if any(declared is each for each in path):
+        raise InterfaceError(f"circular dependency: {' -> '.join(map(name_of, (*path, declared)))}")
+    provider = _bound(declared, service)
+    given = provider.keywords if isinstance(provider, functools.partial) else {}
     needs: list[tuple[str, _Plan | str]] = []
     for parameter in parameters_of(provider).values():
-        if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+        if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD) or parameter.name in given:
             continue
         if inner := dependency_of(name, parameter):
-            needs.append((parameter.name, _plan(inner, (*path, provider))))
-        elif parameter.annotation is Call or parameter.name == "self":
-            needs.append((parameter.name, "call" if parameter.annotation is Call else "self"))
+            needs.append((parameter.name, _plan(inner, service, (*path, declared))))
+        elif parameter.annotation in (Call, Call | None):
+            needs.append((parameter.name, "call"))
+        elif parameter.name == "self":
+            needs.append((parameter.name, "self"))
         elif parameter.default is parameter.empty:
             raise InterfaceError(
                 f"the provider {name} has no value for its parameter {parameter.name!r}; annotate it as rpcfw.Call, "
@@ -109,7 +116,23 @@ def _plan(dependency: Dependency, path: tuple[Provider, ...] = ()) -> _Plan:
     function = function_behind(provider)
     is_lazy = inspect.isasyncgenfunction(function) or inspect.isgeneratorfunction(function)
     blocks = not (is_lazy or is_async(provider) or is_async(function))
-    return _Plan(dependency, key_of(provider), blocks, tuple(needs))
+    return _Plan(dataclasses.replace(dependency, provider=provider), key_of(declared), blocks, tuple(needs))
+
+
+def _bound(provider: Provider, service: object) -> Provider:
+    """Look up a provider on the service if it is one of its methods, so that a subclass can override it."""
+    classes = type(service).__mro__
+    name = next((name for cls in classes for name, value in vars(cls).items() if value is provider), None)
+    if name is None:
+        return provider
+    specs = [vars(cls)[SERVICE_ATTRIBUTE] for cls in classes if SERVICE_ATTRIBUTE in vars(cls)]
+    if any(method.attribute == name for spec in specs for method in spec.methods.values()):
+        raise InterfaceError(
+            f"the provider {name_of(provider)} is also a remote method, so clients could call it; rename it to "
+            f"_{name}, or decorate it with @rpcfw.local"
+        )
+    method: Provider = getattr(service, name)
+    return method
 
 
 class _Dependencies(CallScope):
@@ -217,7 +240,9 @@ def dependency_handler(
                 parameter.kind is parameter.POSITIONAL_OR_KEYWORD and index < end
             )
             end += by_position
-            places.append((index if by_position else parameter.name, _plan(dependencies[parameter.name])))
+            places.append(
+                (index if by_position else parameter.name, _plan(dependencies[parameter.name], service))
+            )
 
     async def run(scope: _Dependencies) -> Any:
         sent = scope.call.arguments

@@ -21,11 +21,14 @@ from rpcfw._core.codec import MessageError
 from rpcfw._core.interface import MethodSpec, Offload, blocking_of, is_async, mark_blocking, specs_of
 from rpcfw._core.method_codec import MethodCodec, codec_of
 from rpcfw._core.runtime.exits import EXITS, ordinary
+from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher.outcomes import declared_as, how_to_declare
 from rpcfw._protocols.native.failures import pack_failure, unpack_failure
 from rpcfw._protocols.native.server.exchange import ServerExchange
 from rpcfw._server.object_copy import ObjectCopy
 from rpcfw.errors import Code, InterfaceError, Origin, RpcError
+
+logger = get_logger("rpcfw")
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -45,7 +48,7 @@ class Executors:
         self._processes: Executor | None = None
         self._reservations = asyncio.Semaphore(threads)
         self._unreserved: list[Executor] = []
-        self._closed = False
+        self._closed = self._has_warned = False
         self._objects: dict[int, object] = {}
         self._copies: dict[int, ObjectCopy] = {}
 
@@ -74,6 +77,13 @@ class Executors:
     @contextlib.asynccontextmanager
     async def reserve_thread(self) -> AsyncIterator[Executor]:
         """Wait for a thread that only the caller uses. There are as many of these as the pool has threads."""
+        if self._reservations.locked() and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "calls are waiting because all %d threads for sync dependencies are in use; increase "
+                "Limits.threads, or use async providers",
+                self._sizes[0],
+            )
         async with self._reservations:
             self._check_open()
             idle = self._unreserved

@@ -230,6 +230,62 @@ async def test_values_are_cached_per_call():
         assert [await counter.get(), await counter.get()] == ["1 get1 2", "3 get3 4"]
 
 
+async def test_a_subclass_can_override_a_provider_but_clients_cannot_call_one():
+    @rpcfw.service
+    class Base:
+        async def _user(self):
+            return "base"
+
+        async def get(self, user: str = Depends(_user)) -> str:
+            return user
+
+    class Derived(Base):
+        async def _user(self, user: User):
+            return user
+
+    async with serving(Derived()) as derived:
+        assert await derived.get() == "ada"
+
+    @rpcfw.service
+    class Exposed:
+        async def get_secret(self) -> str: ...
+        async def get(self, secret: str = Depends(get_secret)) -> None: ...
+
+    with pytest.raises(InterfaceError, match="rename it to _get_secret"):
+        rpcfw.serve(Exposed())
+
+
+async def test_optional_parameters_of_a_provider():
+    async def path(call: rpcfw.Call | None = None):
+        return call.method.path
+
+    async def greet(user: User):
+        return user
+
+    async def optional(user: User | None = None): ...
+
+    async with serving(service_using(path)) as echo:
+        assert await echo.get() == "Echo/get"
+    async with serving(service_using(functools.partial(greet, user="bob"))) as echo:
+        assert await echo.get() == "bob"
+    with pytest.raises(InterfaceError, match="Depends must apply to the whole type"):
+        rpcfw.serve(service_using(optional))
+
+
+async def test_a_task_group_in_a_provider_does_not_hide_the_error():
+    async def group():
+        async with asyncio.TaskGroup():
+            yield
+
+    async def fail(_=Depends(group)):
+        raise RpcError(Code.NOT_FOUND, "no such user")
+
+    async with serving(service_using(fail)) as echo:
+        with pytest.raises(RpcError) as caught:
+            await echo.get()
+    assert caught.value.code is Code.NOT_FOUND
+
+
 async def test_overrides_nest_and_can_use_the_original():
     async with serving(service_using(Named)) as echo:
         with override_dependency(get_user, lambda user=Depends(get_user): user.upper()):
@@ -239,7 +295,7 @@ async def test_overrides_nest_and_can_use_the_original():
         assert await echo.get() == "ada"
 
 
-async def test_sync_providers_share_a_thread_with_the_method_and_do_not_deadlock():
+async def test_sync_providers_share_a_thread_with_the_method_and_do_not_deadlock(caplog):
     pool = threading.Semaphore(1)
 
     def connect():
@@ -255,6 +311,7 @@ async def test_sync_providers_share_a_thread_with_the_method_and_do_not_deadlock
 
     async with serving(Database(), limits=rpcfw.Limits(threads=2)) as database:
         assert await asyncio.gather(*(database.get() for _ in range(50))) == ["acme"] * 50
+    assert caplog.text.count("increase Limits.threads") == 1
 
 
 async def test_a_sync_provider_exits_if_the_call_is_cancelled_while_it_starts():

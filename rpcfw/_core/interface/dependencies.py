@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import functools
 import inspect
+import re
 import weakref
 from collections.abc import Callable, Collection, Hashable, Mapping
 from types import FunctionType
@@ -108,7 +109,7 @@ def parameters_of(function: Provider, sent: Collection[str] = ()) -> dict[str, i
         if not isinstance(text, str) or isinstance(parameter.default, Dependency):
             continue
         is_missing = parameter.default is parameter.empty and name not in sent
-        if is_missing or "Depends(" in text or text in inner.__globals__:
+        if is_missing or _may_be_provided(text, inner.__globals__):
             try:
                 hints = dict(Scope(inner, inner.__globals__, {}).resolve({name: text}))
                 parameters[name] = parameter.replace(annotation=hints[name])
@@ -116,6 +117,18 @@ def parameters_of(function: Provider, sent: Collection[str] = ()) -> dict[str, i
                 if "Depends(" in text:
                     raise InterfaceError(f"{name_of(function)}, parameter {name!r}: {error}") from None
     return parameters
+
+
+def _may_be_provided(annotation: str, names: Mapping[str, Any]) -> bool:
+    """Return whether a string annotation mentions `Call`, `Annotated` or an alias, without evaluating it."""
+    for dotted in re.findall(r"[\w.]+", annotation):
+        first, *rest = dotted.split(".")
+        value = names.get(first)
+        for name in rest:
+            value = inspect.getattr_static(value, name, None)
+        if dotted.endswith(("Call", "Annotated")) or get_origin(value) is Annotated or is_alias(value):
+            return True
+    return False
 
 
 def dependency_of(where: str, parameter: inspect.Parameter) -> Dependency | None:
