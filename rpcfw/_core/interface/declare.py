@@ -165,7 +165,7 @@ def spec_of(thing: Any) -> ServiceSpec:
     """
     if isinstance(thing, ServiceSpec):
         return thing
-    cls = thing if isinstance(thing, type) else type(thing)
+    cls = thing if isinstance(thing, type) else thing.__class__  # for a mock, this is its spec
     found = getattr(cls, SERVICE_ATTRIBUTE, None)
     if not isinstance(found, ServiceSpec):
         raise InterfaceError(
@@ -182,7 +182,7 @@ def specs_of(thing: Any) -> list[ServiceSpec]:
     """
     found = {(first := spec_of(thing)).name: first}
     taken: set[type] = set()
-    for cls in (thing if isinstance(thing, type) else type(thing)).__mro__:
+    for cls in (thing if isinstance(thing, type) else thing.__class__).__mro__:
         spec = cls.__dict__.get(SERVICE_ATTRIBUTE)
         if isinstance(spec, ServiceSpec) and cls not in taken:
             taken.update(cls.__mro__)

@@ -52,7 +52,7 @@ def blocking_of(method: Any) -> tuple[Callable[..., Any], Offload] | None:
     Returns None if the method was not marked with `mark_blocking`.
     """
     noted: tuple[Any, Any, Offload] | None = getattr(method, _BLOCKING, None)
-    if noted is None:
+    if not isinstance(noted, tuple):  # a mock has every attribute
         return None
     marked, function, offload = noted
     if marked is not getattr(method, "__func__", method):  # another decorator has copied the attribute

@@ -47,7 +47,7 @@ def implemented_spec(spec: ServiceSpec, implementation: Any) -> ServiceSpec:
 
     Raises InterfaceError if a wrapper hides one of these decorators, so that it would be ignored.
     """
-    cls: Any = type(implementation)
+    cls: Any = implementation.__class__  # a mock keeps the access rules of its spec
     implemented = _remembered(spec, cls)
     for name, method in implemented.methods.items():
         if method.markers != _markers(spec, spec.methods[name], cls):  # the class was changed, as by a mock

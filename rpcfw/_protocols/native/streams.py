@@ -81,7 +81,7 @@ class ItemSender:
         iterator, clock = aiter(items), self._clock
         size, most = 0, writer.limits.max_message_bytes - _ARRAY_HEAD_BYTES
         try:
-            async for item in iterator:
+            async for item in iterator if hasattr(iterator, "__aiter__") else items:  # a mock's has none
                 try:
                     data: Any = encode(item)  # always bytes, since items are never sent in parts
                 except UNSENDABLE_REFERENCE as error:
