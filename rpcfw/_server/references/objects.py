@@ -26,7 +26,7 @@ from rpcfw._core.interface import (
 from rpcfw._core.interface.declare import RELEASE_HOOK
 from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.limits import ConnectionLimits
-from rpcfw._core.metadata import pack_metadata
+from rpcfw._core.metadata import pack_metadata, unpack_metadata
 from rpcfw._core.method_codec import codec_of
 from rpcfw._core.reflection import Reflection
 from rpcfw._core.text.logs import get_logger
@@ -43,7 +43,7 @@ logger = get_logger("rpcfw")
 _HOOKS_PER_ITERATION: Final = 64
 REFERENCE_KEY: Final = ":ref"
 """The metadata key for the ID of the reference that a call is made on."""
-_ID_PREFIX: Final = pack_metadata({REFERENCE_KEY: bytes(8)})[:-8]
+_ID_BYTES: Final = len(pack_metadata({REFERENCE_KEY: bytes(8)}))
 _FORWARD: Final = "__rpcfw_forward__"
 """The method of a blocking proxy that handles the calls of a third party."""
 
@@ -232,7 +232,8 @@ class ExportedObjects:
 
     async def _call(self, kind: Kind, call: Call) -> Any:
         """Run a method of the object that a call refers to, and keep that object in use until the call has ended."""
-        method, found = call.method, current_exports.get().get(_reference_id(call))
+        method, packed = call.method, call.metadata_bytes
+        found = current_exports.get().get(_cached_id(packed) if len(packed) == _ID_BYTES else _id_in(packed))
         if found is None or found[1] is not kind:
             raise RpcError(Code.NOT_FOUND, f"{method.path}: this connection holds no such reference")
         exported = found[0]
@@ -251,7 +252,7 @@ class ExportedObjects:
         """Keep a reference valid while middleware runs, because its holder does not wait for a one-way call."""
 
         async def keep(call: Call) -> Any:
-            number = _reference_id(call)
+            number = _id_in(call.metadata_bytes)
             if (found := current_exports.get().get(number)) is None:
                 return await handler(call)
             current_exports.set({number: found})
@@ -274,12 +275,14 @@ class ExportedObjects:
         return handler
 
 
-def _reference_id(call: Call) -> int:
+def _id_in(metadata: bytes) -> int:
     """Return the ID of the reference that a call is made on, or 0 if there is none."""
-    packed = call.metadata_bytes
-    is_alone = len(packed) == len(_ID_PREFIX) + 8 and packed.startswith(_ID_PREFIX)  # no need to decode it
-    number = packed[-8:] if is_alone else call.metadata.get(REFERENCE_KEY)
+    number = unpack_metadata(metadata).get(REFERENCE_KEY) if metadata else None
     return int.from_bytes(number, "little") if isinstance(number, bytes) else 0
+
+
+_cached_id = functools.lru_cache(maxsize=1024)(_id_in)
+"""For metadata that holds only the ID. Other metadata may be large, or contain a token."""
 
 
 def _forwarder(function: Callable[..., Any], method: MethodSpec) -> Handler:
