@@ -196,8 +196,8 @@ class _Dependencies(CallScope):
         context, thread = contextvars.copy_context(), self._thread
 
         async def leave(*error: Any) -> None:
-            loop = asyncio.get_running_loop()
-            await asyncio.shield(loop.run_in_executor(thread, context.run, manager.__exit__, *error))
+            work = functools.partial(context.run, manager.__exit__, *error)
+            await asyncio.shield(asyncio.get_running_loop().run_in_executor(thread, work))
 
         def enter() -> Any:
             value = context.run(manager.__enter__)

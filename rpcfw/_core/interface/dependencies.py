@@ -160,7 +160,7 @@ def _metadata(hint: Any) -> tuple[Any, ...]:
 _by_function = weakref.WeakKeyDictionary[FunctionType, Mapping[str, Dependency]]()
 
 
-def declare_dependencies(function: FunctionType, hints: Mapping[str, Any]) -> Mapping[str, Dependency]:
+def declare_dependencies(function: Provider, hints: Mapping[str, Any]) -> Mapping[str, Dependency]:
     """Return the dependencies of an interface's method, whose annotations have already been resolved."""
     parameters = signature_of(function).parameters
     return _remember(
