@@ -46,7 +46,7 @@ class Executors:
         self._sizes = threads, processes
         self._threads: ThreadPoolExecutor | None = None
         self._processes: Executor | None = None
-        self._reservations = asyncio.Semaphore(threads)
+        self._reservations = asyncio.Semaphore(threads or 32)  # None means the executor's default, at most 32
         self._unreserved: list[Executor] = []
         self._closed = self._has_warned = False
         self._objects: dict[int, object] = {}
@@ -80,9 +80,8 @@ class Executors:
         if self._reservations.locked() and not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "calls are waiting because all %d threads for sync dependencies are in use; increase "
-                "Limits.threads, or use async providers",
-                self._sizes[0],
+                "calls are waiting because all threads for sync dependencies are in use; increase "
+                "Limits.threads, or use async providers"
             )
         async with self._reservations:
             self._check_open()

@@ -137,16 +137,20 @@ def dependency_of(where: str, parameter: inspect.Parameter) -> Dependency | None
     with contextlib.suppress(UnresolvedAnnotation):
         hint = aliased(hint) if is_alias(hint) else hint
     where = f"{where}, parameter {parameter.name!r}"
-    for marker in (parameter.default, *reversed(_metadata(hint))):
+    outer = [parameter.default, *reversed(_metadata(hint))]
+    inner = [marker for part in get_args(hint) for marker in _metadata(part)]
+    for marker in outer:
         if isinstance(marker, Dependency):
             return marker
+    for marker in (*outer, *inner):
         if type(marker).__module__ == "fastapi.params" and hasattr(marker, "dependency"):
             raise InterfaceError(
-                f"{where}: FastAPI's Depends is not supported; use rpcfw.Depends, which accepts the same provider "
-                "unless that reads the HTTP request"
+                f"{where}: FastAPI's {type(marker).__name__}() is not supported; use rpcfw.Depends, which accepts the "
+                "same provider unless that reads the HTTP request"
             )
-    # Otherwise the caller could send a value for `CurrentUser | None`.
-    if any(isinstance(marker, Dependency) for part in get_args(hint) for marker in _metadata(part)):
+    if any(
+        isinstance(marker, Dependency) for marker in inner
+    ):  # the caller could send a `CurrentUser | None`
         raise InterfaceError(
             f"{where}: Depends must apply to the whole type, as in Annotated[User | None, rpcfw.Depends(get_user)]"
         )

@@ -16,8 +16,6 @@ from rpcfw._protocols.http.markers import Route
 from rpcfw.errors import InterfaceError
 
 _FIXES: Final = {
-    "Depends": "remove the parameter, and pass the dependency to the service's constructor",
-    "Security": "remove the parameter, and authenticate callers with the rpcfw.auth.Login middleware",
     "Header": "remove the parameter, and read the header from rpcfw.current_call().metadata",
     "Cookie": "remove the parameter, and read rpcfw.current_call().metadata['cookie']",
     "Form": "remove Form(), and send the value as JSON",
@@ -26,7 +24,7 @@ _FIXES: Final = {
 
 
 def check_parameters(method: MethodSpec) -> None:
-    """Raise InterfaceError if a parameter uses `Depends`, `Header` or similar, or has an alias in a REST route."""
+    """Raise InterfaceError if a parameter uses `Header` or similar, or has an alias in a REST route."""
     is_rest = any(isinstance(marker, Route) for marker in method.markers)
     for parameter in method.parameters:
         where = f"{method.path}: parameter {parameter.name!r}"

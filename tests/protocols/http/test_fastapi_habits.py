@@ -26,7 +26,7 @@ def service_with(declared, route=http.get("/items")):  # noqa: B008  # the decor
 @pytest.mark.parametrize("name", ["Depends", "Security", "Header", "Cookie", "Form", "File"])
 async def test_fastapi_parameter_sources_are_rejected_at_startup(name):
     declared = Annotated[int, getattr(fastapi, name)()]
-    message = rf"Items/find: parameter 'user' uses FastAPI's {name}\(\)"
+    message = rf"Items.find. parameter 'user'(:| uses) FastAPI's {name}\(\)"
     with pytest.raises(InterfaceError, match=message):
         http.openapi(service_with(declared | None))
     with pytest.raises(InterfaceError, match=message):
