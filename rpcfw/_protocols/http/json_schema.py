@@ -32,7 +32,7 @@ Mode = Literal["validation", "serialization"]
 _NUMBER: Final = r"^[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]{1,9})?$"
 _TIME: Final = r"^([01][0-9]|2[0-3])(:[0-5][0-9]){2}(\.[0-9]+)?(Z|[+-]([01][0-9]|2[0-3]):[0-5][0-9])?$"
 _DURATION: Final = r"^-?P(#D|(#D)?T(#H(#M)?(#(\.#)?S)?|#M(#(\.#)?S)?|#(\.#)?S))$"
-"""``#`` stands for digits. The format "duration" does not fit, because it has months but no fractions."""
+"""Each ``#`` matches digits. The "duration" format is not used, because it allows months and forbids fractions."""
 _SCALARS: Final[dict[Any, Json]] = {
     type(None): {"type": "null"},
     bool: {"type": "boolean"},
