@@ -18,6 +18,7 @@ from rpcfw._client.cluster.events import ClusterEvent, Event, EventKind
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._core.call import Call, Handler, Middleware, current_call, detached, set_reply_metadata
 from rpcfw._core.call_route import CallRoute, Route
+from rpcfw._core.codec.containers import set_message_limits
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.interface import (
     CallKind,
@@ -130,6 +131,7 @@ __all__ = [
     "release",
     "serve",
     "service",
+    "set_message_limits",
     "set_reply_metadata",
     "spec_of",
     "with_options",

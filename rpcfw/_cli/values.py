@@ -19,6 +19,7 @@ from typing import Any
 
 from rpcfw._core.interface import Schema
 from rpcfw._core.interface.notation import spell
+from rpcfw._core.interface.unions import required_fields
 from rpcfw._core.text.text_input import RepeatedNameError, TextError, json_of, text_of
 
 BASE64 = "base64:"
@@ -208,6 +209,9 @@ class ValueReader:
 
     def _is_selected(self, member: Schema, value: Any, discriminator: str) -> bool:
         """Return whether a value's tag matches a member of a tagged union. A member without a tag matches any value."""
+        if not discriminator and member["kind"] == "ref" and isinstance(value, dict):
+            required = required_fields(self._definitions[member["name"]])
+            return required <= value.keys() and bool(required) == bool(value)
         tags = self._values_of(member, discriminator) if member["kind"] == "ref" else []
         if not tags:
             return True

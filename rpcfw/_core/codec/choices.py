@@ -16,7 +16,7 @@ def choices_at(declared: Any, path: Sequence[str | int]) -> str:
 
     The result looks like "; it must be 'red' or 'blue'". It is empty if the field has no fixed set of values.
     """
-    values = [value for part in types_at(bare(declared), path) for value in _choices(part)]
+    values = [value for part in types_at(bare(declared), path) for value in choices_of(part)]
     if not values:
         return ""
     shown = [repr(value) for value in values[:_MAX_SHOWN]]
@@ -42,7 +42,8 @@ def _is_class_of_user(declared: Any) -> bool:
     )
 
 
-def _choices(declared: Any) -> Sequence[Any]:
+def choices_of(declared: Any) -> Sequence[Any]:
+    """Return the values of an enum or a Literal, or nothing for any other type."""
     if isinstance(declared, type) and issubclass(declared, enum.Enum):
         return [member.value for member in declared]
     return get_args(declared) if get_origin(declared) is Literal else ()

@@ -1,12 +1,13 @@
 """Protection against small messages that would use a huge amount of memory when decoded."""
 
-# Four megabytes of empty lists take 300 MB as Python objects, and pydantic keeps an error of a kilobyte for each
+# Four megabytes of empty lists take 300 MB as Python objects, and pydantic keeps an error of 400 bytes for each
 # invalid value. Only types that can hold many containers are guarded, and only messages larger than `GUARDED_BYTES`.
 # The bytes that could start a container are counted first, which is fast. The message is parsed only if that count
 # exceeds the limit.
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import re
 from typing import Any, Literal, get_args, get_origin
@@ -17,11 +18,15 @@ from rpcfw._core.hints import MAPS
 GUARDED_BYTES = 64 * 1024
 """Smaller messages are not checked, as they cannot hold more than 65,536 containers."""
 
-MAX_CONTAINERS = 250_000
-"""The maximum number of lists, maps and objects in one message."""
 
-MAX_MODEL_VALUES = 100_000
-"""The maximum number of values in a message that pydantic validates."""
+@dataclasses.dataclass(slots=True)
+class _MessageLimits:
+    max_containers: int = 250_000
+    max_values: int = 500_000
+
+
+LIMITS = _MessageLimits()
+"""The limits of this process. Codecs are shared by all servers and clients, so the limits are too."""
 
 _CONTAINER_BYTES = bytes([*range(0x80, 0xA0), 0xDC, 0xDD, 0xDE, 0xDF])
 _FLAT = (str, bytes, int, float, bool, type(None), memoryview, bytearray)
@@ -29,6 +34,31 @@ _FLAT = (str, bytes, int, float, bool, type(None), memoryview, bytearray)
 
 class ContainersError(ValueError):
     """Raised when a message contains more lists and maps than allowed."""
+
+
+def set_message_limits(*, max_values: int | None = None, max_containers: int | None = None) -> None:
+    """Set how many values a message may contain, for all servers and clients in this process.
+
+    The limits protect against small messages that use a lot of memory when they are decoded.
+
+    Args:
+        max_values: the maximum number of values in a message that contains pydantic models. The default is 500,000.
+        max_containers: the maximum number of lists, maps and objects in a message. The default is 250,000.
+
+    Raises:
+        ValueError: a limit is not an integer of at least 65,536. Smaller messages are never checked.
+
+    Example:
+        ```python
+        rpcfw.set_message_limits(max_values=2_000_000)
+        ```
+    """
+    given = {"max_values": max_values, "max_containers": max_containers}
+    for name, limit in given.items():
+        if limit is not None and (type(limit) is not int or limit < GUARDED_BYTES):
+            raise ValueError(f"{name} must be an integer of at least {GUARDED_BYTES:,}, got {limit!r}")
+    LIMITS.max_values = max_values or LIMITS.max_values
+    LIMITS.max_containers = max_containers or LIMITS.max_containers
 
 
 @remembered
@@ -66,22 +96,27 @@ def holds_models(declared: Any) -> bool:
     )
 
 
-def check_values(data: bytes | bytearray | memoryview, limit: int = MAX_MODEL_VALUES) -> None:
-    """Raise ContainersError if a msgpack message has more than `limit` values."""
+def check_values(data: bytes | bytearray | memoryview, limit: int | None = None) -> None:
+    """Raise ContainersError if a msgpack message that pydantic validates has too many values or containers."""
+    if limit is None:
+        limit = LIMITS.max_values
+        check_containers(data)
     if len(data) > limit and _more_than(bytes(data), len(data), limit):
         raise ContainersError(
             f"the message contains more than {limit:,} values, which is the limit for pydantic models; use "
-            "dataclasses, or send the data as a stream"
+            "dataclasses, send the data as a stream, or call rpcfw.set_message_limits(max_values=...)"
         )
 
 
-def check_containers(data: bytes | bytearray | memoryview, limit: int = MAX_CONTAINERS) -> None:
+def check_containers(data: bytes | bytearray | memoryview, limit: int | None = None) -> None:
     """Raise ContainersError if a msgpack message has more than `limit` containers."""
+    fix = ", or call rpcfw.set_message_limits(max_containers=...)" if limit is None else ""
+    limit = LIMITS.max_containers if limit is None else limit
     flat = bytes(data)
     suspects = len(flat) - len(flat.translate(None, _CONTAINER_BYTES))
     if suspects > limit and _more_than(flat, limit, len(flat)):
         raise ContainersError(
-            f"the message contains more than {limit:,} lists and maps; send the data as a stream"
+            f"the message contains more than {limit:,} lists and maps; send the data as a stream{fix}"
         )
 
 

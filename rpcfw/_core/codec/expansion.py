@@ -16,6 +16,7 @@ from typing import Any, get_origin
 
 import msgspec
 
+from rpcfw._core.codec.dataclass_unions import Choose, chooser_of, joins_dataclasses
 from rpcfw._core.codec.foreign import adapter_of, holds_foreign, is_foreign
 from rpcfw._core.codec.structure import AnyInstance, Sort, fields_of, is_union, parts_of, remembered, sort_of
 from rpcfw._core.hints import aliased, annotations_of, class_hints, is_alias, rebuilt, set_annotations
@@ -29,11 +30,12 @@ Hook = Callable[[Any, Any], Any]
 
 
 class Deeper(metaclass=AnyInstance):
-    """A placeholder for the part of a recursive alias that has not been expanded yet."""
+    """A placeholder for the part of a recursive alias that has not been expanded yet, or for a union of dataclasses."""
 
     # Every value counts as an instance of this class, because msgspec calls `isinstance` on the decode hook's result.
 
     declared: Any
+    choose: Choose | None = None
 
 
 class Adapted(metaclass=AnyInstance):
@@ -60,6 +62,8 @@ def expanded(declared: Any, around: tuple[Any, ...] = ()) -> Any:
         if around.count(declared) >= _levels_of(declared):
             return _deeper(declared)
         return _spelled_out(declared, around)
+    if joins_dataclasses(declared):
+        return _deeper(declared)
     parts = tuple(expanded(part, around) for part in parts_in(declared))
     if is_union(declared) and any(isinstance(part, type) and issubclass(part, Deeper) for part in parts):
         return _deeper(declared)  # msgspec cannot handle a placeholder in a union
@@ -90,7 +94,8 @@ def _levels_of(alias: Any) -> int:
 
 @functools.lru_cache(maxsize=4096)
 def _deeper(declared: Any) -> Any:
-    return type("Deeper", (Deeper,), {"declared": declared})
+    choose = chooser_of(declared) if joins_dataclasses(declared) else None
+    return type("Deeper", (Deeper,), {"declared": declared, "choose": choose})
 
 
 class _DeeperError(ValueError):
@@ -108,10 +113,9 @@ def read_deeper(stand_in: type[Deeper], value: Any, hook: Hook, *, str_keys: boo
 
     Raises ValueError if the data is invalid.
     """
+    declared = stand_in.declared if stand_in.choose is None else stand_in.choose(value)
     try:
-        holder: Any = msgspec.convert(
-            (value,), _holder(stand_in.declared, hook), dec_hook=hook, str_keys=str_keys
-        )
+        holder: Any = msgspec.convert((value,), _holder(declared, hook), dec_hook=hook, str_keys=str_keys)
     except msgspec.ValidationError as error:
         raise _DeeperError(error) from error
     return holder.value

@@ -5,7 +5,7 @@ from __future__ import annotations
 import array
 import itertools
 
-from rpcfw._core.codec.containers import GUARDED_BYTES, MAX_CONTAINERS, MAX_MODEL_VALUES
+from rpcfw._core.codec.containers import GUARDED_BYTES, LIMITS
 from rpcfw._core.codec.problems import MessageError
 
 MAX_DEPTH = 128
@@ -27,14 +27,15 @@ def check_json(data: bytes, *, has_models: bool) -> None:
         return
     structure = _structure(data)
     steps = structure.translate(_STEPS, b",")
-    if steps.count(1) > MAX_CONTAINERS or len(steps) > 2 * MAX_CONTAINERS:
+    if steps.count(1) > LIMITS.max_containers or len(steps) > 2 * LIMITS.max_containers:
         raise MessageError(
-            f"the JSON document has more than {MAX_CONTAINERS:,} arrays and objects; send it as a stream"
+            f"the JSON document has more than {LIMITS.max_containers:,} arrays and objects; send it as a stream, "
+            "or call rpcfw.set_message_limits(max_containers=...)"
         )
-    if has_models and len(structure) - len(steps) > MAX_MODEL_VALUES:
+    if has_models and len(structure) - len(steps) > LIMITS.max_values:
         raise MessageError(
-            f"the JSON document has more than {MAX_MODEL_VALUES:,} values, which is the limit for pydantic models; "
-            "use dataclasses, or send it as a stream"
+            f"the JSON document has more than {LIMITS.max_values:,} values, which is the limit for pydantic "
+            "models; use dataclasses, send it as a stream, or call rpcfw.set_message_limits(max_values=...)"
         )
     if max(itertools.accumulate(array.array("b", steps)), default=0) > MAX_DEPTH:
         raise MessageError(f"the JSON document is nested more than {MAX_DEPTH} levels deep; flatten it")

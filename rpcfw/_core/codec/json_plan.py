@@ -21,7 +21,7 @@ from rpcfw._core.codec.json_defaults import default_setter
 from rpcfw._core.codec.json_limits import MAX_DEPTH, check_json
 from rpcfw._core.codec.models import pack_foreign
 from rpcfw._core.codec.plan import ArgumentsPlan, Plan
-from rpcfw._core.codec.problems import MessageError, explain_decoding
+from rpcfw._core.codec.problems import MessageError, abridged, explain_decoding
 from rpcfw._core.codec.projection import projection_of
 from rpcfw._core.codec.rules import rules_of
 from rpcfw._core.codec.structure import bare, fields_of, parts_of, sort_of
@@ -39,9 +39,14 @@ def _read_foreign(declared: Any, value: Any) -> Any:
     if isinstance(declared, type) and issubclass(declared, Deeper):
         return read_deeper(declared, value, _read_foreign, str_keys=True)
     validator = getattr(declared, "__pydantic_validator__", None)
-    return (
-        unpack_foreign(declared, value) if validator is None else validator.validate_json(encode_json(value))
-    )
+    try:
+        return (
+            unpack_foreign(declared, value)
+            if validator is None
+            else validator.validate_json(encode_json(value))
+        )
+    except ValueError as error:
+        raise abridged(error) from error.__cause__
 
 
 def _write_foreign(value: Any) -> Any:

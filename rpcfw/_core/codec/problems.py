@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import datetime
+import json
 import re
 from collections.abc import Callable, Container, Iterator
 from typing import Any
@@ -21,6 +22,7 @@ _STEP = re.compile(r"\.([^.\[\]]+)|\[([^\]]*)\]")
 _AT = re.compile(r"(?P<what>.*?)(?P<where>(?: - at (?:`\$[^`]*`|`key` in `\$[^`]*`))*)$", re.DOTALL)
 _MAX_SHOWN = 60
 _MAX_SEARCHED_BYTES = 1 << 20
+_MAX_FORMATTED_ERRORS = 10_000
 _ANY_KEY = "..."
 """The placeholder that msgspec uses for a dict key in an error path."""
 
@@ -61,6 +63,20 @@ class PlacedError(MessageError):
         return PlacedError(problem, found, step + path)
 
 
+def abridged(error: Exception) -> Exception:
+    """Return a short replacement for a pydantic error with thousands of entries, or else the error itself.
+
+    Formatting all entries would take a kilobyte of memory for each.
+    """
+    invalid: Any = error
+    if not hasattr(error, "error_count") or invalid.error_count() <= _MAX_FORMATTED_ERRORS:
+        return error
+    text = invalid.json(include_url=False, include_context=False, include_input=False)
+    first, _ = json.JSONDecoder().raw_decode(text, 1)
+    more = invalid.error_count() - 1
+    return MessageError(f"{_dotted(first['loc'])}: {first['msg']}, and {more:,} more values are invalid")
+
+
 def explain_decoding(
     error: Exception, data: Buffer, decode: Callable[[Buffer], Any], declared: Any
 ) -> MessageError:
@@ -72,6 +88,7 @@ def explain_decoding(
         decode: the decoder. It is called again on parts of the message to find the key of an invalid dict entry.
         declared: the type that `decode` returns.
     """
+    error = abridged(error)
     if isinstance(error, MessageError):
         return error
     if isinstance(error, RecursionError):

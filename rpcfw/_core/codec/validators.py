@@ -12,10 +12,12 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 
+from rpcfw._core.codec.dataclass_unions import joins_dataclasses
 from rpcfw._core.codec.expansion import Adapted, Deeper, adapted, read_deeper
 from rpcfw._core.codec.foreign import adapter_of, holds_foreign, is_encoded, nested_types
 from rpcfw._core.codec.inputs import Aliases, UnsetFields, needs_aliases, nested_schemas
 from rpcfw._core.codec.models import pack_revealing
+from rpcfw._core.codec.problems import abridged
 from rpcfw._core.codec.structure import (
     AnyInstance,
     fields_of,
@@ -41,7 +43,10 @@ def unpack_foreign(declared: Any, value: Any) -> Any:
     validate = validator_of(declared)
     if validate is None:
         raise NotImplementedError(f"{declared!r} cannot be serialized")
-    return validate(value)
+    try:
+        return validate(value)
+    except ValueError as error:
+        raise abridged(error) from error.__cause__
 
 
 def unpack_marked(declared: Any, value: Any) -> Any:
@@ -49,7 +54,10 @@ def unpack_marked(declared: Any, value: Any) -> Any:
     if isinstance(declared, type) and issubclass(declared, Deeper):
         return read_deeper(declared, value, unpack_marked)
     validate = _marked_validator_of(declared)
-    return unpack_foreign(declared, value) if validate is None else validate(value)
+    try:
+        return unpack_foreign(declared, value) if validate is None else validate(value)
+    except ValueError as error:
+        raise abridged(error) from error.__cause__
 
 
 @functools.lru_cache(maxsize=4096)
@@ -127,7 +135,7 @@ def _converter(declared: Any) -> Validate:
     if not is_native(declared) or holds_foreign(declared):
         adapter = adapter_of(declared)
         read = _by_name(adapter.validator, adapter.core_schema, strict=False)
-    elif _joins_models(declared):
+    elif _joins_models(declared) or any(map(joins_dataclasses, nested_types(declared))):
         adapter = adapter_of(declared)
         read = _by_name(adapter.validator, adapter.core_schema, also_as_json=True)
     else:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import dataclasses
 import datetime
 import decimal
 import enum
@@ -62,6 +63,20 @@ def plain(value: Any) -> Any:
         if hasattr(type(value), names):
             return {name: plain(getattr(value, name)) for name in getattr(type(value), names)}
     raise NotPlain
+
+
+def misplaced_field(field: Any, annotation: str) -> str:
+    """Return the error message for a pydantic `Field(...)` that is used as a default outside a model."""
+    rules: list[Any] = [rule for rule in field.metadata if dataclasses.is_dataclass(rule)]
+    given = ", ".join(
+        f"{name}={value!r}" for rule in rules for name, value in dataclasses.asdict(rule).items()
+    )
+    options = given if rules and len(rules) == len(field.metadata) else "..."
+    default = "" if field.is_required() else " = ..." if field.default_factory else f" = {field.default!r}"
+    return (
+        "Field(...) can be a default only in a pydantic model; "
+        f"write the annotation as `Annotated[{annotation}, Field({options})]{default}`"
+    )
 
 
 def fits(value: Any, schema: Mapping[str, Any], definitions: Mapping[str, Mapping[str, Any]]) -> bool:

@@ -15,10 +15,11 @@ from typing import Any, get_args, get_origin
 from rpcfw._core.hints import ARRAYS, MAPS, SETS, Namespace, UnresolvedAnnotation, aliased, is_alias
 from rpcfw._core.interface.choices import describe_enum, describe_literal, with_one_literal
 from rpcfw._core.interface.constraints import constrained, constraints_in
-from rpcfw._core.interface.defaults import NotPlain, fits, plain
+from rpcfw._core.interface.defaults import NotPlain, fits, misplaced_field, plain
 from rpcfw._core.interface.kinds import KEYS, Schema, scalar_kind, without_annotations
-from rpcfw._core.interface.libraries import kind_in_model, kind_of_pydantic, rules_in_model
+from rpcfw._core.interface.libraries import if_loaded, kind_in_model, kind_of_pydantic, rules_in_model
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
+from rpcfw._core.interface.notation import spell
 from rpcfw._core.interface.refusals import fix_for, full_label, label
 from rpcfw._core.interface.shape import Shape, UnfitMessage, shape_of
 from rpcfw._core.interface.spec import REQUIRED
@@ -59,6 +60,10 @@ class Describer:
             if problem:
                 raise InterfaceError(f"{_at(path)}{problem}")
         for path, default, schema in self._defaults:
+            if isinstance(default, if_loaded("pydantic.fields", "FieldInfo")):
+                raise InterfaceError(
+                    f"{_at(path)}{misplaced_field(default, spell(schema, self.definitions))}"
+                )
             if not kind_in_model(type(default)) and not fits(default, schema, self.definitions):
                 fix = (
                     "add `| None` to the annotation" if default is None else "change the default or the type"
@@ -259,7 +264,8 @@ class Describer:
             definition["tag"] = {"field": shape.tag[0], "value": shape.tag[1]}
         if shape.closed:
             definition["closed"] = True
-        self._engines[name] = shape.engine
+        is_dataclass = dataclasses.is_dataclass(get_origin(declared) or declared)
+        self._engines[name] = shape.engine or ("dataclass" if is_dataclass else "")
         self.definitions[name] = definition  # before its fields are described, as they may refer to it
         outside = self._expanding, self._around, self._in_model
         self._expanding, self._around, self._in_model = [], [], shape.engine == "pydantic"

@@ -1,7 +1,8 @@
 """Checks that a receiver can distinguish the members of a union.
 
 An encoded value only has a msgpack type: nil, boolean, integer, float, string, array or map. Members with the same
-msgpack type must be tagged msgspec Structs, or pydantic models with a discriminator field.
+msgpack type must be tagged msgspec Structs, pydantic models or dataclasses with a discriminator field, or dataclasses
+that each have a required field of their own.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ _PLURALS = {"text": "text", "array": "arrays", "map": "maps"}
 def settle(union: dict[str, Any], definitions: Mapping[str, Schema], engines: Mapping[str, str]) -> str:
     """Validate a union and sort its members, so that their order in the source does not matter.
 
-    If the members are distinguished by a field's value, that field becomes the union's "discriminator".
+    If the members are distinguished by a field's value, that field becomes the union's "discriminator". If they are
+    distinguished by their required fields, the discriminator is an empty string.
 
     Args:
         union: The union's schema, which is modified in place.
@@ -53,7 +55,7 @@ def settle(union: dict[str, Any], definitions: Mapping[str, Schema], engines: Ma
             arrive = _PLURALS.get(family, family)
             return (
                 f"the union members {names} are ambiguous because they are all encoded as {arrive}; "
-                f"{_fix(family, rivals)}"
+                f"{_fix(family, rivals, engines)}"
             )
         union["discriminator"] = field
     structs = [
@@ -73,7 +75,13 @@ def member_key(
     family = _FAMILIES.index(_families(member, definitions)[0])
     if discriminator is None or member["kind"] != "ref":
         return family, ""
-    return family, repr(_values_of(definitions[member["name"]], discriminator))
+    cls = definitions[member["name"]]
+    return family, repr(_values_of(cls, discriminator) if discriminator else sorted(required_fields(cls)))
+
+
+def required_fields(cls: Schema) -> set[str]:
+    """Return the names of the fields of a class definition that have no default."""
+    return {field["name"] for field in cls["fields"] if field["required"]}
 
 
 def _families(member: Schema, definitions: Mapping[str, Schema]) -> list[str]:
@@ -93,17 +101,26 @@ def _discriminator(
     if not all(rival["kind"] == "ref" for rival in rivals):
         return None
     classes = [definitions[rival["name"]] for rival in rivals]
+    libraries = {engines[rival["name"]] for rival in rivals}
     if all("tag" in cls for cls in classes):
         names = list(dict.fromkeys(cls["tag"]["field"] for cls in classes))
         candidates = names if len(names) == 1 else []
     else:
-        is_model = all(engines[rival["name"]] == "pydantic" for rival in rivals)
-        candidates = [field["name"] for field in classes[0]["fields"]] if is_model else []
+        has_literals = libraries in ({"pydantic"}, {"dataclass"})
+        candidates = [field["name"] for field in classes[0]["fields"]] if has_literals else []
     for name in candidates:
         values = [_values_of(cls, name) for cls in classes]
         if all(values) and _are_distinct(values):
             return str(name)
-    return None
+    return "" if libraries == {"dataclass"} and _have_own_fields(classes) else None
+
+
+def _have_own_fields(classes: list[Schema]) -> bool:
+    """Return whether each class has a required field that no other class declares. One class may have no fields."""
+    # A weaker rule would let an old peer read a new member as an existing one whose fields it includes.
+    names = [field["name"] for cls in classes for field in cls["fields"]]
+    without = [cls for cls in classes if all(names.count(name) > 1 for name in required_fields(cls))]
+    return not without or (len(without) == 1 and not without[0]["fields"])
 
 
 def _values_of(cls: Schema, name: str) -> list[Any]:
@@ -121,7 +138,9 @@ def _are_distinct(values: list[list[Any]]) -> bool:
     return len({type(value) for value in every}) == 1 and len(set(every)) == len(every)
 
 
-def _fix(family: str, rivals: list[Schema]) -> str:
+def _fix(family: str, rivals: list[Schema], engines: Mapping[str, str]) -> str:
+    if all(rival["kind"] == "ref" and engines[rival["name"]] == "dataclass" for rival in rivals):
+        return 'give each a field with its own Literal value, such as `kind: Literal["card"] = "card"`'
     if all(rival["kind"] == "ref" for rival in rivals):
         return "use tagged Structs (msgspec.Struct, tag=True) or pydantic models with a Literal discriminator field"
     if family in ("array", "map"):

@@ -287,7 +287,7 @@ def _untyped(descriptor: Any) -> tuple[Convert, Convert]:
     return write, read
 
 
-def _fit(form: Form, value: Any) -> int:
+def _fit(form: Form, value: Any) -> float:
     """Return a score for how well plain data matches a member of a union. The best match has the highest score."""
     if form.kind == "enum":
         return 3 * any(type(value) is type(each) and value == each for each in form.choices.values())
@@ -301,7 +301,11 @@ def _fit(form: Form, value: Any) -> int:
         return 3 * ((value.get(tag[0]) if type(value) is dict else value[0]) == tag[1])
     enums = [member for member in form.members if member.form.kind == "enum" and not member.is_nullable]
     data: Any = value
-    return 1 + (type(data) is list or all(_fit(member.form, data.get(member.name)) for member in enums))
+    if type(data) is list:
+        return 2
+    shared = sum(member.name in data for member in form.members)  # it distinguishes dataclasses without a tag
+    has_tags = all(_fit(member.form, data.get(member.name)) for member in enums)
+    return 1 + has_tags + (shared / (len(data) + 1) if data else (not form.members) / 2)
 
 
 def _getter(names: Sequence[str]) -> Convert:

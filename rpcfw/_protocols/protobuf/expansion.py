@@ -15,7 +15,7 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorP
 from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec import MessageError
-from rpcfw._core.codec.containers import MAX_CONTAINERS
+from rpcfw._core.codec.containers import LIMITS
 
 _MIN_MESSAGE_BYTES = 2
 _SHALLOW_DEPTH = 5
@@ -48,12 +48,12 @@ def parser_of(descriptor: Any) -> Callable[[bytes], Any]:
     tags = bytes(starts | {start | 0x80 for start in starts})
 
     def parse_guarded(data: bytes) -> Any:
-        if len(data) > MAX_CONTAINERS * _MIN_MESSAGE_BYTES:
+        if len(data) > LIMITS.max_containers * _MIN_MESSAGE_BYTES:
             suspects = len(data) - len(bytes(data).translate(None, tags)) if has_groups else 0
-            if suspects > MAX_CONTAINERS or _has_too_many(descriptor, data):
+            if suspects > LIMITS.max_containers or _has_too_many(descriptor, data):
                 raise MessageTooLarge(
-                    f"the message ({len(data):,} bytes) exceeds the limit of {MAX_CONTAINERS:,} nested messages; "
-                    "send the data as a stream"
+                    f"the message ({len(data):,} bytes) exceeds the limit of {LIMITS.max_containers:,} nested "
+                    "messages; send the data as a stream, or call rpcfw.set_message_limits(max_containers=...)"
                 )
         return parse(data)
 
@@ -95,7 +95,7 @@ def _has_too_many(descriptor: Any, data: bytes) -> bool:
         for field in _nested(descriptor):
             items = getattr(split, f"f{field.number}")
             count += len(items)
-            if count > MAX_CONTAINERS:
+            if count > LIMITS.max_containers:
                 return True
             if items and depth < _MAX_DEPTH and _nested(field.message_type):
                 pending.append(

@@ -289,7 +289,7 @@ def test_a_million_values_that_do_not_fit_a_model_make_no_million_errors() -> No
     with measured() as grown:
         reason = refusal(plan_of(Model), bomb)
     assert (
-        "contains more than 100,000 values, which is the limit for pydantic models; use dataclasses" in reason
+        "contains more than 500,000 values, which is the limit for pydantic models; use dataclasses" in reason
     )
     assert grown() < 3 * len(bomb)
 

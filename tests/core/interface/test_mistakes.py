@@ -518,14 +518,14 @@ MISTAKES = {
     "a union of dataclasses": (
         """
         @dataclass
-        class Basket: pass
+        class Basket(Order): pass
         @service
         class Shop:
             async def fetch(self, thing: Order | Basket) -> None: ...
         """,
         "Shop.fetch, parameter 'thing': the union members Order and Basket are ambiguous because they are "
         "all encoded as maps; "
-        "use tagged Structs (msgspec.Struct, tag=True) or pydantic models with a Literal discriminator field",
+        'give each a field with its own Literal value, such as `kind: Literal["card"] = "card"`',
     ),
     "a union of two kinds of text": (
         """

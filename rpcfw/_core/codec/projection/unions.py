@@ -7,7 +7,7 @@ from typing import Any
 
 from rpcfw._core.codec.foreign import is_secret, writer_of
 from rpcfw._core.codec.plain import converter_of
-from rpcfw._core.codec.projection.projection import Everything, Projection, mismatch
+from rpcfw._core.codec.projection.projection import Everything, Predicate, Projection, mismatch
 from rpcfw._core.codec.structure import sort_of
 
 
@@ -23,6 +23,10 @@ def fill_union(made: Projection, members: Sequence[Projection]) -> None:
     owners = {cls: member for member in reversed(members) for cls in member.predicates}
     for member in members:
         made.predicates |= member.predicates
+    if sum(member.form == "map" for member in members) > 1:
+        for cls, member in owners.items():
+            if member.constants and sort_of(cls) == "dataclass" and cls.__dictoffset__:
+                made.predicates[cls] = _stores_tags(member, cls)
 
     if reference := next(
         (member for member in members if member.is_reference), None
@@ -45,6 +49,12 @@ def fill_union(made: Projection, members: Sequence[Projection]) -> None:
     made.reduce = reduce
 
 
+def _stores_tags(member: Projection, cls: type) -> Predicate:
+    """Return a check that a dataclass instance stores its tags, because msgspec omits a field's class-level default."""
+    tags, inner = member.constants.keys(), member.predicates[cls]
+    return lambda value: tags <= value.__dict__.keys() and (inner is None or inner(value))
+
+
 def _is_single(value: Any) -> bool:
     """Return whether a value is sent as a scalar."""
     cls: Any = type(value)
@@ -57,6 +67,9 @@ def _member_for(value: Any, members: Sequence[Projection]) -> Projection:
     # member with the most keys in common is chosen.
     maps = [member for member in members if member.form == "map"]
     is_map = isinstance(value, Mapping)
+    if len(maps) > 1 and not all(member.constants for member in maps):  # the fields distinguish the members
+        keys = value.keys() if is_map else set(dir(value))
+        return max(maps, key=lambda member: (len(member.names & keys), -len(member.names)))
     for member in maps:
         given = value if is_map else {name: getattr(value, name, None) for name in member.constants}
         if all(given.get(name) in allowed for name, allowed in member.constants.items()):
