@@ -2,6 +2,7 @@
 
 An async test that uses the `simulation` fixture runs as a scenario on a simulated cluster. One that uses
 `virtual_clock` runs on an event loop in virtual time. Both look like synchronous tests to pytest and other plugins.
+One that uses only `rpcfw_memory` runs on a real event loop, which this plugin creates if no other plugin does.
 
 pytest loads this plugin in every project that has rpcfw installed. It therefore imports rpcfw only when a fixture is
 used, and a project's own fixtures or markers with the same names take precedence.
@@ -13,6 +14,7 @@ import functools
 import inspect
 import shlex
 import sys
+import traceback
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -27,8 +29,8 @@ if TYPE_CHECKING:
 
 InMemory: TypeAlias = "Callable[..., AbstractAsyncContextManager[Client]]"
 
-_SIMULATION, _CLOCK = "simulation", "virtual_clock"
-_FIXTURES = (_SIMULATION, _CLOCK, "rpcfw_memory", "rpcfw_registry")
+_SIMULATION, _CLOCK, _MEMORY = "simulation", "virtual_clock", "rpcfw_memory"
+_FIXTURES = (_SIMULATION, _CLOCK, _MEMORY, "rpcfw_registry")
 _MARK = "seeds"
 _played = pytest.StashKey["Simulation"]()
 """The stash key for the test's most recent simulation."""
@@ -104,7 +106,10 @@ def _read(count: int, first: int = 0) -> tuple[int, int]:
 
 @pytest.fixture
 def rpcfw_memory() -> InMemory:
-    """Provide `in_memory`, a context manager that serves implementations in memory and yields a client."""
+    """Provide `in_memory`, a context manager that serves implementations in memory and yields a client.
+
+    An async test that uses this fixture needs no other plugin, and can use real I/O such as a database.
+    """
     from rpcfw.testing.memory import in_memory
 
     return in_memory
@@ -244,9 +249,34 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 # ------------------------------------------------------------------------------------------------ running
 
 
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    """Run an async test that uses `rpcfw_memory` on a real event loop, unless another plugin runs it."""
+    # Other async plugins have already replaced the test with a sync function, or their hooks come first.
+    test = pyfuncitem.obj
+    if not (inspect.iscoroutinefunction(test) and _takes(pyfuncitem, _MEMORY)):
+        return None
+    import asyncio
+
+    arguments = {name: pyfuncitem.funcargs[name] for name in pyfuncitem._fixtureinfo.argnames}
+    # With a loop factory, the runner does not replace the current event loop that other tests may share.
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        runner.run(test(**arguments))
+    return True
+
+
 def _play_in_time(test: Callable[..., Any], arguments: Mapping[str, Any]) -> None:
+    from rpcfw.testing._loop.refusals import RealIOError
+
     clock: VirtualClock = arguments[_CLOCK]
-    clock.run(lambda: test(**arguments))
+    try:
+        clock.run(lambda: test(**arguments))
+    except Exception as error:
+        # If a service raised the error, the client only has the text of its traceback.
+        if RealIOError.__name__ in "".join(traceback.format_exception(error)):
+            error.add_note(
+                f"{_CLOCK!r} forbids real I/O; to use a real database or server, remove that fixture from the test"
+            )
+        raise
 
 
 def _play_seeds(item: pytest.Function, test: Callable[..., Any], arguments: Mapping[str, Any]) -> None:
