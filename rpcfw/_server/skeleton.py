@@ -15,6 +15,7 @@ from typing import Any, ClassVar
 from rpcfw._core.call import Call, Direct, Handler
 from rpcfw._core.interface import MethodSpec, ServiceSpec, misfit, offload_of
 from rpcfw._core.interface.dependencies import dependencies_of
+from rpcfw._server.batching import is_batched
 from rpcfw._server.dependencies import dependency_handler
 from rpcfw._server.offload import Executors, process_handler, thread_handler, with_keywords
 from rpcfw.errors import InterfaceError
@@ -65,6 +66,11 @@ def handler_of(implementation: Any, method: MethodSpec, executors: Executors) ->
     if not callable(function):
         raise InterfaceError(f"{name} does not implement the method {method.attribute!r} of {method.service}")
     _check_implemented(implementation, function, method)
+    if is_batched(function):
+        raise InterfaceError(
+            f"{name}.{method.attribute} is a remote method, so it cannot be @rpcfw.batched; rename it to "
+            f"_{method.attribute}_many, and add a method that returns `await self._{method.attribute}_many(item)`"
+        )
     dependencies = dependencies_of(function, [parameter.name for parameter in method.parameters])
     problem = misfit(function, method, dependencies)
     if problem:

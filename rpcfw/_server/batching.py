@@ -1,0 +1,210 @@
+"""`batched`, which combines concurrent calls with one item each into one call with a list.
+
+Nothing here depends on the protocol, and no state is stored on the service instance. Modelled on Ray Serve's `batch`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import functools
+import inspect
+import itertools
+import math
+from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
+from types import CoroutineType
+from typing import Any, Protocol, TypeVar, overload
+
+from rpcfw._core.hints import signature_of
+from rpcfw._core.interface import blocking_of, is_async
+from rpcfw._core.runtime.exits import EXITS, ends_process, ordinary
+from rpcfw._server.offload import run_in_thread
+from rpcfw.errors import Code, InterfaceError, RpcError
+
+S = TypeVar("S")
+T = TypeVar("T")
+R = TypeVar("R")
+
+_ATTRIBUTE = "__rpcfw_batched__"
+
+
+class BatchDecorator(Protocol):
+    """Converts a method that takes and returns a list to an async method that takes and returns one item."""
+
+    @overload
+    def __call__(
+        self, method: Callable[[S, list[T]], Awaitable[Sequence[R | Exception]]], /
+    ) -> Callable[[S, T], CoroutineType[Any, Any, R]]: ...
+    @overload
+    def __call__(
+        self, method: Callable[[S, list[T]], Sequence[R | Exception]], /
+    ) -> Callable[[S, T], CoroutineType[Any, Any, R]]: ...
+
+
+def batched(*, max_size: int, max_wait_s: float) -> BatchDecorator:
+    """Decorate a helper method that processes a list, so that concurrent callers can each pass one item.
+
+    The method returns one result per item, in the same order. A result that is an exception is raised in that item's
+    caller only. Each instance runs one batch at a time, and a `def` method runs in a thread.
+
+    A batch has no current call and no deadline. It is cancelled only if all of its callers are cancelled.
+
+    Args:
+        max_size: The maximum number of items in a batch. A full batch starts without waiting.
+        max_wait_s: How long the first item of a batch waits for more items, in seconds.
+
+    Example:
+        ```python
+        async def embed(self, text: str) -> list[float]:
+            return await self._embed_many(text)
+
+        @rpcfw.batched(max_size=32, max_wait_s=0.005)
+        def _embed_many(self, texts: list[str]) -> list[list[float]]:
+            return self.model.encode(texts)
+        ```
+    """
+    if type(max_size) is not int or max_size < 1:
+        raise ValueError(f"max_size must be an integer of at least 1, got {max_size!r}")
+    if type(max_wait_s) not in (int, float) or not 0 <= max_wait_s < math.inf:
+        raise ValueError(f"max_wait_s must be a finite number of seconds, at least 0, got {max_wait_s!r}")
+
+    def decorate(method: Any, /) -> Any:
+        _check_method(method)
+        queues: dict[tuple[int, object], _Queue] = {}  # only those that have work
+
+        @functools.wraps(method)
+        async def submit(self: object, item: object, /) -> Any:
+            key = id(self), asyncio.get_running_loop()
+            if key not in queues:
+                discard = functools.partial(queues.pop, key)
+                queues[key] = _Queue(method, self, max_size, max_wait_s, discard)
+            return await queues[key].submit(item)
+
+        setattr(submit, _ATTRIBUTE, True)
+        return submit
+
+    return decorate
+
+
+def is_batched(method: object) -> bool:
+    """Return whether a method is decorated with `batched`."""
+    return getattr(method, _ATTRIBUTE, False) is True  # a mock has every attribute
+
+
+def _check_method(method: Any) -> None:
+    problem, blocking = "", blocking_of(method)
+    if isinstance(method, staticmethod | classmethod) or not callable(method):
+        problem = "it is not an instance method; define it as `def name(self, items)`"
+    elif inspect.isgeneratorfunction(method) or inspect.isasyncgenfunction(method):
+        problem = "it is a generator; return a list with one result per item"
+    elif blocking is not None and blocking[1] == "process":
+        problem = "batches run in the server's process; remove @rpcfw.in_process to use a thread"
+    else:
+        try:
+            signature_of(method).bind(None, [])
+        except TypeError:
+            problem = "it must take `self` and one list; combine several arguments in a tuple or a dataclass"
+    if problem:
+        name = getattr(method, "__qualname__", method)
+        raise InterfaceError(f"@rpcfw.batched cannot decorate {name}: {problem}")
+
+
+class _Queue:
+    """The waiting items and the running batch of one method of one instance. Calls `discard` when it has neither."""
+
+    def __init__(
+        self, method: Any, instance: object, max_size: int, max_wait_s: float, discard: Callable[[], object]
+    ) -> None:
+        self._method, self._instance, self._discard = method, instance, discard
+        self._max_size, self._max_wait_s = max_size, max_wait_s
+        self._loop = asyncio.get_running_loop()
+        self._waiting: dict[asyncio.Future[Any], tuple[object, float]] = {}  # each item and when it is due
+        self._batch: list[asyncio.Future[Any]] = []
+        self._task: asyncio.Task[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+
+    async def submit(self, item: object) -> Any:
+        """Add an item to the next batch, and return its result."""
+        if self._task is not None and self._task is asyncio.current_task():
+            raise RuntimeError(f"{self._method.__qualname__} is batched, so it cannot call itself")
+        future: asyncio.Future[Any] = self._loop.create_future()
+        self._waiting[future] = item, self._loop.time() + self._max_wait_s
+        self._schedule()
+        try:
+            return await future
+        except asyncio.CancelledError:
+            future.cancel()
+            if self._waiting.pop(future, None):
+                self._schedule()
+            elif self._task and not self._task.cancelling() and all(each.done() for each in self._batch):
+                self._task.cancel()
+            raise
+
+    def _schedule(self) -> None:
+        if self._task is not None:
+            return
+        if len(self._waiting) >= self._max_size:
+            self._start()
+        elif not self._waiting:
+            self._stop_timer()
+            self._discard()
+        elif self._timer is None:
+            _, due = next(iter(self._waiting.values()))
+            self._timer = self._loop.call_at(due, self._start)
+
+    def _stop_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _start(self) -> None:
+        self._stop_timer()
+        self._batch = list(itertools.islice(self._waiting, self._max_size))
+        items = {future: self._waiting.pop(future)[0] for future in self._batch}
+        # The empty context hides the deadline, identity and context variables of the caller that started the batch.
+        self._task = self._loop.create_task(self._run(items), context=contextvars.Context())
+        self._task.add_done_callback(self._finish)
+
+    def _finish(self, task: asyncio.Task[None]) -> None:
+        for future in self._batch:
+            future.cancel()  # only has an effect if the task was cancelled
+        self._task, self._batch = None, []
+        self._schedule()
+
+    async def _run(self, items: dict[asyncio.Future[Any], object]) -> None:
+        if self._task is None:  # an eager task factory has started this before `_start` returned
+            await asyncio.sleep(0)
+        futures = [future for future in items if not future.done()]
+        if not futures:
+            return
+        try:
+            results = await self._results([items[future] for future in futures])
+        except BaseException as error:
+            if isinstance(error, asyncio.CancelledError | GeneratorExit) or ends_process(error):
+                raise
+            results = [error] * len(futures)
+        for future, result in zip(futures, results, strict=True):
+            if future.done():
+                continue
+            if isinstance(result, BaseException):
+                future.set_exception(ordinary(result) if isinstance(result, EXITS) else result)
+            else:
+                future.set_result(result)
+
+    async def _results(self, items: list[object]) -> list[Any]:
+        count = len(items)  # the method may modify the list
+        work = functools.partial(self._method, self._instance, items)
+        results: Any = work() if is_async(self._method) else await run_in_thread(None, work)
+        if inspect.isawaitable(results):
+            results = await results
+        if isinstance(results, str | bytes | Mapping | Set) or not hasattr(results, "__len__"):
+            got = type(results).__name__
+        elif len(results) != count:
+            got = f"a list of {len(results)}"
+        else:
+            return list(results)
+        raise RpcError(
+            Code.INTERNAL,
+            f"{self._method.__qualname__} returned {got} for a batch of {count}; return a list with one result "
+            "or exception per item, in the same order",
+        )
