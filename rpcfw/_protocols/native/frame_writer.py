@@ -3,7 +3,7 @@
 # The frames of one loop iteration are written together at its end, or earlier in batches whose size depends on the last
 # read (see `expect`). A single call is therefore written immediately, and under load neither side waits for the other's
 # whole iteration. A client disables early writes if its `WritePacer` measures that they are slower. Large messages are
-# interleaved, have lower priority than small frames, and are never copied.
+# interleaved, have lower priority than small frames, and are only copied if they are compressed.
 
 from __future__ import annotations
 
@@ -12,12 +12,23 @@ import contextvars
 from collections import deque
 from collections.abc import Callable
 
+from rpcfw._core.budget import LARGE_BYTES
 from rpcfw._core.codec import Buffer, Encoded
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.speedups import WriteBatcher
 from rpcfw._core.speedups.plain import MAX_BATCH, PARTS
 from rpcfw._protocols.native.busy_poller import BusyPoller
-from rpcfw._protocols.native.wire.frames import CHUNK, HEADER, HEADER_BYTES, REQUEST
+from rpcfw._protocols.native.wire.compression import compress_chunk
+from rpcfw._protocols.native.wire.frames import (
+    CHUNK,
+    COMPRESSED,
+    ERROR,
+    HEADER,
+    HEADER_BYTES,
+    METADATA,
+    REQUEST,
+    metadata_end,
+)
 from rpcfw._protocols.native.write_pacer import WritePacer
 from rpcfw.transport import Link, vectored_write
 
@@ -33,6 +44,11 @@ The chunks are combined into one write if earlier writes did not fill the transp
 """
 _LARGEST_FRAME_BYTES = 256 * 1024
 """The maximum size of an outgoing frame. Larger messages are split into chunks so as not to delay other calls."""
+_COMPRESSED_CHUNK_BYTES = 64 * 1024
+"""The maximum size of a chunk before compression. Compressing one takes a millisecond or two."""
+_MIN_COMPRESSED_BYTES = 1024
+_SKIPPED_BYTES = 1024 * 1024
+"""The number of bytes to send uncompressed after an incompressible chunk, before trying again."""
 _pack = HEADER.pack
 
 _Header = tuple[int, int, int, int, int]
@@ -41,13 +57,16 @@ _Header = tuple[int, int, int, int, int]
 class _Bulk:
     """A large outgoing message that is written in chunks: its header, its unsent data, and a future for completion."""
 
-    __slots__ = ("done", "header", "parts", "size", "started", "total")
+    # Chunks are compressed once `size` has dropped to `compress_at`, which is 0 if the rest is sent uncompressed.
+
+    __slots__ = ("compress_at", "done", "header", "parts", "size", "started", "total")
 
     def __init__(self, header: _Header, parts: list[Buffer], total: int) -> None:
         self.header = header
         self.parts = deque(memoryview(part) for part in parts)
         self.total = self.size = total
         self.started = False
+        self.compress_at = 0
         self.done: asyncio.Future[bool] | None = None
 
     def take(self, count: int) -> list[memoryview]:
@@ -63,18 +82,43 @@ class _Bulk:
             count -= len(part)
         return taken
 
+    def take_compressed(self, limit: int) -> list[Buffer]:
+        """Remove the next chunk of at most `limit` bytes, and return its frame, compressed if it shrinks."""
+        stream, kind = self.header[3], CHUNK
+        if self.size > self.compress_at:
+            count = min(limit, self.size - self.compress_at)
+            return [_pack(count, kind, 0, 0, stream, self.total), *self.take(count)]
+        count = min(limit, _COMPRESSED_CHUNK_BYTES, self.size - 1)  # the final frame needs one byte
+        body = b"".join(self.take(count))
+        if (compressed := compress_chunk(body)) is None:
+            self.compress_at = max(0, self.size - _SKIPPED_BYTES)
+        else:
+            self.compress_at, kind, body = self.size, COMPRESSED, compressed
+        return [_pack(len(body), kind, 0, 0, stream, self.total), body]
+
 
 class FrameWriter(WriteBatcher):
     """Writes frames to one connection, batching small frames and splitting large messages into chunks.
 
     Attributes:
         limits: the peer's limits. This side's limits apply until the peer's HELLO arrives.
+        compresses: whether to compress large messages.
         congested: whether the transport's write buffer is full. If so, callers should await `ready` before queueing
             more.
         unsent: the streams whose REQUEST frame was never written. Set when the connection closes.
     """
 
-    __slots__ = ("_bulk", "_bulk_of", "_burst", "_pumping", "_read_number", "_waiting", "limits", "unsent")
+    __slots__ = (
+        "_bulk",
+        "_bulk_of",
+        "_burst",
+        "_pumping",
+        "_read_number",
+        "_waiting",
+        "compresses",
+        "limits",
+        "unsent",
+    )
 
     def __init__(
         self,
@@ -90,6 +134,7 @@ class FrameWriter(WriteBatcher):
         self._link = link
         self._write_parts = vectored_write(link)
         self.limits = limits
+        self.compresses = False
         self._poller = poller or BusyPoller(0)
         self._pacer = pacer
         self._read_number = 0  # the client-wide sequence number of this connection's last read
@@ -237,12 +282,17 @@ class FrameWriter(WriteBatcher):
     def _queue_large(self, header: _Header, body: Encoded) -> None:
         parts: list[Buffer] = body if isinstance(body, list) else [body]
         total = sum(len(part) for part in parts)
-        if total <= min(self.limits.max_frame_bytes, _LARGEST_FRAME_BYTES):
+        flags = header[1]
+        compress = self.compresses and total >= LARGE_BYTES and not flags & ERROR
+        if not compress and total <= min(self.limits.max_frame_bytes, _LARGEST_FRAME_BYTES):
             self.queue.append(HEADER.pack(total, *header))
             self.queue += parts
             self._vectored = True
             return
         bulk = _Bulk(header, parts, total)
+        if compress:
+            # Metadata holds credentials, which the compressed size could reveal (CRIME, CVE-2012-4929).
+            bulk.compress_at = total - (metadata_end(parts[0]) if flags & METADATA else 0)
         self._bulk.append(bulk)
         self._bulk_of[header[3]] = bulk
         self._schedule_pump()
@@ -300,6 +350,10 @@ class FrameWriter(WriteBatcher):
         """Append the next chunk of a message to `parts`, and return whether the message is complete."""
         kind, flags, method, stream, extra = bulk.header
         limit = min(self.limits.max_frame_bytes, _LARGEST_FRAME_BYTES)
+        if bulk.compress_at >= _MIN_COMPRESSED_BYTES:
+            bulk.started = True
+            parts += bulk.take_compressed(limit)
+            return False
         if bulk.size > limit:
             bulk.started = True
             parts += [_pack(limit, CHUNK, 0, 0, stream, bulk.total), *bulk.take(limit)]

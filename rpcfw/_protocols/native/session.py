@@ -21,7 +21,7 @@ from rpcfw._protocols.native.busy_poller import BusyPoller
 from rpcfw._protocols.native.frame_writer import FrameWriter
 from rpcfw._protocols.native.references import LinkedCodecs, ReferenceTable
 from rpcfw._protocols.native.resources import Resources
-from rpcfw._protocols.native.wire.frames import GOAWAY, HEADER_BYTES, PING, PONG, REFERENCE
+from rpcfw._protocols.native.wire.frames import COMPRESSED, GOAWAY, HEADER_BYTES, PING, PONG, REFERENCE
 from rpcfw._protocols.native.wire.liveness import Liveness, PingGuard, Verdict
 from rpcfw._protocols.native.wire.reader import FrameReader, UnexpectedHttp
 from rpcfw.errors import Code, ProtocolError
@@ -71,6 +71,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
     Attributes:
         context: the context variables at the time the connection was opened. Code always runs in a copy of this
             context.
+        allows_compression: whether this side has enabled compression. Set it before the handshake.
         is_tunnel: whether this session runs inside another one, and carries its calls on references.
         has_calls: returns whether a client has calls in progress, apart from those on references.
     """
@@ -93,6 +94,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         "_until_gone",
         "_waiting_pongs",
         "_waits_for_reader",
+        "allows_compression",
         "budget",
         "context",
         "has_calls",
@@ -169,6 +171,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self.has_calls: Callable[[], bool] = _never
         self._codecs: LinkedCodecs | None = None
         self.is_tunnel = False
+        self.allows_compression = False
         self.closed = False
 
     def handle(self, handlers: Sequence[OnFrame]) -> None:
@@ -182,6 +185,11 @@ class Session(Receiver, asyncio.BufferedProtocol):
         """Replace the handler for one frame type. This also affects the remaining frames of the current read."""
         if self._handlers:
             self._handlers[kind] = handler
+
+    def start_compression(self) -> None:
+        """Send and accept compressed messages. Call this if both sides have enabled compression."""
+        self.writer.compresses = True
+        self.replace_handler(COMPRESSED, self._reader.take_compressed)
 
     def keep_alive(self, interval_s: float | None, timeout_s: float) -> None:
         """Ping the peer after `interval_s` seconds of silence, and disconnect after `timeout_s` with no answer."""

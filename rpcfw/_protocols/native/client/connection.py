@@ -72,7 +72,9 @@ class ClientConnection(ClientRequests):
             self.session.close(f"the connection to {self.peer} was closed by the client")
 
     def _greet(self) -> None:
-        self.session.link.write(Hello(self.session.settings).pack())
+        self.session.link.write(
+            Hello(self.session.settings, compression=self.session.allows_compression).pack()
+        )
 
     def _lost(self, reason: str, error: BaseException | None) -> None:
         self.draining, self._look_at = True, 0
@@ -92,6 +94,8 @@ class ClientConnection(ClientRequests):
             raise ProtocolError("received a second HELLO")
         self.hello = Hello.unpack(body)
         self.session.writer.limits = self.hello.settings
+        if self.hello.compression and self.session.allows_compression:
+            self.session.start_compression()
         self._queue.limit = self.hello.settings.max_streams
         if not self._opened.done():
             self._opened.set_result(None)

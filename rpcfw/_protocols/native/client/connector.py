@@ -140,9 +140,11 @@ class Connector:
 
     def _native(self, on_closed: Callable[[], None]) -> PooledConnection:
         resources, options = self._shared.resources, self._shared.options
-        return ClientConnection(
+        connection = ClientConnection(
             self._endpoint.address, resources, options.settings, on_closed, options.max_waiting
         )
+        connection.session.allows_compression = options.compression
+        return connection
 
     async def stop(self) -> None:
         """Cancel the connection attempt in progress."""

@@ -42,6 +42,8 @@ class ConnectionOptions:
             microseconds each. Polling is only used while it reduces latency, and 0 disables it.
         reference_lease_s: how long a peer may be silent before the references on its connection are released.
         max_references: the maximum number of remote references in each direction on one connection.
+        compression: whether to compress native messages of 64 KiB or more, in both directions. This only applies to
+            servers that enable it in `Limits`.
     """
 
     handshake_timeout_s: float = 5.0
@@ -64,6 +66,7 @@ class ConnectionOptions:
 
     reference_lease_s: float = dataclasses.field(default=30.0, kw_only=True)
     max_references: int = dataclasses.field(default=10_000, kw_only=True)
+    compression: bool = dataclasses.field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         resolve_aliases(self, spin_turns="busy_poll_turns")
@@ -71,3 +74,4 @@ class ConnectionOptions:
         if not self.pool_size:
             raise ValueError("pool_size must be at least 1, got 0")
         check_instance(self.settings, "settings", ConnectionLimits, "ConnectionLimits(...)")
+        check_instance(self.compression, "compression", bool, "True or False")

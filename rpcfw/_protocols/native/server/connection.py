@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
 
 from rpcfw._core.limits import ConnectionLimits
@@ -94,8 +95,12 @@ class ServerConnection(ServerRequests):
         if self.greeted:
             raise ProtocolError("received a second HELLO")
         self.greeted = True
-        self.session.writer.limits = Hello.unpack(body).settings
-        self.session.link.write(self._table.hello.pack())
+        offer, answer = Hello.unpack(body), self._table.hello
+        self.session.writer.limits = offer.settings
+        if offer.compression and self.session.allows_compression:
+            answer = dataclasses.replace(answer, compression=True)
+            self.session.start_compression()
+        self.session.link.write(answer.pack())
         if self.dispatcher.draining and not self.session.is_tunnel:
             self.send_away("the server is shutting down")
 

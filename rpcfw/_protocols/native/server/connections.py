@@ -129,6 +129,7 @@ class ServerConnections:
         )
         connection.session.guard_pings(limits.min_ping_interval_s)
         connection.session.wait_for_reader()
+        connection.session.allows_compression = limits.compression
         connection.session.load = self._report_load
         return connection.session
 

@@ -44,6 +44,8 @@ class Limits:
         connection: the per-connection limits for frames, messages, metadata, calls and stream windows.
         reference_lease_s: how long a peer may be silent before the references on its connection are released.
         max_references: the maximum number of remote references in each direction on one connection.
+        compression: whether to compress native messages of 64 KiB or more, in both directions. This only applies to
+            clients that enable it in `ConnectionOptions`.
     """
 
     max_connections: int = 10_000
@@ -68,6 +70,7 @@ class Limits:
 
     reference_lease_s: float = dataclasses.field(default=30.0, kw_only=True)
     max_references: int = dataclasses.field(default=10_000, kw_only=True)
+    compression: bool = dataclasses.field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         resolve_aliases(self, spin_turns="busy_poll_turns")
@@ -76,3 +79,4 @@ class Limits:
             self, Limits, max_connections=sys.maxsize, min_ping_interval_s=0.0, threads=None, processes=None
         )
         check_instance(self.connection, "connection", ConnectionLimits, "ConnectionLimits(...)")
+        check_instance(self.compression, "compression", bool, "True or False")

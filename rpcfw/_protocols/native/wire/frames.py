@@ -31,6 +31,7 @@ PONG: Final = 7
 GOAWAY: Final = 8
 CHUNK: Final = plain.CHUNK
 REFERENCE: Final = 10
+COMPRESSED: Final = 11
 FRAME_NAMES: Final = (
     "HELLO",
     "REQUEST",
@@ -43,6 +44,7 @@ FRAME_NAMES: Final = (
     "GOAWAY",
     "CHUNK",
     "REFERENCE",
+    "COMPRESSED",
 )
 
 # Flags
@@ -114,6 +116,12 @@ METADATA_HEAD_BYTES = _U32.size
 def with_metadata(metadata: bytes, body: bytes) -> bytes:
     """Prefix a frame body with encoded metadata. The frame must be sent with the METADATA flag."""
     return _U32.pack(len(metadata)) + metadata + body
+
+
+def metadata_end(body: bytes | bytearray | memoryview) -> int:
+    """Return the offset at which the metadata at the start of a frame body ends."""
+    size: int = _U32.unpack_from(body)[0]
+    return METADATA_HEAD_BYTES + size
 
 
 def split_metadata(body: bytes | memoryview, limit: int) -> tuple[bytes, bytes | memoryview]:

@@ -13,6 +13,7 @@ from typing import Any
 import msgpack
 
 from rpcfw._core.limits import ConnectionLimits, checked_size
+from rpcfw._protocols.native.wire.compression import ALGORITHM
 from rpcfw._protocols.native.wire.frames import HELLO, MAGIC, VERSION, frame
 from rpcfw.errors import ProtocolError
 
@@ -36,11 +37,13 @@ class Hello:
 
     # Each side states its limits, and the server also lists its methods.
     # `services` maps each service name to its version and its methods by name, and is empty for a client. `memory` is
-    # the ID of the server's idempotency cache, if it has one.
+    # the ID of the server's idempotency cache, if it has one. `compression` is the client's offer to compress large
+    # messages, or the server's acceptance of it.
 
     settings: ConnectionLimits
     services: Mapping[str, tuple[str, Mapping[str, MethodEntry]]] = dataclasses.field(default_factory=dict)
     memory: str = ""
+    compression: bool = False
 
     def pack(self) -> bytes:
         """Encode the HELLO frame."""
@@ -63,6 +66,8 @@ class Hello:
             body["places"] = {name: methods for name, methods in places.items() if methods}
         if self.memory:
             body["memory"] = self.memory
+        if self.compression:
+            body["compression"] = [ALGORITHM]
         return frame(HELLO, 0, 0, 0, MAGIC, msgpack.packb(body))
 
     @classmethod
@@ -85,6 +90,7 @@ class Hello:
                 for name, entry in fields.get("services", {}).items()
             }
             memory = str(fields.get("memory", ""))[:_MAX_MEMORY_CHARS]
+            algorithms = fields.get("compression")
         except (
             ValueError,
             TypeError,
@@ -95,7 +101,7 @@ class Hello:
             msgpack.UnpackException,
         ) as error:
             raise ProtocolError(f"failed to decode the handshake: {type(error).__name__} {error}") from None
-        return cls(settings, services, memory)
+        return cls(settings, services, memory, isinstance(algorithms, list) and ALGORITHM in algorithms)
 
 
 def _service(entry: Any, places: Any) -> tuple[str, dict[str, MethodEntry]]:

@@ -12,6 +12,7 @@ from rpcfw._core.budget import LARGE_BYTES, Budget, EarlyMemory
 from rpcfw._core.speedups import Splitter
 from rpcfw._core.speedups.plain import Header, OnFrame, OnFrames
 from rpcfw._protocols.native.wire.assembly import Assemblies
+from rpcfw._protocols.native.wire.compression import chunk_size, decompress_chunk
 from rpcfw._protocols.native.wire.frames import (
     CHUNK,
     ERROR,
@@ -168,6 +169,19 @@ class FrameReader(Splitter):
             self.received(size, collect)
             view = view[size:]
         return frames
+
+    def take_compressed(
+        self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview
+    ) -> None:
+        """Handle a COMPRESSED frame by adding its chunk to a message. All limits are checked before decompression."""
+        length = chunk_size(body)
+        if length > self.max_frame_bytes:
+            self._too_long(length)
+        place, skipped = self._destination((length, CHUNK, flags, method, stream, extra), b"")
+        assembly = self._assemblies[stream]
+        if assembly.body is not None:  # otherwise there is no memory for the message
+            place[:] = decompress_chunk(body)[skipped:]
+        assembly.filled += length
 
     def drop(self, stream: int) -> None:
         """Discard a partly received message after its stream was reset."""

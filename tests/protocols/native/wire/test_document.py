@@ -122,7 +122,7 @@ def test_every_setting_is_listed_with_its_default() -> None:
         field.name: f"{getattr(ConnectionLimits(), field.name):,}"
         for field in dataclasses.fields(ConnectionLimits)
     }
-    assert listed == {"version": str(frames.VERSION), **settings, "services": ""}
+    assert listed == {"version": str(frames.VERSION), **settings, "services": "", "compression": "absent"}
     assert f"at least {MIN_FRAME_BYTES:,}" in rows[1][1]
     assert MAX_SIZE == (1 << 31) - 1
 

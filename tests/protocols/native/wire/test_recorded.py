@@ -144,7 +144,8 @@ def test_a_conversation_is_as_recorded(scene: str) -> None:
 
 def test_every_type_of_frame_and_every_flag_is_recorded() -> None:
     frames = [parse(data) for name in names() for _, data in load(name)]
-    assert {kind for kind, *_ in frames} == set(range(len(FRAME_NAMES)))
+    # The bytes of a COMPRESSED frame depend on the build of zlib.
+    assert {FRAME_NAMES[kind] for kind, *_ in frames} == set(FRAME_NAMES) - {"COMPRESSED"}
     assert {flags for kind, flags, *_ in frames if kind == REFERENCE} == set(Action)
     used = {flag for kind, flags, *_ in frames for flag in FLAGS if flags & flag and kind != REFERENCE}
     assert used == {1, 2, 4, 8, 16, 32}
