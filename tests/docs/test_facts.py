@@ -55,6 +55,8 @@ def shown(name: str, value: Any) -> str:
     """A default as the tables write it."""
     if value is None or value == ():
         return "never" if name.endswith("_s") else "none"
+    if isinstance(value, bool):
+        return "on" if value else "off"
     if callable(value):
         return f"`{value.__name__}`"
     if dataclasses.is_dataclass(value):
