@@ -28,7 +28,7 @@ from rpcfw._core.interface.dependencies import (
     parameters_of,
 )
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
-from rpcfw._server.offload import Executors, run_in_thread
+from rpcfw._server.offload import Executors, run_in_thread, thread_items
 from rpcfw.errors import InterfaceError
 
 # These return their argument as a context manager.
@@ -188,12 +188,16 @@ class _Dependencies(CallScope):
         _adopt(context)
         return result
 
-    async def _enter_in_thread(self, manager: Any) -> Any:
+    async def own_thread(self) -> Executor:
+        """Return the thread that is reserved for this call, waiting for one if necessary."""
         # The call keeps one thread to itself. In a shared pool, calls that wait for a database connection could occupy
         # every thread, while the calls that hold the connections wait for a thread. sqlite3 also requires one thread.
-        if self._thread is None:
-            self._thread = await self.enter(self._executors.reserve_thread())
-        context, thread = contextvars.copy_context(), self._thread
+        thread: Executor = self._thread or await self.enter(self._executors.reserve_thread())
+        self._thread = thread
+        return thread
+
+    async def _enter_in_thread(self, manager: Any) -> Any:
+        thread, context = await self.own_thread(), contextvars.copy_context()
 
         async def leave(*error: Any) -> None:
             work = functools.partial(context.run, manager.__exit__, *error)
@@ -254,6 +258,9 @@ def dependency_handler(
             else:
                 arguments.insert(place, await scope.provide(plan))
         if in_thread:
+            if method.kind.streams_out:
+                start = functools.partial(function, *arguments, **keywords)
+                return thread_items(await scope.own_thread(), start)
             result = await scope.in_thread(function, *arguments, **keywords)
         else:
             result = function(*arguments, **keywords)

@@ -1,37 +1,49 @@
-"""Runs blocking code in a thread, and CPU-bound code in another process.
+"""A server's thread and process pools, the decorators that select them, and calls that run in a thread.
 
-Arguments and results are passed to other processes as encoded messages. The pool itself never unpickles user objects,
-so they cannot break it.
+Calls that run in another process are in `process_calls`.
 """
 
 from __future__ import annotations
 
+import ast
 import asyncio
 import contextlib
 import contextvars
 import functools
-import traceback
-from collections.abc import AsyncIterator, Awaitable, Callable
-from concurrent.futures import BrokenExecutor, Executor, ThreadPoolExecutor
+import io
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Generator,
+    Iterable,
+    Iterator,
+)
+from concurrent.futures import Executor, ThreadPoolExecutor
 from types import CoroutineType
-from typing import Any, NamedTuple, ParamSpec, TypeVar
+from typing import IO, Any, ForwardRef, ParamSpec, TypeVar, get_args, get_origin, overload
 
 from rpcfw._core.call import Call, Handler
-from rpcfw._core.codec import MessageError
-from rpcfw._core.interface import MethodSpec, Offload, blocking_of, is_async, mark_blocking, specs_of
-from rpcfw._core.method_codec import MethodCodec, codec_of
+from rpcfw._core.hints import annotations_of
+from rpcfw._core.interface import MethodSpec, Offload, blocking_of, is_async, mark_blocking
+from rpcfw._core.interface.decorated import is_blocking_generator
+from rpcfw._core.items import aclosing
 from rpcfw._core.runtime.exits import EXITS, ordinary
 from rpcfw._core.text.logs import get_logger
-from rpcfw._protocols.dispatcher.outcomes import declared_as, how_to_declare
-from rpcfw._protocols.native.failures import pack_failure, unpack_failure
 from rpcfw._protocols.native.server.exchange import ServerExchange
 from rpcfw._server.object_copy import ObjectCopy
-from rpcfw.errors import Code, InterfaceError, Origin, RpcError
+from rpcfw.errors import Code, InterfaceError, RpcError
 
 logger = get_logger("rpcfw")
 
 P = ParamSpec("P")
 T = TypeVar("T")
+File = TypeVar("File", bound=IO[Any] | io.IOBase)
+"""Files are iterators, but a method that returns one, or returns `Any`, is not a generator."""
+
+_END = object()
 
 
 class Executors:
@@ -80,13 +92,13 @@ class Executors:
         if self._reservations.locked() and not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "calls are waiting because all threads for sync dependencies are in use; increase "
-                "Limits.threads, or use async providers"
+                "calls are waiting because all threads for sync dependencies and generators are in use; "
+                "increase Limits.threads, or use async providers and generators"
             )
         async with self._reservations:
             self._check_open()
             idle = self._unreserved
-            thread = idle.pop() if idle else ThreadPoolExecutor(1, thread_name_prefix="rpcfw-dependency")
+            thread = idle.pop() if idle else ThreadPoolExecutor(1, thread_name_prefix="rpcfw-reserved")
             try:
                 yield thread
             finally:
@@ -124,11 +136,23 @@ class Executors:
             raise RpcError(Code.UNAVAILABLE, "the server has shut down")
 
 
-def in_thread(function: Callable[P, T]) -> Callable[P, CoroutineType[Any, Any, T]]:
+@overload
+def in_thread(  # type: ignore[overload-overlap]  # the first match applies
+    function: Callable[P, File],
+) -> Callable[P, CoroutineType[Any, Any, File]]: ...
+@overload
+def in_thread(  # type: ignore[overload-overlap]  # the first match applies
+    function: Callable[P, Iterator[T]],
+) -> Callable[P, AsyncIterator[T]]: ...
+@overload
+def in_thread(function: Callable[P, T]) -> Callable[P, CoroutineType[Any, Any, T]]: ...
+def in_thread(function: Callable[..., Any]) -> Callable[..., Any]:
     """Decorate a blocking method so that it runs in a thread and can be awaited.
 
     A server also runs an undecorated `def` method in a thread. The decorator additionally lets type checkers know that
     the stub's method must be awaited, and that the method implements an `async def` of an interface.
+
+    A generator becomes an async generator. It keeps one thread until it ends or is closed.
 
     Example:
         ```python
@@ -139,10 +163,22 @@ def in_thread(function: Callable[P, T]) -> Callable[P, CoroutineType[Any, Any, T
     return _offloaded(function, "thread")
 
 
-def in_process(function: Callable[P, T]) -> Callable[P, CoroutineType[Any, Any, T]]:
+@overload
+def in_process(  # type: ignore[overload-overlap]  # the first match applies
+    function: Callable[P, File],
+) -> Callable[P, CoroutineType[Any, Any, File]]: ...
+@overload
+def in_process(  # type: ignore[overload-overlap]  # the first match applies
+    function: Callable[P, Iterator[T]],
+) -> Callable[P, AsyncIterator[T]]: ...
+@overload
+def in_process(function: Callable[P, T]) -> Callable[P, CoroutineType[Any, Any, T]]: ...
+def in_process(function: Callable[..., Any]) -> Callable[..., Any]:
     """Decorate a CPU-bound method so that the server runs it in another process.
 
     The decorated method can be awaited. If you call it directly on the object, without a server, it runs in a thread.
+
+    A generator becomes an async generator. It keeps one process until it ends or is closed.
 
     Example:
         ```python
@@ -153,7 +189,7 @@ def in_process(function: Callable[P, T]) -> Callable[P, CoroutineType[Any, Any, 
     return _offloaded(function, "process")
 
 
-def _offloaded(function: Callable[P, T], offload: Offload) -> Callable[P, CoroutineType[Any, Any, T]]:
+def _offloaded(function: Callable[..., Any], offload: Offload) -> Callable[..., Any]:
     if is_async(function):
         raise InterfaceError(
             f"@rpcfw.in_{offload} cannot decorate {getattr(function, '__qualname__', function)} because it is "
@@ -161,14 +197,48 @@ def _offloaded(function: Callable[P, T], offload: Offload) -> Callable[P, Corout
         )
 
     @functools.wraps(function)
-    async def run(*args: P.args, **kwargs: P.kwargs) -> T:
+    async def run(*args: Any, **kwargs: Any) -> Any:
         work = functools.partial(contextvars.copy_context().run, function, *args, **kwargs)
-        result: T = await run_in_thread(None, work)
-        return result
+        return await run_in_thread(None, work)
 
-    mark_blocking(run, function, offload)
-    made: Any = run
-    return made  # type: ignore[no-any-return]  # a CoroutineType to pyright, a Coroutine to mypy
+    wrapper = _streaming(function) if is_blocking_generator(function) else run
+    mark_blocking(wrapper, function, offload)
+    return wrapper
+
+
+def _streaming(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return an async generator function that runs a sync generator function in a thread."""
+
+    @functools.wraps(function)
+    async def stream(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        thread = ThreadPoolExecutor(1, thread_name_prefix="rpcfw-generator")
+        try:
+            async with aclosing(thread_items(thread, functools.partial(function, *args, **kwargs))) as items:
+                async for item in items:
+                    yield item
+        finally:
+            thread.shutdown(wait=False)
+
+    annotations = annotations_of(function)
+    if "return" in annotations:
+        stream.__annotations__ = {**annotations, "return": _async_hint(annotations["return"])}
+    return stream
+
+
+def _async_hint(hint: Any) -> Any:
+    """Convert a generator's return annotation, such as `Iterator[str]`, to `AsyncIterator[str]`."""
+    stream: Any = AsyncIterator
+    text = getattr(hint, "__forward_arg__", hint)
+    if not isinstance(text, str):
+        is_sync = get_origin(hint) in (Iterator, Iterable, Generator) and bool(get_args(hint))
+        return stream[get_args(hint)[0]] if is_sync else hint
+    # The names in a quoted annotation may not be defined yet, so the item type stays quoted.
+    match ast.parse(text, mode="eval").body:
+        case ast.Subscript(value=outer, slice=ast.Tuple(elts=[item, *_]) | item):
+            is_sync = ast.unparse(outer).rpartition(".")[2] in ("Iterator", "Iterable", "Generator")
+            return stream[ForwardRef(ast.unparse(item))] if is_sync else hint
+        case _:
+            return hint
 
 
 def with_keywords(function: Callable[..., Any], method: MethodSpec) -> Callable[..., Any]:
@@ -200,10 +270,57 @@ def thread_handler(call_it: Callable[..., Any], executors: Executors) -> Handler
     return handle_in_thread
 
 
-async def run_in_thread(executor: Executor | None, work: Callable[[], Any], call: Call | None = None) -> Any:
+def thread_stream_handler(call_it: Callable[..., Any], executors: Executors) -> Handler:
+    """Return a handler that streams the items of a blocking generator from a thread."""
+
+    async def stream(call: Call) -> AsyncIterator[Any]:
+        start = functools.partial(call_it, *call.arguments)
+        async with executors.reserve_thread() as thread, aclosing(thread_items(thread, start)) as items:
+            async for item in items:
+                yield item
+
+    async def handle_stream_in_thread(call: Call) -> Any:
+        return stream(call)
+
+    return handle_stream_in_thread
+
+
+async def thread_items(thread: Executor, start: Callable[[], Any]) -> AsyncGenerator[Any, None]:
+    """Yield the items of the blocking iterator that `start` returns, computing each one only when it is requested.
+
+    `thread` must have a single thread, because a generator may hold thread-local state, such as a sqlite3 cursor.
+    """
+    context, opened = contextvars.copy_context(), contextlib.ExitStack()
+
+    def begin() -> Any:
+        items = start()
+        if isinstance(items, AsyncIterable):
+            return items
+        if hasattr(items, "close"):
+            opened.callback(items.close)
+        return iter(items)
+
+    try:
+        source = await run_in_thread(thread, functools.partial(context.run, begin))
+        if isinstance(source, AsyncIterable):  # the method only blocks until it returns its stream
+            async with aclosing(aiter(source)) as items:
+                async for item in items:
+                    yield item
+        else:
+            step = functools.partial(context.run, next, source, _END)
+            while (item := await run_in_thread(thread, step)) is not _END:
+                yield item
+    finally:
+        await run_in_thread(thread, functools.partial(context.run, opened.close), may_skip=False)
+
+
+async def run_in_thread(
+    executor: Executor | None, work: Callable[[], Any], call: Call | None = None, *, may_skip: bool = True
+) -> Any:
     """Run `work` in a thread. If the call is cancelled, wait for `work` if it has started, or skip it otherwise.
 
-    As a result, a handler counts as running until its thread has finished.
+    As a result, a handler counts as running until its thread has finished. Pass `may_skip=False` for
+    cleanup code.
     """
     given_up = False
 
@@ -217,7 +334,7 @@ async def run_in_thread(executor: Executor | None, work: Callable[[], Any], call
     try:
         return await asyncio.shield(future)
     except asyncio.CancelledError:
-        given_up = True
+        given_up = may_skip
         if call is not None:
             future.add_done_callback(functools.partial(_discard_result, call))
         await asyncio.wait([future])
@@ -232,151 +349,3 @@ def _discard_result(call: Call, future: asyncio.Future[Any]) -> None:
     if isinstance(exchange, ServerExchange) and exchange.codec.has_references and not future.cancelled():
         with contextlib.suppress(Exception):  # the call has already failed
             exchange.codec.result.encode(future.result())
-
-
-def process_handler(implementation: Any, method: MethodSpec, executors: Executors) -> Handler:
-    """Return a handler that runs a method in another process, on a copy of the service instance.
-
-    Raises InterfaceError if the other process cannot import the class.
-    """
-    cls, codec = type(implementation), codec_of(method)
-    if "<locals>" in cls.__qualname__:
-        raise InterfaceError(
-            f"{cls.__qualname__}.{method.attribute}: offload='process' requires a class defined at module level"
-        )
-    where = _Where(executors.add_object(implementation), method.service, method.name)
-
-    async def handle_in_process(call: Call) -> Any:
-        data = codec.encode_arguments(call.arguments)
-        outcome = await _in_process(executors, where, data, method.path)
-        if outcome.needs_copy:
-            with_copy = where._replace(copy=executors.copy_of(where.key))
-            outcome = await _in_process(executors, with_copy, data, method.path)
-        if outcome.result is not None:
-            return _decoded(codec, outcome.result)
-        if outcome.error is not None:
-            error = unpack_failure(codec, outcome.error, refused=False)
-            if isinstance(error, RpcError):
-                error.origin = Origin.LOCAL  # the other process is a part of this server
-            raise error
-        raise outcome.failure()
-
-    return handle_in_process
-
-
-async def _in_process(executors: Executors, where: _Where, data: bytes, path: str) -> _Outcome:
-    pool, loop = executors.processes(), asyncio.get_running_loop()
-    try:
-        future = loop.run_in_executor(pool, _run_in_process, where, data)
-    except BrokenExecutor:  # it broke while idle, so no call is lost
-        executors.replace(pool)
-        pool = executors.processes()
-        future = loop.run_in_executor(pool, _run_in_process, where, data)
-    try:
-        return await future
-    except BrokenExecutor as error:
-        executors.replace(pool)
-        raise RpcError(
-            Code.UNAVAILABLE,
-            f"{path}: a worker process terminated unexpectedly. It may have been killed, run out of memory or "
-            "called os._exit(). Also check that the main script has an `if __name__ == '__main__':` guard. The "
-            "next call starts a new process pool",
-        ) from error
-
-
-class _Where(NamedTuple):
-    """Identifies the service instance and method that a worker process should call.
-
-    A snapshot of the instance is only included if the worker does not have the instance yet.
-    """
-
-    key: int
-    service: str
-    method: str
-    copy: ObjectCopy | None = None
-
-
-class _Outcome(NamedTuple):
-    """The outcome of a call in another process.
-
-    It holds an encoded result, an encoded error for the caller, or the name, text and traceback of another exception.
-    """
-
-    result: bytes | None = None
-    error: bytes | None = None
-    name: str = ""
-    text: str = ""
-    trace: str = ""
-    needs_copy: bool = False
-
-    def failure(self) -> Exception:
-        """Return an exception with the remote exception's name and message, and the remote traceback as its cause."""
-        failure: Exception = type(self.name, (Exception,), {})(self.text)
-        failure.__cause__ = _RemoteTraceback(self.trace)
-        return failure
-
-
-class _RemoteTraceback(Exception):
-    """A traceback from another process."""
-
-    def __str__(self) -> str:
-        return f"in another process:\n{self.args[0]}"
-
-
-_restored: dict[int, Any] = {}
-"""The service instances that have been recreated in this worker process, by key."""
-
-
-def _run_in_process(where: _Where, data: bytes) -> _Outcome:
-    """Call the method inside a pool process. Never raises an exception."""
-    codec: MethodCodec | None = None
-    try:
-        if where.key not in _restored:
-            if where.copy is None:
-                return _Outcome(needs_copy=True)
-            _restored[where.key] = where.copy.restore()
-        worker = _restored[where.key]
-        spec = next(spec for spec in specs_of(worker) if spec.name == where.service)
-        method = spec.methods[where.method]
-        codec = codec_of(method)
-        result = with_keywords(getattr(worker, method.attribute), method)(*codec.arguments.decode(data))
-        if isinstance(result, Awaitable):
-            result = asyncio.run(_awaited(result))
-        return _Outcome(result=_encoded(codec, result))
-    except BaseException as error:  # even SystemExit, which would otherwise be pickled
-        if codec is not None and (isinstance(error, RpcError) or declared_as(codec, error) is not None):
-            return _Outcome(error=pack_failure(codec, error, dev=False))
-        trace = "".join(traceback.format_exception(error))
-        return _Outcome(name=type(error).__name__, text=_text(error) + how_to_declare(error), trace=trace)
-
-
-async def _awaited(result: Awaitable[Any]) -> Any:
-    return await result
-
-
-def _encoded(codec: MethodCodec, result: Any) -> bytes:
-    try:
-        encoded = codec.result.encode(result)
-    except Exception as error:
-        raise _misfit(codec, codec.result.encoding_error(error, result)) from error
-    return encoded if isinstance(encoded, bytes) else b"".join(encoded)
-
-
-def _decoded(codec: MethodCodec, data: bytes) -> Any:
-    try:
-        return codec.result.decode(data)
-    except Exception as error:
-        raise _misfit(codec, codec.result.decoding_error(error, data)) from error
-
-
-def _misfit(codec: MethodCodec, problem: MessageError) -> RpcError:
-    return RpcError(
-        Code.INTERNAL, f"{codec.path}: the result does not match the declared return type: {problem.summary}"
-    )
-
-
-def _text(error: BaseException) -> str:
-    try:
-        return str(error)
-    except Exception as problem:
-        return f"failed to convert the exception to a string: {type(problem).__name__}"

@@ -17,6 +17,7 @@ from rpcfw._protocols.native.server.exchange import MethodTable
 from rpcfw._protocols.native.wire.handshake import Hello, MethodEntry
 from rpcfw._server.offload import Executors
 from rpcfw._server.skeleton import handlers_of
+from rpcfw._server.worker_state import check_start_hooks
 from rpcfw.errors import InterfaceError
 from rpcfw.middleware import IdempotencyCache
 
@@ -63,9 +64,12 @@ def serve_methods(
             methods[method.name] = MethodEntry(len(entries), method.fingerprint, method.places)
             by_name[method.path] = entry
             entries.append(entry)
-            code = getattr(inspect.unwrap(getattr(implementation, method.attribute)), "__code__", None)
+            code = getattr(
+                inspect.unwrap(getattr(implementation, method.attribute, handler)), "__code__", None
+            )
             if code is not None:
                 codes[code] = method.path
+        check_start_hooks(implementation)
         services[spec.name] = (spec.version, methods)
     memory = next((wrap.memory for wrap in middleware if isinstance(wrap, IdempotencyCache)), "")
     _check_idempotency_cache(middleware)

@@ -1,24 +1,30 @@
 """Builds a handler for each method of a service implementation.
 
-This module looks up and validates the methods. `offload` runs them in threads or other processes.
+This module looks up and validates the methods. `offload` and `process_calls` run them in threads or other processes.
 """
 
 from __future__ import annotations
 
 import abc
+import contextlib
+import contextvars
 import dis
 import inspect
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from types import FunctionType
 from typing import Any, ClassVar
 
 from rpcfw._core.call import Call, Direct, Handler
-from rpcfw._core.interface import MethodSpec, ServiceSpec, misfit, offload_of
+from rpcfw._core.interface import MethodSpec, Offload, ServiceSpec, blocking_of, misfit, offload_of
+from rpcfw._core.interface.decorated import is_blocking_generator
 from rpcfw._core.interface.dependencies import dependencies_of
 from rpcfw._server.batching import is_batched
 from rpcfw._server.dependencies import dependency_handler
-from rpcfw._server.offload import Executors, process_handler, thread_handler, with_keywords
-from rpcfw.errors import InterfaceError
+from rpcfw._server.offload import Executors, thread_handler, thread_stream_handler, with_keywords
+from rpcfw._server.process_calls import process_handler
+from rpcfw.errors import Code, InterfaceError, RpcError
+
+_allows_missing = contextvars.ContextVar("rpcfw_allows_missing_methods", default=False)
 
 
 class Skeleton(abc.ABC):
@@ -34,6 +40,16 @@ class Skeleton(abc.ABC):
         super().__init_subclass__(**kwargs)
         if "service" in cls.__dict__:
             cls.__rpcfw_service__ = cls.service
+
+
+@contextlib.contextmanager
+def allow_missing_methods() -> Iterator[None]:
+    """Let servers that are created in the block accept incomplete services. Missing methods answer UNIMPLEMENTED."""
+    token = _allows_missing.set(True)
+    try:
+        yield
+    finally:
+        _allows_missing.reset(token)
 
 
 def handlers_of(implementation: Any, spec: ServiceSpec, executors: Executors) -> Mapping[MethodSpec, Handler]:
@@ -55,17 +71,20 @@ def handlers_of(implementation: Any, spec: ServiceSpec, executors: Executors) ->
     handlers = {method: handler_of(implementation, method, executors) for method in spec.methods.values()}
     for method, handler in handlers.items():
         if isinstance(handler, FunctionType):  # for errors that name the user's function
-            handler.__dict__["__wrapped__"] = getattr(implementation, method.attribute)
+            handler.__dict__["__wrapped__"] = getattr(implementation, method.attribute, None)
     return handlers
 
 
 def handler_of(implementation: Any, method: MethodSpec, executors: Executors) -> Handler:
     """Return the handler for one method. Raises InterfaceError if it is missing or has the wrong signature."""
     name = type(implementation).__qualname__
-    function = getattr(implementation, method.attribute, None)
-    if not callable(function):
-        raise InterfaceError(f"{name} does not implement the method {method.attribute!r} of {method.service}")
-    _check_implemented(implementation, function, method)
+    function: Any = getattr(implementation, method.attribute, None)
+    try:
+        _check_implemented(implementation, function, method)
+    except InterfaceError as error:
+        if not _allows_missing.get():
+            raise
+        return _unimplemented_handler(str(error))
     if is_batched(function):
         raise InterfaceError(
             f"{name}.{method.attribute} is a remote method, so it cannot be @rpcfw.batched; rename it to "
@@ -76,21 +95,23 @@ def handler_of(implementation: Any, method: MethodSpec, executors: Executors) ->
     if problem:
         raise InterfaceError(f"{name}.{method.attribute}{problem}")
     call_it = with_keywords(function, method)
-    offload = offload_of(method, implementation)
+    streams_out = method.kind.streams_out
+    offload = _stream_offload(name, function, method) if streams_out else offload_of(method, implementation)
     if dependencies:
         if offload == "process":
             raise InterfaceError(
                 f"{name}.{method.attribute} runs in another process, so it cannot have dependencies; run it in a "
                 "thread, or create the value inside the method"
             )
-        in_thread = offload == "thread" and not method.kind.streams_out
-        return dependency_handler(implementation, method, dependencies, executors, in_thread=in_thread)
-    if method.kind.streams_out:
-        return _stream_handler(call_it)
+        return dependency_handler(
+            implementation, method, dependencies, executors, in_thread=offload == "thread"
+        )
     if offload == "thread":
-        return thread_handler(call_it, executors)
+        return (thread_stream_handler if streams_out else thread_handler)(call_it, executors)
     if offload == "process":
         return process_handler(implementation, method, executors)
+    if streams_out:
+        return _stream_handler(call_it)
     if inspect.iscoroutinefunction(function):
         return Direct(call_it)
 
@@ -101,6 +122,28 @@ def handler_of(implementation: Any, method: MethodSpec, executors: Executors) ->
     return handle_inline
 
 
+def _stream_offload(name: str, function: Callable[..., Any], method: MethodSpec) -> Offload:
+    """Return where a method that returns a stream runs. Raises InterfaceError if it blocks and takes a stream."""
+    written, offload = blocking_of(function) or (function, "none")
+    if not is_blocking_generator(written):
+        # A function that returns an async iterator can only run in this process.
+        is_async_stream = inspect.isasyncgenfunction(inspect.unwrap(written))
+        return "none" if is_async_stream or method.stream_parameter else offload
+    if method.stream_parameter:
+        raise InterfaceError(
+            f"{name}.{method.attribute} is a blocking generator, so it cannot read the stream "
+            f"{method.stream_parameter.name!r}; define it with `async def`, and call a blocking helper for each item"
+        )
+    return "thread" if offload == "none" else offload
+
+
+def _unimplemented_handler(message: str) -> Handler:
+    async def handle_unimplemented(call: Call) -> Any:
+        raise RpcError(Code.UNIMPLEMENTED, message)
+
+    return handle_unimplemented
+
+
 def _stream_handler(call_it: Callable[..., Any]) -> Handler:
     async def handle_stream(call: Call) -> Any:
         items = call_it(*call.arguments)
@@ -109,8 +152,11 @@ def _stream_handler(call_it: Callable[..., Any]) -> Handler:
     return handle_stream
 
 
-def _check_implemented(implementation: Any, function: Callable[..., Any], method: MethodSpec) -> None:
-    """Raise InterfaceError if the class inherits an abstract or empty interface method without overriding it."""
+def _check_implemented(implementation: Any, function: Any, method: MethodSpec) -> None:
+    """Raise InterfaceError if a method is missing, or is an abstract or empty interface method."""
+    name = type(implementation).__qualname__
+    if not callable(function):
+        raise InterfaceError(f"{name} does not implement the method {method.attribute!r} of {method.service}")
     written = getattr(function, "__func__", function)
     for cls in type(implementation).__mro__:
         if cls.__dict__.get(method.attribute) is written:
@@ -119,7 +165,6 @@ def _check_implemented(implementation: Any, function: Callable[..., Any], method
         return  # set on the instance or provided by a descriptor
     abstract = getattr(written, "__isabstractmethod__", False)
     if abstract or (getattr(cls, "_is_protocol", False) and _does_nothing(written)):
-        name = type(implementation).__qualname__
         raise InterfaceError(
             f"{name} does not implement the method {method.attribute!r} of {method.service}: the definition in "
             f"{cls.__qualname__} has no body; override it in {name}"

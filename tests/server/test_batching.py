@@ -110,6 +110,17 @@ async def test_the_deadline_of_the_first_caller_does_not_affect_the_others():
     assert (late.code, rest, len(doubler.batches)) == (Code.DEADLINE_EXCEEDED, [4, 6], 1)
 
 
+@virtual_time
+async def test_a_burst_of_timeouts_does_not_delay_later_calls():
+    doubler = Doubler(cost_s=5)
+    async with in_memory(doubler) as client:
+        hurried = rpcfw.with_options(client.stub(Doubler), timeout_s=1)
+        errors = await outcomes(*map(hurried.double, range(60)))
+        assert {error.code for error in errors} == {Code.DEADLINE_EXCEEDED}
+        await asyncio.sleep(1)
+        assert await outcomes(*map(client.stub(Doubler).double, range(3))) == [0, 2, 4]
+
+
 async def test_a_batch_has_no_current_call_and_no_context_of_a_caller():
     def look(items):
         with pytest.raises(LookupError):

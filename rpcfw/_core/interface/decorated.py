@@ -29,6 +29,19 @@ def is_async(method: Any) -> bool:
     return False
 
 
+def is_blocking_generator(method: Any) -> bool:
+    """Return whether a method is a sync generator function, looking through decorators that use `functools.wraps`."""
+    function = inspect.unwrap(method, stop=_determines_result)
+    return inspect.isgeneratorfunction(function) and not inspect.isasyncgenfunction(
+        function
+    )  # a mock is both
+
+
+def _determines_result(method: Any) -> bool:
+    kinds = inspect.isgeneratorfunction, inspect.isasyncgenfunction, inspect.iscoroutinefunction
+    return any(is_kind(method) for is_kind in kinds)
+
+
 def function_of(method: Any) -> FunctionType | None:
     """Return the function wrapped by a method-like descriptor, such as the result of `functools.cache`, or None."""
     binds = (
@@ -39,7 +52,7 @@ def function_of(method: Any) -> FunctionType | None:
 
 
 def mark_blocking(method: Any, function: Callable[..., Any], offload: Offload) -> None:
-    """Mark a coroutine function as a wrapper that offloads a sync function.
+    """Mark an async function as a wrapper that offloads a sync function.
 
     A server can then run the sync function directly.
     """

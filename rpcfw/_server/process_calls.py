@@ -1,0 +1,223 @@
+"""Runs calls and streams in the process pool. This module has both the server's side and the worker's side.
+
+Arguments and results are passed to other processes as encoded messages. The pool itself never unpickles user objects,
+so they cannot break it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import traceback
+from collections.abc import AsyncIterator, Awaitable
+from concurrent.futures import BrokenExecutor
+from typing import Any, NamedTuple
+
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.codec import MessageError
+from rpcfw._core.interface import MethodSpec, specs_of
+from rpcfw._core.method_codec import MethodCodec, codec_of
+from rpcfw._core.text.logs import get_logger
+from rpcfw._protocols.dispatcher.outcomes import declared_as, how_to_declare
+from rpcfw._protocols.native.failures import pack_failure, unpack_failure
+from rpcfw._server.item_pipe import ItemPipe, send_items
+from rpcfw._server.object_copy import ObjectCopy
+from rpcfw._server.offload import Executors, with_keywords
+from rpcfw._server.worker_state import start_hooks
+from rpcfw.errors import Code, InterfaceError, Origin, RpcError
+
+logger = get_logger("rpcfw")
+
+
+def process_handler(implementation: Any, method: MethodSpec, executors: Executors) -> Handler:
+    """Return a handler that runs a method in another process, on a copy of the service instance.
+
+    Raises InterfaceError if the other process cannot import the class.
+    """
+    cls, codec = type(implementation), codec_of(method)
+    if "<locals>" in cls.__qualname__:
+        raise InterfaceError(
+            f"{cls.__qualname__}.{method.attribute}: offload='process' requires a class defined at module level"
+        )
+    where = _Where(executors.add_object(implementation), method.service, method.name)
+
+    async def run(call: Call, where: _Where) -> bytes:
+        data = codec.encode_arguments(call.arguments)
+        outcome = await _in_process(executors, where, data, method.path)
+        if outcome.needs_copy:
+            with_copy = where._replace(copy=executors.copy_of(where.key))
+            outcome = await _in_process(executors, with_copy, data, method.path)
+        if outcome.result is not None:
+            return outcome.result
+        if outcome.hook:
+            what = f"{method.path}: {cls.__qualname__}.{outcome.hook} failed in a worker process"
+            logger.error("%s: %s: %s", what, outcome.name, outcome.text, exc_info=outcome.failure())
+            raise RpcError(
+                Code.UNAVAILABLE, f"{what} with {outcome.name}; see the server's log for the traceback"
+            )
+        if outcome.error is not None:
+            error = unpack_failure(codec, outcome.error, refused=False)
+            if isinstance(error, RpcError):
+                error.origin = Origin.LOCAL  # the other process is a part of this server
+            raise error
+        raise outcome.failure()
+
+    async def handle_in_process(call: Call) -> Any:
+        return _decoded(codec, await run(call, where))
+
+    async def stream(call: Call) -> AsyncIterator[Any]:
+        with contextlib.closing(ItemPipe()) as pipe:
+            work = asyncio.create_task(run(call, where._replace(pipe=pipe.path)))
+            try:
+                await pipe.accept(work)
+                while (data := await pipe.receive()) is not None:
+                    yield _decoded(codec, data)
+            finally:
+                pipe.close()  # the worker then closes the generator
+                if pipe.was_accepted or work.done():
+                    await work
+                else:
+                    work.cancel()
+
+    async def handle_stream_in_process(call: Call) -> Any:
+        return stream(call)
+
+    return handle_stream_in_process if method.kind.streams_out else handle_in_process
+
+
+async def _in_process(executors: Executors, where: _Where, data: bytes, path: str) -> _Outcome:
+    pool, loop = executors.processes(), asyncio.get_running_loop()
+    try:
+        future = loop.run_in_executor(pool, _run_in_process, where, data)
+    except BrokenExecutor:  # it broke while idle, so no call is lost
+        executors.replace(pool)
+        pool = executors.processes()
+        future = loop.run_in_executor(pool, _run_in_process, where, data)
+    try:
+        return await future
+    except BrokenExecutor as error:
+        executors.replace(pool)
+        raise RpcError(
+            Code.UNAVAILABLE,
+            f"{path}: a worker process terminated unexpectedly. It may have been killed, run out of memory or "
+            "called os._exit(). Also check that the main script has an `if __name__ == '__main__':` guard. The "
+            "next call starts a new process pool",
+        ) from error
+
+
+class _Where(NamedTuple):
+    """Identifies the service instance and method that a worker process should call.
+
+    A snapshot of the instance is only included if the worker does not have the instance yet. For a stream, `pipe`
+    is the path of its `ItemPipe`.
+    """
+
+    key: int
+    service: str
+    method: str
+    copy: ObjectCopy | None = None
+    pipe: str = ""
+
+
+class _Outcome(NamedTuple):
+    """The outcome of a call in another process.
+
+    It holds an encoded result, an encoded error for the caller, or the name, text and traceback of another exception.
+    `hook` names the `on_process_start` method that raised the exception, if any.
+    """
+
+    result: bytes | None = None
+    error: bytes | None = None
+    name: str = ""
+    text: str = ""
+    trace: str = ""
+    hook: str = ""
+    needs_copy: bool = False
+
+    def failure(self) -> Exception:
+        """Return an exception with the remote exception's name and message, and the remote traceback as its cause."""
+        failure: Exception = type(self.name, (Exception,), {})(self.text)
+        failure.__cause__ = _RemoteTraceback(self.trace)
+        return failure
+
+
+class _RemoteTraceback(Exception):
+    """A traceback from another process."""
+
+    def __str__(self) -> str:
+        return f"in another process:\n{self.args[0]}"
+
+
+_restored: dict[int, Any] = {}
+"""The service instances that have been recreated in this worker process, by key."""
+
+
+def _run_in_process(where: _Where, data: bytes) -> _Outcome:
+    """Call the method inside a pool process. Never raises an exception."""
+    codec: MethodCodec | None = None
+    hook = ""
+    try:
+        if where.key not in _restored:
+            if where.copy is None:
+                return _Outcome(needs_copy=True)
+            worker = where.copy.restore()
+            for hook in start_hooks(worker):
+                getattr(worker, hook)()
+            _restored[where.key], hook = worker, ""
+        worker = _restored[where.key]
+        spec = next(spec for spec in specs_of(worker) if spec.name == where.service)
+        method = spec.methods[where.method]
+        codec = codec_of(method)
+        function, arguments = (
+            with_keywords(getattr(worker, method.attribute), method),
+            codec.arguments.decode(data),
+        )
+        if where.pipe:
+            send_items(
+                where.pipe, functools.partial(function, *arguments), functools.partial(_encoded, codec)
+            )
+            return _Outcome(result=b"")
+        result = function(*arguments)
+        if isinstance(result, Awaitable):
+            result = asyncio.run(_awaited(result))
+        return _Outcome(result=_encoded(codec, result))
+    except BaseException as error:  # even SystemExit, which would otherwise be pickled
+        if codec is not None and (isinstance(error, RpcError) or declared_as(codec, error) is not None):
+            return _Outcome(error=pack_failure(codec, error, dev=False))
+        trace = "".join(traceback.format_exception(error))
+        return _Outcome(
+            name=type(error).__name__, text=_text(error) + how_to_declare(error), trace=trace, hook=hook
+        )
+
+
+async def _awaited(result: Awaitable[Any]) -> Any:
+    return await result
+
+
+def _encoded(codec: MethodCodec, result: Any) -> bytes:
+    try:
+        encoded = codec.result.encode(result)
+    except Exception as error:
+        raise _misfit(codec, codec.result.encoding_error(error, result)) from error
+    return encoded if isinstance(encoded, bytes) else b"".join(encoded)
+
+
+def _decoded(codec: MethodCodec, data: bytes) -> Any:
+    try:
+        return codec.result.decode(data)
+    except Exception as error:
+        raise _misfit(codec, codec.result.decoding_error(error, data)) from error
+
+
+def _misfit(codec: MethodCodec, problem: MessageError) -> RpcError:
+    return RpcError(
+        Code.INTERNAL, f"{codec.path}: the result does not match the declared return type: {problem.summary}"
+    )
+
+
+def _text(error: BaseException) -> str:
+    try:
+        return str(error)
+    except Exception as problem:
+        return f"failed to convert the exception to a string: {type(problem).__name__}"

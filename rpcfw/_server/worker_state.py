@@ -1,0 +1,72 @@
+"""`on_process_start`, which marks a method that prepares a service in each process of the pool."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from rpcfw._core.hints import signature_of
+from rpcfw._core.interface import is_async, local, offload_of, specs_of
+from rpcfw.errors import InterfaceError
+
+F = TypeVar("F", bound=Callable[[Any], object])
+
+_ATTRIBUTE = "__rpcfw_on_process_start__"
+
+
+def on_process_start(method: F) -> F:
+    """Mark a method that runs once in each pool process, before the service's first `in_process` call there.
+
+    The method never runs in the server's process, and cannot be called remotely. If it raises an exception, the call
+    fails with UNAVAILABLE, and the next call tries again with a new copy of the service.
+
+    Example:
+        ```python
+        @rpcfw.on_process_start
+        def load(self) -> None:
+            self.model = load_model(self.path)
+        ```
+    """
+    _check(method)
+    setattr(method, _ATTRIBUTE, True)
+    return local(method)
+
+
+def _check(method: Any) -> None:
+    is_lazy = is_async(method) or inspect.isgeneratorfunction(method) or inspect.isasyncgenfunction(method)
+    try:
+        signature_of(method).bind(None)
+    except TypeError:
+        fix = "it must take only `self`; store its settings in attributes"
+    else:
+        if not is_lazy:
+            return
+        fix = "it must be a plain `def` method, without `async` or `yield`"
+    name = getattr(method, "__qualname__", method)
+    raise InterfaceError(f"@rpcfw.on_process_start cannot decorate {name}: {fix}")
+
+
+def start_hooks(service: object) -> list[str]:
+    """Return the names of a service's `on_process_start` methods, starting with those of its base classes."""
+    marked = [
+        name
+        for cls in reversed(type(service).__mro__)
+        for name, value in vars(cls).items()
+        if inspect.getattr_static(value, _ATTRIBUTE, None)
+    ]
+    return list(dict.fromkeys(marked))
+
+
+def check_start_hooks(service: object) -> None:
+    """Raise InterfaceError if a service has an `on_process_start` method that would never run."""
+    hooks = start_hooks(service)
+    if hooks and not any(
+        "process" in (method.offload, offload_of(method, service))
+        for spec in specs_of(service)
+        for method in spec.methods.values()
+    ):
+        raise InterfaceError(
+            f"{type(service).__qualname__}.{hooks[0]} is marked with @rpcfw.on_process_start, but the service has "
+            "no @rpcfw.in_process method; to load state in the server's process, use __init__ or a lifespan"
+        )
