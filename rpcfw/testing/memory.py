@@ -12,6 +12,7 @@ from typing import Any
 from msgspec import UNSET, UnsetType
 
 import rpcfw
+from rpcfw._server.skeleton import allow_missing_methods
 from rpcfw.middleware import Retry
 from rpcfw.transport import MemoryTransport
 
@@ -33,7 +34,8 @@ async def in_memory(
 ) -> AsyncIterator[rpcfw.Client]:
     """Start an in-memory server for the given services, and yield a client that is connected to it.
 
-    The server runs in development mode, so the client receives the tracebacks of unexpected errors.
+    The server runs in development mode, so the client receives the tracebacks of unexpected errors. A fake can
+    implement only some methods of its interface. Calls of the others fail with UNIMPLEMENTED.
 
     Args:
         *implementations: the service implementations, as for `rpcfw.serve`.
@@ -51,15 +53,16 @@ async def in_memory(
         ```
     """
     transports = {"mem": MemoryTransport()}
-    server = rpcfw.serve(
-        *implementations,
-        listen="mem://test",
-        middleware=middleware,
-        limits=limits,
-        dev=True,
-        transports=transports,
-        observers=observers,
-    )
+    with allow_missing_methods():
+        server = rpcfw.serve(
+            *implementations,
+            listen="mem://test",
+            middleware=middleware,
+            limits=limits,
+            dev=True,
+            transports=transports,
+            observers=observers,
+        )
     async with server:
         client = rpcfw.connect(
             server.endpoint,

@@ -65,3 +65,35 @@ async def test_a_mock_keeps_the_access_rules_of_its_class():
         with pytest.raises(rpcfw.RpcError) as caught:
             await client.stub(Prices).price("tea")
     assert caught.value.code is rpcfw.Code.PERMISSION_DENIED
+
+
+async def test_a_mock_of_an_interface_class_can_be_served():
+    fake = mock.create_autospec(Prices)
+    fake.price.return_value = 7
+    async with in_memory(fake) as client:
+        assert await client.stub(Prices).price("tea") == 7
+
+
+class OnlyPrice(Prices):
+    async def price(self, sku: str, *, amount: int = 1) -> int:
+        return 5
+
+
+async def test_the_missing_methods_of_a_fake_answer_unimplemented():
+    async with in_memory(OnlyPrice()) as client:
+        assert await client.stub(Prices).price("tea") == 5
+        with pytest.raises(rpcfw.RpcError, match="OnlyPrice does not implement the method 'watch'") as caught:
+            await anext(client.stub(Prices).watch())
+        assert caught.value.code is rpcfw.Code.UNIMPLEMENTED
+        with pytest.raises(rpcfw.InterfaceError, match="does not implement"):
+            rpcfw.serve(OnlyPrice())
+
+
+async def test_a_fake_with_a_wrong_signature_is_rejected():
+    class Wrong(Prices):
+        async def price(self) -> int:
+            return 5
+
+    with pytest.raises(rpcfw.InterfaceError, match="incompatible"):
+        async with in_memory(Wrong()):
+            pass
