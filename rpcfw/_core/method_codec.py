@@ -23,7 +23,8 @@ from rpcfw._core.codec import (
     plan_of_arguments,
     plan_of_items,
 )
-from rpcfw._core.codec.foreign import holds_references, nested_types
+from rpcfw._core.codec.foreign import holds_arrays, holds_references, nested_types
+from rpcfw._core.codec.plan import in_one_buffer
 from rpcfw._core.hints import class_hints
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._core.interface.spec import REQUIRED, CallKind, MethodSpec
@@ -69,6 +70,10 @@ class MethodCodec:
         self.encode_call: Callable[[tuple[Any, ...]], Encoded] = (
             self.arguments.encode if self.stream_index is None else self.encode_without_stream
         )
+        if (spec.oneway or not self.is_unary) and any(holds_arrays(declared) for _, declared, _ in fields):
+            self.encode_call = in_one_buffer(
+                self.encode_call
+            )  # the caller continues while the request is sent
         streamed = spec.stream_parameter
         self.items_in: Plan | None = plan_of_items(streamed.type, reveal=True) if streamed else None
         self.items_out: Plan | None = plan_of_items(spec.result) if spec.kind.streams_out else None

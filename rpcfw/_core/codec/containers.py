@@ -12,7 +12,17 @@ import functools
 import re
 from typing import Any, Literal, get_args, get_origin
 
-from rpcfw._core.codec.structure import LISTS, bare, fields_of, is_union, parts_of, remembered, sort_of
+from rpcfw._core.codec.structure import (
+    LISTS,
+    bare,
+    fields_of,
+    is_union,
+    parts_of,
+    remembered,
+    sort_of,
+    unqualified,
+)
+from rpcfw._core.custom_types import custom_of, described_of
 from rpcfw._core.hints import MAPS
 
 GUARDED_BYTES = 64 * 1024
@@ -67,6 +77,10 @@ def holds_many(declared: Any) -> bool:
     within: list[Any] = []
 
     def walk(part: Any) -> bool:
+        if custom_of(bare(part)) or described_of(
+            unqualified(part)
+        ):  # it is decoded as `Any` before it is converted
+            return True
         part = bare(part)
         target, arguments = get_origin(part) or part, get_args(part)
         if part in _FLAT or target is Literal:

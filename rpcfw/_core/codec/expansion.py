@@ -18,7 +18,16 @@ import msgspec
 
 from rpcfw._core.codec.dataclass_unions import Choose, chooser_of, joins_dataclasses
 from rpcfw._core.codec.foreign import adapter_of, holds_foreign, is_foreign
-from rpcfw._core.codec.structure import AnyInstance, Sort, fields_of, is_union, parts_of, remembered, sort_of
+from rpcfw._core.codec.structure import (
+    AnyInstance,
+    Sort,
+    fields_of,
+    is_union,
+    parts_of,
+    remembered,
+    sort_of,
+    unqualified,
+)
 from rpcfw._core.hints import aliased, annotations_of, class_hints, is_alias, rebuilt, set_annotations
 from rpcfw._core.hints import parts_of as parts_in
 
@@ -56,7 +65,7 @@ def expanded(declared: Any, around: tuple[Any, ...] = ()) -> Any:
     """Expand the type aliases in an annotation so that msgspec can decode it."""
     # Types that only pydantic supports are replaced with placeholder classes. `around` holds the aliases that are
     # currently being expanded.
-    if is_foreign(declared):
+    if is_foreign(declared) and unqualified(declared) is declared:
         return adapted(declared)
     if is_alias(declared):
         if around.count(declared) >= _levels_of(declared):

@@ -22,6 +22,7 @@ from rpcfw._core.codec.structure import (
     remembered,
     sort_of,
 )
+from rpcfw._core.custom_types import ArrayType, custom_of, described_of
 from rpcfw._core.hints import aliased, is_alias, parts_of
 from rpcfw._core.references import is_reference
 
@@ -66,12 +67,16 @@ def nested_types(declared: Any, inside: tuple[Sort, ...] = _ALL_SORTS) -> Iterat
             continue
         seen.add(key)
         yield part
+        if described_of(part):
+            continue
         if isinstance(part, NewType):
             pending.append(part.__supertype__)
         elif is_alias(part):
             pending.append(aliased(part))
         elif isinstance(part, AnyInstance):
             pending.append(part.declared)
+        elif get_origin(part) is not Annotated and custom_of(part):
+            continue
         elif "model" in inside and sort_of(part) == "model":
             pending += [info.rebuild_annotation() for info in part.model_fields.values()]
         elif get_origin(part) is not Annotated and sort_of(get_origin(part) or part) in inside:
@@ -89,12 +94,14 @@ def _key_of(part: Any) -> Any:
 
 
 def _is_encoding(part: Any) -> bool:
+    if described_of(part):
+        return True
     notes = (part, *getattr(part, "__metadata__", ()))
     return any(_pydantic_names(note if isinstance(note, type) else type(note)) & _ENCODINGS for note in notes)
 
 
 def is_encoded(declared: Any) -> bool:
-    """Return whether a type is `Base64Bytes` or a similar pydantic type, or a union that includes such a type."""
+    """Return whether a type (or a member of a union) is serialized by pydantic, as `Base64Bytes` is."""
     return _is_encoding(declared) or any(map(is_encoded, _alternatives(declared)))
 
 
@@ -108,6 +115,8 @@ def is_foreign(declared: Any) -> bool:
         return True
     target = get_origin(bare(declared)) or bare(declared)
     if alternatives or not isinstance(target, type) or is_native(target) or is_reference(target):
+        return False
+    if custom_of(declared):
         return False
     return hasattr(target, "__get_pydantic_core_schema__") or issubclass(target, _TEXT_LIKE)
 
@@ -133,6 +142,24 @@ def holds_foreign(declared: Any) -> bool:
 
 
 @remembered
+def holds_custom(declared: Any) -> bool:
+    """Return whether a type contains a registered class or a numpy array at any depth."""
+    return any(map(custom_of, nested_types(declared)))
+
+
+@remembered
+def holds_arrays(declared: Any) -> bool:
+    """Return whether a type contains a numpy array at any depth."""
+    return any(isinstance(custom_of(part), ArrayType) for part in nested_types(declared))
+
+
+def wire_types(declared: Any) -> list[Any]:
+    """Return the wire types of the registered classes in a type."""
+    customs = filter(None, map(custom_of, nested_types(declared))) if holds_custom(declared) else ()
+    return [custom.wire_type for custom in customs if not isinstance(custom, ArrayType)]
+
+
+@remembered
 def holds_references(declared: Any) -> bool:
     """Return whether a type contains ``Ref[...]`` at any depth."""
     return any(map(is_reference, nested_types(declared)))
@@ -151,7 +178,9 @@ def holds_secrets(declared: Any) -> bool:
                 f"cannot send {part} because pydantic would replace its secret values with asterisks; declare the "
                 "type without Json[...]"
             )
-    return any(is_secret(get_origin(part) or part) for part in parts)
+    return any(is_secret(get_origin(part) or part) for part in parts) or any(
+        is_secret(get_origin(part) or part) for wire in wire_types(declared) for part in nested_types(wire)
+    )
 
 
 @remembered

@@ -7,10 +7,11 @@ import functools
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
-from rpcfw._core.codec.foreign import is_encoded, is_secret, mask_of, nested_types, writer_of
+from rpcfw._core.codec.foreign import holds_custom, is_encoded, is_secret, mask_of, nested_types, writer_of
 from rpcfw._core.codec.plain import converter_of
 from rpcfw._core.codec.structure import is_native, sort_of
 from rpcfw._core.codec.unset import marked_name, with_marks
+from rpcfw._core.custom_types import described_of
 from rpcfw._core.speedups.choice import records
 
 _MISSING = object()
@@ -106,7 +107,7 @@ def packer_of(model: Any) -> Callable[[Any], Any]:
         name: None for name in model.model_fields if name not in written
     }  # in the order of the fields
     groups = [(mode, {name for name in written if written[name] == mode}) for mode in set(written.values())]
-    customized = {name for name in written if _custom_mode(model, name) or _is_conditional(model, name)}
+    customized = {name for name in written if custom_mode(model, name) or _is_conditional(model, name)}
     allows_extra = model.model_config.get("extra") == "allow"
     if not groups and not allows_extra and len(_unconverted) < _MAX_CACHED:
         _unconverted[model] = tuple(model.model_fields), tuple(map(marked_name, model.model_fields))
@@ -142,11 +143,15 @@ def written_fields(model: Any) -> dict[str, str]:
 def _written(model: Any, name: str) -> str:
     """Return the pydantic serialization mode for a field: "json", "python", or "" if no conversion is needed."""
     info = model.model_fields[name]
-    if mode := _custom_mode(model, name):
+    declared = info.rebuild_annotation()
+    if any(map(described_of, nested_types(declared, ()))):
+        return mode_of_encoded(declared)
+    if mode := custom_mode(model, name):
         return mode
+    if holds_custom(declared):  # in Python mode, pydantic leaves custom types for the projection to convert
+        return "python" if _is_conditional(model, name) else ""
     if _is_conditional(model, name) or not is_native(info.annotation):
         return "json"
-    declared = info.rebuild_annotation()
     if any(map(is_encoded, nested_types(declared, ()))):
         return mode_of_encoded(declared)
     return ""
@@ -155,6 +160,8 @@ def _written(model: Any, name: str) -> str:
 def mode_of_encoded(declared: Any) -> str:
     """Return the pydantic serialization mode, "json" or "python", for `Base64Bytes` or a similar type."""
     # JSON mode is used only if necessary, because JSON cannot represent binary data.
+    if modes := {found.mode for found in map(described_of, nested_types(declared, ())) if found}:
+        return "json" if "json" in modes else "python"
     notes = (note for part in nested_types(declared, ()) for note in getattr(part, "__metadata__", ()))
     is_import = any(type(note).__name__ == "ImportString" for note in notes)
     return "python" if is_native(declared) and not is_import else "json"
@@ -164,7 +171,7 @@ def _is_conditional(model: Any, name: str) -> bool:
     return getattr(model.model_fields[name], "exclude_if", None) is not None
 
 
-def _custom_mode(model: Any, name: str) -> str:
+def custom_mode(model: Any, name: str) -> str:
     """Return the mode ("json" or "python") of a field's custom pydantic serializer, or "" if the field has none."""
     for serializer in model.__pydantic_decorators__.field_serializers.values():
         if name in serializer.info.fields or "*" in serializer.info.fields:

@@ -16,6 +16,7 @@ from typing import Any, get_origin
 
 import msgspec
 
+from rpcfw._core.codec.array_data import completed, receiving_arrays, sending_arrays
 from rpcfw._core.codec.choices import types_at
 from rpcfw._core.codec.containers import (
     GUARDED_BYTES,
@@ -35,7 +36,7 @@ from rpcfw._core.codec.encoders import (
     vectored,
 )
 from rpcfw._core.codec.expansion import Hook, decoder_of
-from rpcfw._core.codec.foreign import holds_secrets
+from rpcfw._core.codec.foreign import holds_arrays, holds_secrets
 from rpcfw._core.codec.problems import MessageError, explain_decoding, explain_encoding
 from rpcfw._core.codec.records import quick_decoder
 from rpcfw._core.codec.rules import rules_of
@@ -118,12 +119,15 @@ def _make_plan(declared: Any, reveal: bool) -> Plan:
     decode, decode_small = _decoders(declared)
 
     def check(data: bytes) -> None:
+        data = completed(data)
         try:
             decode(data)
         except Exception as error:
             raise explain_decoding(error, data, decode, declared) from None
 
     encode = encoder_of(declared, check, encode_revealing if reveal else encode_value)
+    if holds_arrays(declared):
+        return Plan(declared, sending_arrays(encode), decode, decode_small)
     return Plan(declared, bytes_encoder(encode) if declared is bytes else encode, decode, decode_small)
 
 
@@ -134,7 +138,19 @@ def plan_of_items(item: Any, *, reveal: bool = False) -> Plan:
     """Return the codec for a stream's item type. It encodes one item at a time, and decodes arrays of items."""
     batch = plan_of(list[item])
     encode = encode_value if item is bytes else plan_of(item, reveal=reveal).encode  # as one buffer
+    if holds_arrays(item):
+        encode = in_one_buffer(encode)
     return Plan(item, encode, batch.decode, batch.decode_small, list[item])
+
+
+def in_one_buffer(encode: Callable[[Any], Encoded]) -> Callable[[Any], bytes]:
+    """Wrap an encoder so that its result is a copy, which later changes to an array do not affect."""
+
+    def encode_joined(value: Any) -> bytes:
+        encoded = encode(value)
+        return encoded if isinstance(encoded, bytes) else b"".join(encoded)
+
+    return encode_joined
 
 
 def fitting_items(plan: Plan, batch: Buffer) -> list[Any]:
@@ -213,6 +229,8 @@ def _make_arguments_plan(
     reduce = reducer_of([(field, declared) for field, declared, _ in fields])
     if reduce is not None:
         encode = _after(reduce, encode)
+    if any(holds_arrays(declared) for _, declared, _ in fields):
+        encode = sending_arrays(encode)
     return ArgumentsPlan(
         record,
         encode,
@@ -298,7 +316,7 @@ def _decoders(
             check(data)
         return decode(data)
 
-    return decode_guarded, decode
+    return receiving_arrays(decode_guarded) if any(map(holds_arrays, parts)) else decode_guarded, decode
 
 
 def _then(decode: Callable[[Buffer], Any], check: Callable[[Any], Any]) -> Callable[[Buffer], Any]:

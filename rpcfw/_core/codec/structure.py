@@ -15,6 +15,7 @@ import uuid
 from collections.abc import Callable, Container, Iterator
 from typing import Annotated, Any, Final, Literal, NewType, TypeVar, Union, get_args, get_origin
 
+from rpcfw._core.custom_types import custom_of, described_of
 from rpcfw._core.hints import ARRAYS, MAPS, QUALIFIERS, SETS, aliased, class_hints, is_alias, is_typed_dict
 
 SCALARS: dict[Any, tuple[type, ...]] = {
@@ -79,6 +80,13 @@ def bare(declared: Any) -> Any:
             return type(None) if declared is None else declared
 
 
+def unqualified(declared: Any) -> Any:
+    """Return the type of a field without qualifiers such as `Final` and `NotRequired`."""
+    while get_origin(declared) is Final or get_origin(declared) in QUALIFIERS:
+        declared = get_args(declared)[0]
+    return declared
+
+
 def sort_of(cls: Any) -> Sort:
     """Return the kind of a class: "struct", "dataclass", "model", "typed dict", "named tuple", or "" for any other."""
     if not isinstance(cls, type):
@@ -114,7 +122,7 @@ def fields_of(declared: Any) -> tuple[Field, ...]:
     """Return the fields of a dataclass, pydantic model or similar class, with its type variables substituted."""
     cls: Any = get_origin(declared) or declared
     if sort_of(cls) == "model":
-        return tuple(Field(name, name, info.annotation) for name, info in cls.model_fields.items())
+        return tuple(Field(name, name, _type_of_field(info)) for name, info in cls.model_fields.items())
     hints = class_hints(cls, get_args(declared), {})
     match sort_of(cls):
         case "struct":
@@ -127,6 +135,12 @@ def fields_of(declared: Any) -> tuple[Field, ...]:
         case "named tuple":
             return tuple(Field(name, name, hints.get(name, Any)) for name in cls._fields)
     return tuple(Field(name, name, hint) for name, hint in hints.items())
+
+
+def _type_of_field(info: Any) -> Any:
+    """Return the type of a pydantic field, with its metadata only if that defines how the type is serialized."""
+    whole = info.rebuild_annotation()
+    return whole if described_of(whole) else info.annotation
 
 
 def parts_of(declared: Any, inside: Container[Sort] = ()) -> Iterator[Any]:
@@ -142,6 +156,7 @@ def parts_of(declared: Any, inside: Container[Sort] = ()) -> Iterator[Any]:
         if part in seen:
             return
         seen.append(part)
+        is_opaque = described_of(unqualified(part)) or custom_of(bare(part))
         part = bare(part)
         target = get_origin(part) or part
         yield part
@@ -149,7 +164,7 @@ def parts_of(declared: Any, inside: Container[Sort] = ()) -> Iterator[Any]:
             if sort_of(target) in inside:
                 for field in fields_of(part):
                     yield from walk(field.type)
-        elif target is not Literal:
+        elif target is not Literal and not is_opaque:
             for argument in get_args(part):
                 if argument is not Ellipsis:
                     yield from walk(argument)

@@ -88,7 +88,7 @@ def _layout(head: int) -> tuple[int, int, int]:
     return containers.get(head, (with_length.get(head, 0), fixed.get(head, 0), 0))
 
 
-_LAYOUTS = tuple(map(_layout, range(256)))
+LAYOUTS = tuple(map(_layout, range(256)))
 
 
 def expose_marks(data: bytes) -> bytes | None:
@@ -107,7 +107,7 @@ def expose_marks(data: bytes) -> bytes | None:
                 continue
             left -= 1
             start, head = at, data[at]
-            width, size, values = _LAYOUTS[head]
+            width, size, values = LAYOUTS[head]
             at += 1 + width
             if width:
                 size += int.from_bytes(data[start + 1 : at], "big")

@@ -12,9 +12,10 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 
+from rpcfw._core.codec.custom import InputConverter, read_custom
 from rpcfw._core.codec.dataclass_unions import joins_dataclasses
 from rpcfw._core.codec.expansion import Adapted, Deeper, adapted, read_deeper
-from rpcfw._core.codec.foreign import adapter_of, holds_foreign, is_encoded, nested_types
+from rpcfw._core.codec.foreign import adapter_of, holds_custom, holds_foreign, is_encoded, nested_types
 from rpcfw._core.codec.inputs import Aliases, UnsetFields, needs_aliases, nested_schemas
 from rpcfw._core.codec.models import pack_revealing
 from rpcfw._core.codec.problems import abridged
@@ -27,6 +28,8 @@ from rpcfw._core.codec.structure import (
     remembered,
     sort_of,
 )
+from rpcfw._core.codec.unset import without_marks
+from rpcfw._core.custom_types import custom_of
 from rpcfw._core.references import is_reference
 
 Validate = Callable[[Any], Any]
@@ -41,12 +44,17 @@ def unpack_foreign(declared: Any, value: Any) -> Any:
     if isinstance(declared, type) and issubclass(declared, Deeper):
         return read_deeper(declared, value, unpack_foreign)
     validate = validator_of(declared)
-    if validate is None:
-        raise NotImplementedError(f"{declared!r} cannot be serialized")
-    try:
-        return validate(value)
-    except ValueError as error:
-        raise abridged(error) from error.__cause__
+    if validate is not None:
+        try:
+            return validate(value)
+        except ValueError as error:
+            raise abridged(error) from error.__cause__
+    if custom := known_custom(declared):
+        return read_custom(custom, value)
+    raise NotImplementedError(f"{declared!r} cannot be serialized")
+
+
+known_custom = remembered(custom_of)
 
 
 def unpack_marked(declared: Any, value: Any) -> Any:
@@ -54,10 +62,12 @@ def unpack_marked(declared: Any, value: Any) -> Any:
     if isinstance(declared, type) and issubclass(declared, Deeper):
         return read_deeper(declared, value, unpack_marked)
     validate = _marked_validator_of(declared)
-    try:
-        return unpack_foreign(declared, value) if validate is None else validate(value)
-    except ValueError as error:
-        raise abridged(error) from error.__cause__
+    if validate is not None:
+        try:
+            return validate(value)
+        except ValueError as error:
+            raise abridged(error) from error.__cause__
+    return unpack_foreign(declared, without_marks(value) if known_custom(declared) else value)
 
 
 @functools.lru_cache(maxsize=4096)
@@ -77,9 +87,29 @@ def validator_of(declared: Any) -> Validate | None:
         return None
     schema = _core_schema(declared)
     if issubclass(get_origin(declared) or declared, Adapted):
-        return _by_name(validator, schema, also_as_json=_is_strict(schema))
-    validate = _by_name(validator, schema)
-    return _after_conversion(declared, validate) if _is_strict(schema) else validate
+        validate = _by_name(validator, schema, also_as_json=_is_strict(schema))
+    else:
+        validate = _by_name(validator, schema)
+        validate = _after_conversion(declared, validate) if _is_strict(schema) else validate
+    return _with_custom_types(declared, validate, is_json=False) if holds_custom(declared) else validate
+
+
+@functools.lru_cache(maxsize=4096)
+def json_validator_of(model: Any) -> Validate | None:
+    """Return a validator for parsed JSON if a model has custom types, which pydantic's JSON mode rejects."""
+    if not holds_custom(model):
+        return None
+    validate: Validate = model.__pydantic_validator__.validate_python
+    if not isinstance(model, AnyInstance) and _is_strict(_core_schema(model)):
+        validate = _after_conversion(model, validate)
+    return _with_custom_types(model, validate, is_json=True)
+
+
+def _with_custom_types(declared: Any, validate: Validate, *, is_json: bool) -> Validate:
+    """Wrap a pydantic validator so that registered classes and arrays are converted first."""
+    inner = declared.declared if isinstance(declared, AnyInstance) else declared
+    convert = InputConverter(is_json=is_json).of(inner)
+    return lambda value: validate(convert(value))
 
 
 def _by_name(validator: Any, schema: Any, *, also_as_json: bool = False, **options: Any) -> Validate:
@@ -114,7 +144,8 @@ def _after_conversion(model: Any, validate: Validate) -> Validate:
     convert = {
         field.name: _converter(field.type)
         for field in fields_of(model)
-        if not (infos and any(map(is_encoded, nested_types(infos[field.name].rebuild_annotation(), ()))))
+        if not holds_custom(field.type)
+        and not (infos and any(map(is_encoded, nested_types(infos[field.name].rebuild_annotation(), ()))))
     }
     is_root = getattr(model, "__pydantic_root_model__", False)
 

@@ -12,6 +12,7 @@ import typing
 from collections.abc import Sequence
 from typing import Any, get_args, get_origin
 
+from rpcfw._core.custom_types import ArrayType, CustomType, custom_of, described_of
 from rpcfw._core.hints import ARRAYS, MAPS, SETS, Namespace, UnresolvedAnnotation, aliased, is_alias
 from rpcfw._core.interface.choices import describe_enum, describe_literal, with_one_literal
 from rpcfw._core.interface.constraints import constrained, constraints_in
@@ -49,6 +50,7 @@ class Describer:
         self._around: list[Any] = []
         self._open: list[Any] = []
         self._in_model = False
+        self._converting: list[CustomType | ArrayType] = []
 
     def finish(self) -> dict[str, Schema]:
         """Validate all unions and default values, and return the class definitions.
@@ -64,7 +66,14 @@ class Describer:
                 raise InterfaceError(
                     f"{_at(path)}{misplaced_field(default, spell(schema, self.definitions))}"
                 )
-            if not kind_in_model(type(default)) and not fits(default, schema, self.definitions):
+            is_custom = default is not None and any(
+                "custom" in each for each in schema.get("members", [schema])
+            )
+            if (
+                not is_custom
+                and not kind_in_model(type(default))
+                and not fits(default, schema, self.definitions)
+            ):
                 fix = (
                     "add `| None` to the annotation" if default is None else "change the default or the type"
                 )
@@ -91,6 +100,10 @@ class Describer:
         return known
 
     def _describe(self, declared: Any, path: str) -> Schema:
+        if described := described_of(declared):
+            return {**self.describe(described.wire_type, path), "custom": label(declared)}
+        if custom := _custom_at(declared, path):
+            return self._custom(custom, path)
         declared, metadata = without_annotations(declared)
         if {type(note).__name__ for note in metadata} & {"ImportString", "PathType"}:  # pydantic's
             return {"kind": "str"}
@@ -134,6 +147,23 @@ class Describer:
             return self.describe(error)
         return {"kind": "array", "items": {"kind": "any"}}
 
+    def _custom(self, custom: CustomType | ArrayType, path: str) -> Schema:
+        """Return the schema of the wire type of a registered class or an array, with the custom type's name."""
+        if custom in self._converting:
+            raise InterfaceError(
+                f"{_at(path)}the wire type of {custom.name} contains {custom.name}; use a recursive dataclass instead"
+            )
+        outside, self._in_model = self._in_model, False
+        self._converting.append(custom)
+        wire = self.describe(custom.wire_type, path or custom.name)
+        self._converting.pop()
+        self._in_model = outside
+        if any(part["kind"] == "null" or "reference" in part for part in wire.get("members", [wire])):
+            raise InterfaceError(
+                f"{_at(path)}the wire type of {custom.name} cannot be None or a reference; register another type"
+            )
+        return {**wire, "custom": custom.name}
+
     def _constrained(self, declared: Any, constraints: Schema, path: str) -> Schema:
         described = constrained(self.describe(declared, path), constraints)
         if described["kind"] == "union":
@@ -168,7 +198,8 @@ class Describer:
     def _map(self, arguments: tuple[Any, ...], path: str) -> Schema:
         inner = f"{path}{{}}" if path else ""
         keys, values = (self._inside(argument, inner) for argument in arguments or (Any, Any))
-        if keys["kind"] not in KEYS or "reference" in keys:
+        is_custom = "custom" in keys and not (self._in_model and described_of(arguments[0]))
+        if keys["kind"] not in KEYS or "reference" in keys or is_custom:
             raise InterfaceError(
                 f"{_at(path)}{label(arguments[0])} cannot be used as a dict key; "
                 "use a scalar type such as str or int, or a list of pairs"
@@ -180,6 +211,11 @@ class Describer:
         if object in arguments:
             raise InterfaceError(
                 f"{_at(path)}a union that includes `object` accepts any value; use Any instead"
+            )
+        custom = next(filter(None, map(custom_of, arguments)), None)
+        if custom and sum(member["kind"] != "null" for member in members) > 1:
+            raise InterfaceError(
+                f"{_at(path)}{custom.name} can only form a union with None; use a separate field for it"
             )
         return self._join(members, path)
 
@@ -289,6 +325,13 @@ class Describer:
 
     def _refusal(self, declared: Any, path: str) -> InterfaceError:
         return InterfaceError(f"{_at(path)}{full_label(declared)} cannot be serialized; {fix_for(declared)}")
+
+
+def _custom_at(declared: Any, path: str) -> CustomType | ArrayType | None:
+    try:
+        return custom_of(declared)
+    except TypeError as error:
+        raise InterfaceError(f"{_at(path)}{error}") from None
 
 
 def _describe_reference(declared: ReferenceType, path: str) -> Schema:

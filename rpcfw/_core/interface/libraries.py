@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from rpcfw._core.interface.refusals import TEXT_LIKE
+from rpcfw._core.custom_types.described import TEXT_LIKE
 
 
 def if_loaded(module: str, name: str) -> Any:

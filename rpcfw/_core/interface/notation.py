@@ -21,6 +21,8 @@ def spell(schema: Schema, definitions: Mapping[str, Schema], *, constraints: boo
 
 def _spell(schema: Schema, part: Callable[[Schema], str], definitions: Mapping[str, Schema]) -> str:
     kind = schema["kind"]
+    if "custom" in schema:
+        return str(schema["custom"])
     if "reference" in schema:
         return f"Ref[{schema['reference']}]"
     if kind == "ref":

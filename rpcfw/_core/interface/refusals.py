@@ -8,23 +8,18 @@ import collections
 import collections.abc
 import datetime
 import decimal
-import fractions
-import ipaddress
 import itertools
-import pathlib
-import re
 import sys
 import types
 import typing
 import uuid
 from typing import Any, get_args, get_origin
 
+from rpcfw._core.custom_types.described import TEXT_LIKE
+
 _COLLECTIONS: tuple[type, ...] = (list, tuple, dict, set, frozenset)
 _SCALARS = (int, float, str, bytes, bytearray, decimal.Decimal, uuid.UUID)
 _TIMES = (datetime.datetime, datetime.date, datetime.time, datetime.timedelta)
-_ADDRESSES = (ipaddress.IPv4Address, ipaddress.IPv6Address, ipaddress.IPv4Network, ipaddress.IPv6Network)
-TEXT_LIKE = (pathlib.PurePath, re.Pattern, fractions.Fraction, *_ADDRESSES)
-"""Classes whose instances can be converted to and from strings."""
 _STREAMS = (collections.abc.AsyncIterable, collections.abc.AsyncIterator, collections.abc.AsyncGenerator)
 _LAZY = (collections.abc.Iterable, collections.abc.Iterator, collections.abc.Generator)
 
@@ -97,5 +92,8 @@ def fix_for(declared: Any) -> str:
     if target is collections.deque:
         return "use list"
     if root in sys.stdlib_module_names:
-        return "this standard library type is not supported; send its data as built-in types instead"
-    return "make it a dataclass, a msgspec.Struct, a pydantic model, a TypedDict or a NamedTuple"
+        return "this standard library type is not supported; use rpcfw.register_type, or a built-in type"
+    return (
+        "make it a dataclass, a msgspec.Struct, a pydantic model, a TypedDict or a NamedTuple, "
+        "or use rpcfw.register_type"
+    )

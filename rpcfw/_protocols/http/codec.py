@@ -56,7 +56,7 @@ class OperationCodec:
         names = [parameter.name for parameter in (*operation.in_body, *in_url)]
         given = () if operation.bind else spec.parameters
         self._order = [names.index(parameter.name) for parameter in given if not parameter.is_stream]
-        self._encode = json_encoder(spec.result, method.codec.items_out or method.codec.result)
+        self._encode = json_encoder(spec.result, method.codec.result)
         self._is_in_order = self._order == sorted(self._order) and operation.bind is None
         whole = operation.in_body[0] if operation.is_whole_body else None
         self._decode_whole = None if whole is None else json_decoder(plan_of(whole.type, reveal=True))

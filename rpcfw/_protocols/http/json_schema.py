@@ -10,6 +10,7 @@ import datetime
 import decimal
 import enum
 import inspect
+import itertools
 import json
 import re
 import uuid
@@ -21,6 +22,7 @@ import msgspec
 from rpcfw._core.codec.foreign import is_foreign
 from rpcfw._core.codec.json_plan import encode_json
 from rpcfw._core.codec.structure import LISTS, bare, fields_of, is_union, sort_of
+from rpcfw._core.custom_types import custom_of
 from rpcfw._core.hints import MAPS, QUALIFIERS, SETS, aliased, is_alias
 from rpcfw._core.interface import REQUIRED
 from rpcfw._core.interface.constraints import constraints_in
@@ -81,6 +83,7 @@ class Schemas:
     def __init__(self) -> None:
         self._definitions: dict[str, _Definition] = {}
         self._references: dict[tuple[Any, ...], str] = {}
+        self._numbers = itertools.count()
 
     def of(self, declared: Any, mode: Mode) -> Json:
         """Return the schema of a type."""
@@ -92,6 +95,8 @@ class Schemas:
             return self._from_pydantic(declared, mode)
         if origin is Annotated:
             return _annotated(self.of(arguments[0], mode), arguments[1:])
+        if custom := custom_of(declared):
+            return self.of(custom.json_type or Any, mode)
         if isinstance(declared, NewType):
             return self.of(declared.__supertype__, mode)
         if is_alias(declared):
@@ -169,8 +174,8 @@ class Schemas:
     def _from_pydantic(self, declared: Any, mode: Mode) -> Json:
         from rpcfw._protocols.http.pydantic_schema import pydantic_schema
 
-        prefix = f"#/pending/pydantic{len(self._definitions)}/"
-        schema = pydantic_schema(declared, mode, prefix)
+        prefix = f"#/pending/pydantic{next(self._numbers)}/"
+        schema = pydantic_schema(declared, mode, prefix, lambda custom: self.of(custom, mode))
         for name, definition in schema.pop("$defs", {}).items():
             self._definitions[prefix + name] = _Definition(name, mode, definition)
         return schema

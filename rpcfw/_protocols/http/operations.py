@@ -13,6 +13,7 @@ from typing import Any, Final, Literal, get_args, get_origin
 from urllib.parse import unquote
 
 from rpcfw._core.codec.structure import LISTS, bare, fields_of, is_union, sort_of
+from rpcfw._core.custom_types import custom_of, described_of
 from rpcfw._core.hints import MAPS
 from rpcfw._core.interface import MethodSpec, Parameter
 from rpcfw._protocols.http.errors import HttpError
@@ -195,6 +196,10 @@ def _assign(message: Any, path: str, value: Any) -> None:
 
 def members_of(declared: Any) -> list[Any]:
     """Return the members of a union other than None, or a list with the type itself if it is not a union."""
+    if described := described_of(declared):
+        return members_of(described.wire_type)
+    if custom := custom_of(declared):
+        return members_of(custom.json_type or Any)
     declared = bare(declared)
     if is_union(declared):
         return [part for member in get_args(declared) for part in members_of(member)]

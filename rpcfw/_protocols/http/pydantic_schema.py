@@ -2,18 +2,47 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from pydantic import TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode, JsonSchemaValue
 
+from rpcfw._core.custom_types import custom_of
 
-def pydantic_schema(declared: Any, mode: JsonSchemaMode, prefix: str) -> dict[str, Any]:
-    """Return the schema of a type. All models are in ``$defs``, and references to them start with `prefix`."""
+_CUSTOM = "x-rpcfw-custom"
+
+
+def pydantic_schema(
+    declared: Any, mode: JsonSchemaMode, prefix: str, describe: Callable[[type], dict[str, Any]]
+) -> dict[str, Any]:
+    """Return the schema of a type. All models are in ``$defs``, and references to them start with `prefix`.
+
+    `describe` returns the schema of a registered class or an array.
+    """
+    classes: list[type] = []
+
+    class Generator(_Generator):
+        def is_instance_schema(self, schema: Any) -> JsonSchemaValue:
+            if not custom_of(schema["cls"]):
+                return {}
+            classes.append(
+                schema["cls"]
+            )  # described later, because pydantic rejects references that it did not create
+            return {_CUSTOM: len(classes) - 1}
+
+    def completed(part: Any) -> Any:
+        if isinstance(part, list):
+            return [*map(completed, part)]
+        if not isinstance(part, dict):
+            return part
+        own = {key: completed(value) for key, value in part.items() if key != _CUSTOM}
+        return {**describe(classes[part[_CUSTOM]]), **own} if _CUSTOM in part else own
+
     schemas, definitions = TypeAdapter.json_schemas(
-        [(0, mode, TypeAdapter(declared))], ref_template=prefix + "{model}", schema_generator=_Generator
+        [(0, mode, TypeAdapter(declared))], ref_template=prefix + "{model}", schema_generator=Generator
     )
-    return {**schemas[0, mode], **definitions}
+    return dict(completed({**schemas[0, mode], **definitions}))
 
 
 class _Generator(GenerateJsonSchema):

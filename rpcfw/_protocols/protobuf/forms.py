@@ -16,6 +16,7 @@ from typing import Annotated, Any, Literal, NewType, get_args, get_origin
 
 from rpcfw._core.codec.foreign import is_encoded, is_secret
 from rpcfw._core.codec.structure import LISTS, bare, is_union
+from rpcfw._core.custom_types import custom_of, described_of
 from rpcfw._core.hints import MAPS, SETS, is_alias
 from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter
 from rpcfw._core.interface.kinds import scalar_kind
@@ -126,6 +127,10 @@ class Forms:
         """Return the form of a type."""
         if declared in self._aliases:  # a recursive alias, such as `Json = int | list[Json]`
             return Form("any", needs_plan=True)
+        if custom := described_of(declared) or custom_of(declared):
+            form = self.of(custom.wire_type)
+            form.needs_plan = True
+            return form
         if is_encoded(declared) and not is_union(bare(declared)):
             return Form("str", needs_plan=True)
         is_indirect = is_alias(declared) or getattr(declared, "__pydantic_root_model__", False)
@@ -197,7 +202,8 @@ class Forms:
             return Member(field.name, rest, None if default is REQUIRED else type(None), True, True)
         if default is REQUIRED:
             return Member(field.name, form, needs_presence=field.may_be_absent)
-        is_empty = form.kind in ("list", "map") and default is not UNKNOWN and not default
+        is_custom = described_of(field.type) or custom_of(field.type)
+        is_empty = form.kind in ("list", "map") and default is not UNKNOWN and not is_custom and not default
         if factory is None:
             factory = (
                 (lambda: default)

@@ -5,13 +5,16 @@ from __future__ import annotations
 import functools
 from typing import Any, Literal, get_args, get_origin
 
+from rpcfw._core.codec.array_data import pack_array
 from rpcfw._core.codec.foreign import adapter_of, is_encoded
 from rpcfw._core.codec.models import dump, mode_of_encoded
+from rpcfw._core.codec.problems import PlacedError
 from rpcfw._core.codec.projection.collections import fill_array, fill_map, fill_tuple
-from rpcfw._core.codec.projection.projection import Everything, Projection
+from rpcfw._core.codec.projection.projection import Everything, Projection, always_false, reduced
 from rpcfw._core.codec.projection.records import fill_class
 from rpcfw._core.codec.projection.unions import fill_union
-from rpcfw._core.codec.structure import LISTS, SCALARS, bare, is_union, sort_of
+from rpcfw._core.codec.structure import LISTS, SCALARS, bare, is_union, sort_of, unqualified
+from rpcfw._core.custom_types import ArrayType, CustomType, custom_of
 from rpcfw._core.hints import MAPS
 from rpcfw._core.references import is_reference
 
@@ -40,6 +43,7 @@ class _Maker:
 
         For a recursive type, the returned object may not be fully initialized yet.
         """
+        declared = unqualified(declared)
         if is_encoded(declared):
             return _encoded(declared)
         declared = bare(declared)
@@ -60,6 +64,23 @@ def _encoded(declared: Any) -> Projection:
     return made
 
 
+def _fill_custom(made: Projection, custom: CustomType | ArrayType, maker: _Maker) -> None:
+    made.is_encoded = True
+    made.predicates[custom.cls] = always_false
+    wire = maker.of(custom.wire_type)
+
+    def reduce(value: Any) -> Any:
+        try:
+            if isinstance(custom, ArrayType):
+                return pack_array(custom, value)
+            converted = custom.encode(value)
+        except ValueError as error:
+            raise PlacedError(str(error)) from error
+        return reduced(wire, converted)
+
+    made.reduce = reduce
+
+
 def _fill(made: Projection, declared: Any, maker: _Maker) -> Projection:
     target, arguments = get_origin(declared) or declared, get_args(declared)
     if target in (Any, object):
@@ -68,6 +89,8 @@ def _fill(made: Projection, declared: Any, maker: _Maker) -> Projection:
         made.predicates.update(dict.fromkeys(SCALARS[target]))
     elif target is Literal:
         made.predicates.update(dict.fromkeys(map(type, arguments)))
+    elif custom := custom_of(declared):
+        _fill_custom(made, custom, maker)
     elif is_union(declared):
         fill_union(made, [maker.of(argument) for argument in arguments])
     elif target is tuple and arguments and Ellipsis not in arguments:

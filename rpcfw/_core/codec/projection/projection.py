@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, get_origin
 
-from rpcfw._core.codec.foreign import holds_encoded
+from rpcfw._core.codec.foreign import holds_custom, holds_encoded
 from rpcfw._core.codec.problems import PlacedError
 from rpcfw._core.codec.structure import SCALARS, parts_of, sort_of
 from rpcfw._core.references import is_reference
@@ -25,7 +25,7 @@ class Projection:
     #     reads the field and the class of the list's items.
     # constants: The fields with a fixed set of values, which distinguish the members of a union.
     # names: The field names of a message class.
-    # is_encoded: Whether pydantic converts all values, including scalars.
+    # is_encoded: Whether all values are converted, including scalars.
     # reads_attributes: Whether the type is a model with `from_attributes`.
 
     __slots__ = (
@@ -97,10 +97,12 @@ _SINGLE = tuple({cls for classes in SCALARS.values() for cls in classes})
 
 
 def holds_messages(declared: Any) -> bool:
-    """Return whether a type contains a dataclass or similar class, or a pydantic type like `Base64Bytes`."""
-    return any(
-        sort_of(get_origin(part) or part) or is_reference(part) for part in parts_of(declared)
-    ) or holds_encoded(declared)
+    """Return whether a type contains a dataclass or similar class, a custom type, or a type like `Base64Bytes`."""
+    return (
+        any(sort_of(get_origin(part) or part) or is_reference(part) for part in parts_of(declared))
+        or holds_encoded(declared)
+        or holds_custom(declared)
+    )
 
 
 def reduced(part: Projection, value: Any, step: str = "") -> Any:

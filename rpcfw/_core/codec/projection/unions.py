@@ -34,6 +34,10 @@ def fill_union(made: Projection, members: Sequence[Projection]) -> None:
         made.reduce = reference.reduce
         return
 
+    if custom := next((member for member in members if member.is_encoded), None):  # the other member is None
+        made.reduce, made.is_encoded = custom.reduce, True
+        return
+
     def reduce(value: Any) -> Any:
         for cls in type(value).__mro__:
             if cls in owners:

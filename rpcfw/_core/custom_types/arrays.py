@@ -1,0 +1,257 @@
+"""Converts numpy arrays to and from their wire form and nested lists, and checks them against their annotation.
+
+This module never imports numpy. A program that annotates an array has already imported it.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import itertools
+import math
+import re
+import sys
+import types
+from typing import Any, ClassVar, Literal, TypeVar, Union, get_args, get_origin
+
+from rpcfw._core.custom_types.classes import unwrapped
+
+_DTYPE = re.compile(
+    r"[<>|](b1|[iu][1248]|f[248]|c8|c16|[SU][1-9][0-9]{0,7}|[mM]8(\[[0-9]{0,9}[A-Za-z]{1,2}\])?)"
+)
+"""The dtypes that have the same memory layout on every platform and contain no pointers."""
+_COMMON = ("int64", "float64", "bool", "str", "uint64", "complex128", "datetime64", "timedelta64", "bytes")
+_JSON_ITEMS: dict[str, Any] = {"b": bool, "i": int, "u": int, "f": float, "U": str, "M": str}
+"""The Python type of an item in JSON, by the kind of the dtype."""
+_MAX_DIMENSIONS = 64
+_MAX_BYTES = 2**32 - 1
+_MAX_TEXT_BYTES = 2**26
+"""The limit for an array that is built from strings, in which every item takes the space of the longest."""
+_MAX_EMPTY_ROWS = 250_000
+_MAX_EMPTY_ITEMS = 2**28
+"""Limits for the shape of an empty array, which the size of the message does not restrict."""
+
+
+@dataclasses.dataclass
+class NdArray:
+    """An n-dimensional array. `dtype` is a NumPy type string such as "<f4", and `data` is in row-major order."""
+
+    dtype: str
+    shape: list[int]
+    data: bytes
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ArrayType:
+    """The arrays that an annotation allows. The methods raise ValueError for any other array.
+
+    Attributes:
+        scalars: The allowed scalar types, such as `numpy.float32`. It is empty if any type is allowed.
+        shape: The length of each dimension, or None for any length. It is None if any shape is allowed.
+    """
+
+    scalars: tuple[Any, ...] = ()
+    shape: tuple[int | None, ...] | None = None
+    wire_type: ClassVar[Any] = NdArray
+
+    @property
+    def cls(self) -> Any:
+        """The class `numpy.ndarray`."""
+        return _numpy().ndarray
+
+    @property
+    def name(self) -> str:
+        """A description such as ``ndarray[float32, (*, 3)]``."""
+        parts = [self._scalar_names] * bool(self.scalars) + [self._shape_text] * (self.shape is not None)
+        return f"ndarray[{', '.join(parts)}]" if parts else "ndarray"
+
+    @property
+    def json_type(self) -> Any:
+        """The type of the nested lists that represent the array in JSON, or None if JSON has no such items."""
+        items = {_JSON_ITEMS[dtype.kind] for dtype in self._dtypes() if dtype.kind in _JSON_ITEMS}
+        if not items:
+            return None
+        found: Any = items.pop() if len(items) == 1 else Any
+        if self.shape is None:
+            return list[Any] | found
+        for _ in self.shape:
+            found = list[found]
+        return found
+
+    @property
+    def _scalar_names(self) -> str:
+        return " | ".join(scalar.__name__ for scalar in self.scalars)
+
+    @property
+    def _shape_text(self) -> str:
+        return str(self.shape).replace("None", "*")
+
+    def encode(self, value: Any) -> NdArray:
+        """Return the wire form of an array. Its `data` is a view of the array if that is contiguous."""
+        numpy = _numpy()
+        if isinstance(value, list | tuple):
+            value = self.from_lists(value)
+        if not isinstance(value, numpy.ndarray | numpy.generic):
+            raise ValueError(f"expected a numpy array, got {type(value).__name__}; use numpy.asarray()")
+        if hasattr(value, "mask") or hasattr(value, "unit"):
+            raise ValueError(f"a {type(value).__name__} would lose its mask or unit; send a plain array")
+        if not _DTYPE.fullmatch(value.dtype.str):
+            raise ValueError(
+                f"arrays of dtype {value.dtype} cannot be sent; convert the array to numbers or fixed-width strings "
+                "with astype()"
+            )
+        self._check(numpy.dtype(value.dtype.str), value.shape)
+        if value.nbytes > _MAX_BYTES:
+            raise ValueError(f"the array has {value.nbytes:,} bytes; send it in parts, as a stream")
+        data = numpy.ascontiguousarray(value).reshape(-1).view("u1").data
+        return NdArray(value.dtype.str, list(value.shape), data)
+
+    def decode(self, wire: NdArray) -> Any:
+        """Return a writable, aligned array. It shares the memory of `wire.data` if possible."""
+        numpy = _numpy()
+        try:
+            dtype = numpy.dtype(wire.dtype) if _DTYPE.fullmatch(wire.dtype) else None
+        except TypeError:
+            dtype = None
+        if dtype is None:
+            raise ValueError(f"unsupported dtype {wire.dtype!r:.40}; use a type string such as '<f4'")
+        shape = tuple(wire.shape)
+        if len(shape) > _MAX_DIMENSIONS or min(shape, default=0) < 0:
+            raise ValueError(f"invalid shape {shape!r:.60}")
+        self._check(dtype, shape)
+        if (size := math.prod(shape) * dtype.itemsize) != len(wire.data):
+            raise ValueError(f"shape {shape} of {dtype} requires {size:,} bytes, got {len(wire.data):,}")
+        if (
+            dtype.kind == "U"
+            and size
+            and numpy.frombuffer(wire.data, f"{dtype.str[0]}u4").max() > sys.maxunicode
+        ):
+            raise ValueError("the array contains invalid Unicode characters")
+        array = numpy.frombuffer(wire.data, dtype).reshape(shape)
+        return array if array.flags.writeable and array.flags.aligned else array.copy()
+
+    def from_lists(self, value: Any) -> Any:
+        """Return the array for nested lists. The annotation determines the dtype, or else the items do."""
+        numpy = _numpy()
+        shape, items = _flattened(value)
+        if not items and self.shape is not None:  # empty lists do not show the inner dimensions
+            shape += tuple(length or 0 for length in self.shape[len(shape) :])
+        dtype = self._dtype_for(set(map(type, items)))
+        self._check(dtype, shape)
+        if dtype.kind == "U" and 4 * len(items) * max(map(len, items), default=0) > _MAX_TEXT_BYTES:
+            raise ValueError(f"the array would take more than {_MAX_TEXT_BYTES:,} bytes; use list[str]")
+        try:
+            with numpy.errstate(over="raise"):
+                return numpy.array(items, dtype).reshape(shape)
+        except ArithmeticError:
+            raise ValueError(f"the array has a number that is out of range for {dtype}") from None
+
+    def _dtypes(self) -> list[Any]:
+        """Return dtypes that the annotation allows, starting with the preferred one."""
+        numpy, common = _numpy(), [_numpy().dtype(name) for name in _COMMON]
+        exact = [numpy.dtype(scalar) for scalar in self.scalars if scalar in numpy.sctypeDict.values()]
+        return [dtype for dtype in common if self._allows(dtype)] + exact
+
+    def _dtype_for(self, classes: set[type]) -> Any:
+        for dtype in self._dtypes():
+            item = _JSON_ITEMS.get(dtype.kind)
+            if all(cls is item or (cls, item) == (int, float) for cls in classes):
+                return dtype
+        found = " and ".join(sorted(f"`{cls.__name__}`" for cls in classes))
+        raise ValueError(
+            f"expected an array of {self._scalar_names or 'numbers, booleans or strings'}, got {found}"
+        )
+
+    def _allows(self, dtype: Any) -> bool:
+        return not self.scalars or any(issubclass(dtype.type, scalar) for scalar in self.scalars)
+
+    def _check(self, dtype: Any, shape: tuple[int, ...]) -> None:
+        if not self._allows(dtype):
+            raise ValueError(
+                f"expected an array of {self._scalar_names}, got {dtype.name}; convert it with astype()"
+            )
+        if self.shape is not None and (
+            len(shape) != len(self.shape)
+            or any(wanted not in (None, length) for wanted, length in zip(self.shape, shape, strict=True))
+        ):
+            raise ValueError(f"expected an array of shape {self._shape_text}, got {shape}")
+        if 0 in shape and (
+            math.prod(shape[: shape.index(0)]) > _MAX_EMPTY_ROWS
+            or math.prod(filter(None, shape)) * dtype.itemsize > _MAX_EMPTY_ITEMS
+        ):
+            raise ValueError(f"shape {shape} is too large for an empty array; send None instead")
+
+
+def to_lists(array: Any) -> Any:
+    """Return an array as nested lists for JSON. Raises ValueError if JSON cannot represent its items."""
+    numpy, kind = _numpy(), array.dtype.kind
+    if kind not in _JSON_ITEMS:
+        raise ValueError(f"JSON cannot represent an array of {array.dtype}; request msgpack")
+    if kind == "f" and not numpy.isfinite(array).all():
+        raise ValueError("JSON cannot represent NaN or infinity; replace them, or request msgpack")
+    return (array.astype(str) if kind == "M" else array).tolist()
+
+
+@functools.lru_cache(maxsize=4096)
+def array_type(declared: Any) -> ArrayType:
+    """Return the arrays that an annotation such as ``NDArray[float32]`` allows. Raises TypeError if it allows none."""
+    numpy = _numpy()
+    shape, dtype = (unwrapped(part)[0] for part in (*get_args(declared), Any, Any)[:2])
+    if not (_is_open(shape) or (get_origin(shape) or shape) is tuple):
+        raise TypeError(
+            f"{declared} has an invalid shape; use a type such as numpy.typing.NDArray[numpy.float32]"
+        )
+    if not (_is_open(dtype) or (get_origin(dtype) or dtype) is numpy.dtype):
+        raise TypeError(f"{declared} has an invalid dtype; use a type such as numpy.dtype[numpy.float32]")
+    item = unwrapped((*get_args(dtype), Any)[0])[0]
+    members = get_args(item) if get_origin(item) in (Union, types.UnionType) else (item,)
+    is_open = any(_is_open(member) or member is numpy.generic for member in members)
+    lengths = get_args(shape)
+    has_shape = get_origin(shape) is tuple and all(
+        each is not Ellipsis and get_origin(each) in (None, Literal) for each in lengths
+    )
+    return ArrayType(
+        () if is_open else tuple(map(_scalar_of, members)),
+        tuple(map(_length_of, lengths)) if has_shape else None,
+    )
+
+
+def _is_open(declared: Any) -> bool:
+    return declared is Any or isinstance(declared, TypeVar)
+
+
+def _scalar_of(declared: Any) -> Any:
+    numpy, cls = _numpy(), get_origin(declared) or declared
+    if cls in (bool, int, float, complex, str, bytes) or cls in numpy.sctypeDict.values():
+        dtype = numpy.dtype(numpy.dtype(cls).str)  # some sizes have two classes, such as longlong and int64
+        if dtype.kind in "SU" or _DTYPE.fullmatch(dtype.str):
+            return dtype.type
+    elif isinstance(cls, type) and issubclass(cls, numpy.generic) and cls.__module__ == "numpy":
+        return cls  # an abstract type, such as numpy.floating
+    raise TypeError(
+        f"arrays of {getattr(cls, '__name__', cls)} cannot be sent; use an array of numbers or fixed-width strings, "
+        "or a list"
+    )
+
+
+def _length_of(declared: Any) -> int | None:
+    values = get_args(declared)
+    return values[0] if len(values) == 1 and type(values[0]) is int else None
+
+
+def _flattened(value: Any) -> tuple[tuple[int, ...], list[Any]]:
+    """Return the shape and the items of nested lists."""
+    shape: tuple[int, ...] = ()
+    items = [value]
+    while items and isinstance(items[0], list | tuple):
+        length = len(items[0])
+        if len(shape) == _MAX_DIMENSIONS:
+            raise ValueError(f"the array has more than {_MAX_DIMENSIONS} dimensions")
+        if not all(isinstance(row, list | tuple) and len(row) == length for row in items):
+            raise ValueError("the rows of the array have different lengths")
+        shape, items = (*shape, length), list(itertools.chain.from_iterable(items))
+    return shape, items
+
+
+def _numpy() -> Any:
+    return sys.modules["numpy"]

@@ -1,0 +1,93 @@
+"""Recognizes types that describe themselves to pydantic, and derives their wire type from their JSON Schema."""
+
+from __future__ import annotations
+
+import dataclasses
+import fractions
+import functools
+import importlib
+import ipaddress
+import pathlib
+import re
+from collections.abc import Mapping
+from typing import Any, get_origin
+
+from rpcfw._core.custom_types.classes import has_wire_format, unwrapped
+
+_HOOK = "__get_pydantic_core_schema__"
+_ADDRESSES = (ipaddress.IPv4Address, ipaddress.IPv6Address, ipaddress.IPv4Network, ipaddress.IPv6Network)
+TEXT_LIKE = (pathlib.PurePath, re.Pattern, fractions.Fraction, *_ADDRESSES)
+"""Classes whose instances can be converted to and from strings."""
+_SCALARS: dict[Any, Any] = {"string": str, "integer": int, "number": float, "boolean": bool}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Described:
+    """The wire form of a type that pydantic validates and serializes.
+
+    Attributes:
+        wire_type: The type of the serializer's output, or `Any` if it is unknown.
+        mode: The serialization mode, "json" or "python", that produces this output.
+    """
+
+    wire_type: Any
+    mode: str
+
+
+def described_of(declared: Any) -> Described | None:
+    """Return the wire form of an otherwise unsupported type that has its own pydantic schema, or None."""
+    inner, notes = unwrapped(declared)
+    cls = get_origin(inner) or inner
+    if not isinstance(cls, type) or not (hasattr(cls, _HOOK) or _define_schema(notes)):
+        return None
+    is_known = any(base.__module__.partition(".")[0] in ("pydantic", "rpcfw") for base in cls.__mro__)
+    if is_known or has_wire_format(cls) or issubclass(cls, TEXT_LIKE):
+        return None
+    try:
+        hash(declared)
+    except TypeError:  # not hashable, because the metadata of an Annotated may be any object
+        return _describe(declared)
+    return _describe_once(declared)
+
+
+def _define_schema(notes: list[Any]) -> bool:
+    """Return whether `Annotated` metadata includes a pydantic serializer, or a third-party schema."""
+    return any(
+        hasattr(note, "when_used") or (hasattr(note, _HOOK) and not note.__module__.startswith("pydantic."))
+        for note in notes
+    )
+
+
+def _describe(declared: Any) -> Described | None:
+    pydantic = importlib.import_module("pydantic")
+    try:
+        adapter = pydantic.TypeAdapter(declared)
+    except (
+        pydantic.PydanticUserError
+    ):  # the schema depends on one for the class, which pydantic does not have
+        return None
+    if adapter.core_schema["type"] == "is-instance":  # it cannot create an instance
+        return None
+    try:
+        wire_type = _type_of(adapter.json_schema(mode="serialization"))
+    except pydantic.PydanticUserError:
+        wire_type = Any
+    serializer = adapter.core_schema.get("serialization", {})
+    is_always_used = "function" in serializer and not serializer.get("when_used", "").startswith("json")
+    if wire_type is bytes or (wire_type is Any and is_always_used):  # JSON cannot represent binary data
+        return Described(wire_type, "python")
+    return Described(wire_type, "json")
+
+
+_describe_once = functools.lru_cache(maxsize=4096)(_describe)
+
+
+def _type_of(schema: Mapping[str, Any], *, is_item: bool = False) -> Any:
+    """Return the Python type for the JSON Schema of a scalar or a list, and `Any` for other schemas."""
+    kind = str(schema.get("type"))
+    if schema.get("format") == "binary":
+        return Any if is_item else bytes
+    if kind == "array" and "prefixItems" not in schema:
+        item = _type_of(schema.get("items") or {}, is_item=True)
+        return Any if item is Any else list[item]  # type: ignore[valid-type]
+    return _SCALARS.get(kind, Any)
