@@ -16,7 +16,7 @@ import sys
 from pathlib import Path
 from typing import NoReturn
 
-from benchmarks import compare, cpu_time, machine, report
+from benchmarks import compare, cpu_time, machine, model_serving, report
 from benchmarks.acceptance import criteria
 from benchmarks.catalog import Kind, chosen, entries
 from benchmarks.plan import QUICK_WARM_UP_S, stages
@@ -96,11 +96,11 @@ def _measure(arguments: argparse.Namespace) -> Results:
 
 
 def _run_further_comparisons(arguments: argparse.Namespace) -> bool:
-    """Run `cpu_time` and `references`, unless the run is limited to a selection. Return False if a subject fails."""
+    """Run the separate comparisons, unless the run is limited to a selection. Return False if a subject fails."""
     if arguments.only or arguments.subjects:
         return True
     statuses = []
-    for comparison in (cpu_time, references):
+    for comparison in (cpu_time, references, model_serving):
         print()
         statuses.append(comparison.main(["--rounds", "1", "--seconds", "0.5"] if arguments.quick else []))
     return 2 not in statuses
