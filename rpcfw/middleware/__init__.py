@@ -4,6 +4,7 @@ from rpcfw.middleware.adaptive import AdaptiveLimit
 from rpcfw.middleware.broadcast import Broadcast
 from rpcfw.middleware.bulkhead import Bulkhead
 from rpcfw.middleware.concurrency import ConcurrencyLimit
+from rpcfw.middleware.error_codes import ErrorCodes
 from rpcfw.middleware.failback import Failback
 from rpcfw.middleware.failsafe import Failsafe
 from rpcfw.middleware.fallback import Fallback
@@ -35,6 +36,7 @@ __all__ = [
     "DedupeKeys",
     "DedupeMemory",
     "DedupeStore",
+    "ErrorCodes",
     "Failback",
     "Failsafe",
     "Fallback",
