@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from contextvars import ContextVar
 from typing import Any, NoReturn, Protocol, Self, TypeVar
 
 T = TypeVar("T")
@@ -26,6 +27,42 @@ class Batches(Protocol):
     def aclose(self) -> Awaitable[None]:
         """End the stream."""
         ...
+
+
+class StreamStart:
+    """Tracks whether a streamed reply has started on the server.
+
+    Attributes:
+        is_set: Whether the current attempt has started.
+        waiter: Completes at the start, or with the error of a call that never starts. None until a caller waits.
+    """
+
+    is_set = False
+    waiter: asyncio.Future[BaseException | None] | None = None
+
+    def set(self) -> None:
+        """Record that the stream has started."""
+        self.is_set = True
+        self.wake(None)
+
+    def wake(self, error: BaseException | None) -> None:
+        """Complete the waiter. The connection of a blocking client calls this from another thread."""
+        if (waiter := self.waiter) is not None and not waiter.done():
+            if waiter.get_loop() is asyncio._get_running_loop():
+                waiter.set_result(error)
+            else:
+                waiter.get_loop().call_soon_threadsafe(self.wake, error)
+
+    def withdraw(self) -> bool:
+        """Prepare for another attempt. Return False if a caller already relies on the current one."""
+        if self.is_set and self.waiter is not None:
+            return False
+        self.is_set = False
+        return True
+
+
+stream_start: ContextVar[StreamStart | None] = ContextVar("rpcfw_stream_start", default=None)
+"""The `StreamStart` of the call that is being made. It bypasses middleware, which may wrap the stream in any way."""
 
 
 def is_cancel_safe(items: object) -> bool:

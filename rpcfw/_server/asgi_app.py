@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import contextvars
 import copy
+import signal
 import traceback
 from collections.abc import AsyncIterator
 from typing import Any
@@ -13,6 +14,12 @@ from typing import Any
 from rpcfw._protocols.http.asgi import AsgiExchange, Message, Receive, Send
 from rpcfw._protocols.http.protocol import Http
 from rpcfw._server.server import Server, serve
+
+_POLL_S = 0.1
+_NO_LIFESPAN = (
+    "shutdown will not wait for after_reply() work, because the lifespan was not started; pass it to the parent "
+    "application, as in FastAPI(lifespan=rpc_app.lifespan)"
+)
 
 
 class AsgiApp:
@@ -31,7 +38,7 @@ class AsgiApp:
         server, http = self._create()
         started = self._running.setdefault(loop, loop.create_future())
         try:
-            async with server:
+            async with server, _following_uvicorn(server._background.shutting_down):
                 started.set_result((server, http))
                 yield
         except Exception as error:
@@ -75,6 +82,7 @@ class AsgiApp:
 
     async def _run_until_cancelled(self) -> None:
         async with self.lifespan():
+            self._running[asyncio.get_running_loop()].result()[0]._background.warning = _NO_LIFESPAN
             await asyncio.Event().wait()
 
     async def _follow_lifespan(self, receive: Receive, send: Send) -> None:
@@ -89,6 +97,28 @@ class AsgiApp:
             await send({"type": f"lifespan.{phase}.failed", "message": traceback.format_exc()})
             raise
         await send({"type": "lifespan.shutdown.complete"})
+
+
+@contextlib.asynccontextmanager
+async def _following_uvicorn(shutting_down: asyncio.Event) -> AsyncIterator[None]:
+    """Set an event when uvicorn starts to shut down.
+
+    ASGI has no message for this, and uvicorn only ends the lifespan after all streams have ended. Its server is found
+    through the signal handler that it installs.
+    """
+    uvicorn: Any = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+
+    async def poll() -> None:
+        while not uvicorn.should_exit:  # noqa: ASYNC110  # uvicorn has no event to wait for
+            await asyncio.sleep(_POLL_S)
+        shutting_down.set()
+
+    task = asyncio.create_task(poll()) if hasattr(uvicorn, "should_exit") else None
+    try:
+        yield
+    finally:
+        if task is not None:
+            task.cancel()
 
 
 def asgi(*implementations: Any, http: Http | None = None, **options: Any) -> AsgiApp:

@@ -15,6 +15,7 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher import Dispatcher, ServerProtocol
 from rpcfw._protocols.native.datagram import Datagrams
 from rpcfw._protocols.native.server.connections import ServerConnections
+from rpcfw._server.background import Background
 
 logger = get_logger("rpcfw")
 
@@ -31,6 +32,7 @@ class Drain:
         dispatcher: runs the calls.
         connections: the client connections.
         datagrams: the datagram listeners.
+        background: the work that handlers have started with `after_reply`.
 
     Attributes:
         protocols: the protocols served in addition to the native one.
@@ -43,10 +45,12 @@ class Drain:
         dispatcher: Dispatcher,
         connections: ServerConnections,
         datagrams: Datagrams,
+        background: Background,
     ) -> None:
         self._dispatcher = dispatcher
         self._connections = connections
         self._datagrams = datagrams
+        self._background = background
         self.protocols: Sequence[ServerProtocol] = ()
         self.before: list[Callable[[], Awaitable[None]]] = []
         self.cut = asyncio.Event()
@@ -72,7 +76,8 @@ class Drain:
                 logger.warning("shutdown hook failed: %s", outcome)
 
     async def wait_for_calls(self, grace_s: float) -> None:
-        """Wait up to `grace_s` seconds for clients to disconnect and for all protocols to drain."""
+        """Wait up to `grace_s` seconds for clients to disconnect, protocols to drain and background work to end."""
+        self._background.shutting_down.set()
         waiting = [asyncio.ensure_future(event) for event in (self._all_ended(), self.cut.wait())]
         try:
             await asyncio.wait(waiting, timeout=grace_s, return_when=asyncio.FIRST_COMPLETED)
@@ -81,15 +86,18 @@ class Drain:
                 task.cancel()
 
     async def cut_off(self) -> None:
-        """Cancel the remaining handlers and close all connections."""
+        """Cancel the remaining handlers and background work, and close all connections."""
         self._datagrams.close()
         connections = self._connections.cut_off()
         self._dispatcher.cut_off()
+        self._background.stop()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ENDING_S):
                 await self._connections.emptied()
                 await asyncio.gather(*(connection.session.wait_closed() for connection in connections))
                 await self._dispatcher.idle()
+                await self._background.idle()
+        self._background.stop()  # stop waiting for threads
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ENDING_S):
                 await self._end_protocols("close")
@@ -100,6 +108,7 @@ class Drain:
         while self._connections or self._dispatcher.is_busy:
             await self._connections.emptied()
             await self._dispatcher.idle()
+        await self._background.idle()
 
     async def _end_protocols(self, how: Literal["drain", "close"]) -> None:
         ending = [getattr(protocol, how)() for protocol in self.protocols]

@@ -37,6 +37,7 @@ from rpcfw._protocols.native.datagram import Datagrams, has_transport
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.server.connections import ServerConnections
 from rpcfw._protocols.native.server.limits import Limits
+from rpcfw._server.background import Background
 from rpcfw._server.drain import ENDING_S, PARTING_S, Drain
 from rpcfw._server.lifespan import PATIENCE_S, Lifespan, LifespanSource
 from rpcfw._server.offload import Executors
@@ -185,7 +186,8 @@ class Server:
         self._observers: list[Observer] = []
         self._observe(observers)
         self._datagrams = Datagrams(self._dispatcher)
-        self._drain = Drain(self._dispatcher, self._connections, self._datagrams)
+        self._dispatcher.background = self._background = Background(self.limits.threads)
+        self._drain = Drain(self._dispatcher, self._connections, self._datagrams, self._background)
         self.protocols: tuple[ServerProtocol, ...] = ()
         self._add_protocols(protocols)
         self._lag = LagMeter(_LAG_INTERVAL_S)
@@ -383,6 +385,7 @@ class Server:
         Args:
             grace_s: the grace period in seconds. Defaults to the server's `grace_s`.
         """
+        self._background.exempt_current_task()
         try:
             await asyncio.shield(self._begin_drain(grace_s))  # shutdown continues if this caller is cancelled
         except asyncio.CancelledError:

@@ -9,7 +9,7 @@ from typing import Any, Protocol, Self
 import msgspec
 
 from rpcfw._core.call import Call, Handler
-from rpcfw._core.items import Batch, batches_of, is_cancel_safe
+from rpcfw._core.items import Batch, batches_of, is_cancel_safe, stream_start
 from rpcfw.errors import RpcError
 
 
@@ -53,6 +53,8 @@ class RepeatedReply:
                     self._batches = batches_of(self._items)
                 batch = await self._batches.__anext__()
             except RpcError as error:
+                if (start := stream_start.get()) is not None and not start.withdraw():
+                    raise
                 wait_s = self._attempts.wait_s(error)
                 if wait_s is None:
                     raise

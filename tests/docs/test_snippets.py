@@ -29,8 +29,8 @@ _QUICK = {
     "testing.md",
 }
 """The pages that `make test` runs. The others start many processes or simulate for long, and are slow tests."""
-_INTEGRATION = {"observability.md", "web-frameworks.md"}
-"""The pages that run curl, gunicorn or Node."""
+_INTEGRATION = {"events.md", "observability.md", "web-frameworks.md"}
+"""The pages that run curl, gunicorn, Node or Redis."""
 
 
 def marks_of(page: Path) -> list[pytest.MarkDecorator]:

@@ -14,7 +14,7 @@ import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Self
 
-from rpcfw._core.items import Batch, Items, batches_of, is_cancel_safe
+from rpcfw._core.items import Batch, Items, StreamStart, batches_of, is_cancel_safe, stream_start
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw.errors import Code, RpcError
 
@@ -32,6 +32,14 @@ class ReplyStream(Items):
     def __init__(self, path: str, call: Callable[[], Awaitable[Any]]) -> None:
         self._reply = _Reply(path, call)
         super().__init__(self._reply)
+
+    async def wait_started(self) -> None:
+        """Start the call, and wait until the stream has started on the server."""
+        try:
+            await self._reply.wait_started()
+        except asyncio.CancelledError:
+            self._interrupted()
+            raise
 
     def _interrupted(self) -> None:
         self._reply.interrupted()
@@ -60,6 +68,7 @@ class _Reply:
         self._closing: asyncio.Task[None] | None = None
         self._given: Batch | BaseException | None = None  # the task's output, until a reader takes it
         self._readers = Notifier()
+        self._start = StreamStart()
         self._asked: asyncio.Future[None] | None = None  # awaited by the task between batches
         self._maker = _current_task()
         self._watches_maker = self._interrupted = False
@@ -73,6 +82,20 @@ class _Reply:
             return self._relayed()
         return self._batches.__anext__()
 
+    async def wait_started(self) -> None:
+        """Wait for the start of the stream. Its outcome, even an error, remains available to readers."""
+        start, self._interrupted = self._start, False
+        if start.waiter is None:
+            start.waiter = asyncio.get_running_loop().create_future()
+            if start.is_set:
+                start.wake(None)
+            elif self._over:
+                start.wake(self._given if isinstance(self._given, BaseException) else self._closed())
+            elif self._task is None:
+                self._begin()
+        if (error := await asyncio.shield(start.waiter)) is not None:
+            raise error
+
     async def aclose(self) -> None:
         """Cancel the call if it has started, and wake any reader that is waiting for an item."""
         self._over = True
@@ -82,6 +105,8 @@ class _Reply:
             self._task = None  # its exception references the cancelled frames
         self._given = None
         self._readers.notify()
+        if self._start.waiter is not None:
+            self._start.wake(self._closed())
         await self._close_items()
 
     async def _close_items(self) -> None:
@@ -157,6 +182,7 @@ class _Reply:
     async def _relay(self) -> None:
         """Start the streaming call, and fetch a batch of reply items each time the consumer asks for more."""
         outcome: BaseException = self._closed()
+        stream_start.set(self._start)
         try:
             self._items = await self._call()
             batches = batches_of(self._items)
@@ -182,6 +208,10 @@ class _Reply:
 
     def _give(self, what: Batch | BaseException) -> None:
         self._given = what
+        if isinstance(what, BaseException) and not isinstance(what, StopAsyncIteration):
+            self._start.wake(what)
+        elif not self._start.is_set:
+            self._start.set()
         self._readers.notify()
 
     def _closed(self) -> RpcError:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from asyncio import Task
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
@@ -15,7 +15,27 @@ from rpcfw._core.principal import NOBODY, Principal
 from rpcfw.errors import Code, RpcError
 
 if TYPE_CHECKING:
+    from rpcfw._protocols.dispatcher.dispatcher import Dispatcher
     from rpcfw._protocols.dispatcher.methods import ServedMethod
+
+
+class AfterReply:
+    """The background work that waits for one call to succeed.
+
+    Attributes:
+        starts: the functions that start the work.
+        failed: whether the call has failed.
+    """
+
+    def __init__(self) -> None:
+        self.starts: list[Callable[[], None]] = []
+        self.failed = False
+
+    def start(self) -> None:
+        """Start the work that has not been started yet."""
+        starts, self.starts = self.starts, []
+        for start in starts:
+            start()
 
 
 class ServerContext(msgspec.Struct, kw_only=True, eq=False):
@@ -46,6 +66,8 @@ class ServerContext(msgspec.Struct, kw_only=True, eq=False):
         observation: the record of this call for observers.
         log_id: the call's ID in the access log, assigned on first use.
         shielded: whether the exit code of a dependency is running. Only the end of the grace period cancels it.
+        served_by: the dispatcher, if the call was started by `Dispatcher.dispatch`.
+        after_reply: the work that the handler has passed to `rpcfw.after_reply`.
     """
 
     request_bytes: int = 0
@@ -59,6 +81,8 @@ class ServerContext(msgspec.Struct, kw_only=True, eq=False):
     observation: Observation | None = None
     log_id: str = ""
     shielded: bool = False
+    served_by: Any = None  # `inspect.signature` must be able to resolve this annotation
+    after_reply: AfterReply | None = None
 
     @property
     def ended(self) -> bool:
@@ -82,6 +106,16 @@ class ServerContext(msgspec.Struct, kw_only=True, eq=False):
             RpcError: the protocol does not support reply metadata.
         """
         raise RpcError(Code.FAILED_PRECONDITION, "this protocol does not support reply metadata")
+
+    def announce_stream(self) -> None:
+        """Notify the caller that the stream has started, because the handler called `rpcfw.mark_started`."""
+
+    def locate(self) -> tuple[ServerContext, Dispatcher | None]:
+        """Return this context and its dispatcher, even if called through a middleware's wrapper."""
+        return self, self.served_by
+
+    def require_finish(self) -> None:
+        """Ensure that the call ends through `Dispatcher.finish`, which the compiled core usually skips."""
 
     def reply(self, method: ServedMethod, result: Any, /) -> Awaitable[None] | None:
         """Send the handler's result. For a streaming method, `result` is an async iterator to consume.

@@ -53,6 +53,7 @@ class Dispatcher(Counts):
     Attributes:
         methods: the served methods by path, such as `shop.Orders/get`.
         gate: decides which callers may see why a request was rejected.
+        background: runs the work of `rpcfw.after_reply`. None on a client.
         draining: whether the server is shutting down. New calls are still served.
         stopped: whether the grace period has ended. New calls are rejected.
         running: the number of handlers currently running.
@@ -60,8 +61,8 @@ class Dispatcher(Counts):
         refused: the number of calls rejected before their handler ran.
     """
 
-    __slots__ = ("_calls", "_deadlines", "budget", "dev", "draining", "gate", "methods",
-                 "observers", "refused", "settings", "stopped")  # fmt: skip
+    __slots__ = ("_calls", "_deadlines", "_loop", "background", "budget", "dev", "draining", "gate",
+                 "methods", "observers", "refused", "settings", "stopped")  # fmt: skip
 
     def __init__(
         self,
@@ -83,6 +84,8 @@ class Dispatcher(Counts):
         self.running = self.served = self.refused = 0
         self._calls: dict[int, ServerContext] = {}  # calls started by `dispatch`
         self._deadlines: Deadlines | None = None
+        self._loop = asyncio._get_running_loop()
+        self.background: object = None
 
     # Methods for all protocols
 
@@ -131,6 +134,7 @@ class Dispatcher(Counts):
             return None
         loop = asyncio.get_running_loop()
         self._calls[id(context)] = context
+        context.served_by = self
         if timeout_s is not None:
             context.deadline = loop.time() + timeout_s
             self._timers().watch(context.deadline)
@@ -181,7 +185,15 @@ class Dispatcher(Counts):
 
         Creating the timer here prevents it from inheriting the context variables of the first call.
         """
+        self._loop = asyncio.get_running_loop()
         self._timers()
+
+    def run_on_loop(self, function: Callable[[], None]) -> None:
+        """Call a function now. From another thread, schedule it on the server's event loop instead."""
+        if self._loop is None or self._loop is asyncio._get_running_loop():
+            function()
+        else:
+            self._loop.call_soon_threadsafe(function)
 
     @property
     def is_busy(self) -> bool:
@@ -297,6 +309,8 @@ class Dispatcher(Counts):
 
     def failed(self, context: ServerContext, method: ServedMethod, error: BaseException) -> bool:
         """Send an error reply for an exception raised by a handler. Return True if the exception must be re-raised."""
+        if context.after_reply is not None:
+            context.after_reply.failed = True
         is_refused = method.guarded and not context.begun and is_refusal(error)
         self.refused += is_refused
         is_refused = is_refused or is_redirect(error)
@@ -337,6 +351,8 @@ class Dispatcher(Counts):
             context.observation = None  # it may hold an error whose frames reference the context
             seen.end()
         context.finish()
+        if context.after_reply is not None and not context.after_reply.failed:
+            context.after_reply.start()
 
     def _start_by_factory(self, context: ServerContext, method: ServedMethod, call: Call) -> Task[None]:
         """Start a call through the loop's task factory, which libraries such as Sentry use to isolate tasks."""

@@ -113,6 +113,7 @@ class HttpCall(ExchangeContext, eq=False):
     upload: Upload | None = None
     reply_headers: dict[str, str] | None = None
     keepalive: asyncio.Handle | None = None
+    is_announced: bool = False
 
     def begin(self) -> None:
         """Start receiving the request body. If the body is a client stream, also start the handler."""
@@ -261,6 +262,13 @@ class HttpCall(ExchangeContext, eq=False):
                 await close()
         self._start_stream()
         self._end_stream(b"event: end\ndata: {}\n\n" if is_events else b"")
+
+    def announce_stream(self) -> None:
+        """Send the response headers. An event stream sends them at once, so it gets a `started` event instead."""
+        self._start_stream()
+        if self.media_type == EVENT_STREAM and not self.is_announced:
+            self.is_announced = True
+            self.exchange.write(b"event: started\ndata: {}\n\n")
 
     def _frame(self, item: Any) -> bytes:
         if self.media_type != BINARY:

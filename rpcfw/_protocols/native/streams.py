@@ -11,7 +11,7 @@ from typing import Any, NoReturn, Self
 from rpcfw._core.budget import Budget
 from rpcfw._core.call import Traffic
 from rpcfw._core.codec import Plan, fitting_items
-from rpcfw._core.items import Batch, Items
+from rpcfw._core.items import Batch, Items, StreamStart
 from rpcfw._core.observers.observation import exact_clock
 from rpcfw._core.references import UNSENDABLE_REFERENCE, TooManyReferences
 from rpcfw._core.runtime.notifier import Notifier
@@ -52,8 +52,8 @@ class ItemSender:
         traffic: records the sent items if there are observers.
     """
 
-    __slots__ = ("_batch", "_clock", "_due_at", "_granted", "_loop", "_on_sent", "_over", "_plan", "_scheduled",
-                 "_stream", "_window", "_writer", "traffic")  # fmt: skip
+    __slots__ = ("_batch", "_clock", "_due_at", "_granted", "_is_announced", "_loop", "_on_sent", "_over", "_plan",
+                 "_scheduled", "_stream", "_window", "_writer", "traffic")  # fmt: skip
 
     def __init__(self, loop: asyncio.AbstractEventLoop, writer: FrameWriter, plan: Plan, stream: int) -> None:
         self._loop = loop
@@ -65,7 +65,7 @@ class ItemSender:
         self._clock = exact_clock(loop)
         self._due_at = -math.inf
         self._scheduled = False
-        self._over = False
+        self._over = self._is_announced = False
         self._on_sent: Callable[[int | None], None] | None = None
         self._granted: asyncio.Future[None] | None = None
         self.traffic: Traffic | None = None
@@ -121,6 +121,13 @@ class ItemSender:
             close = getattr(iterator, "aclose", None)
             if close is not None:
                 await close()
+
+    def announce(self) -> None:
+        """Send an empty batch, which shows that the stream has started, unless a batch has already been sent."""
+        if not self._is_announced and self._due_at == -math.inf:
+            self._is_announced = True
+            self._window.credit -= cost_of(1, 0)
+            self._writer.send(ITEMS, 0, 0, self._stream, 0, b"\x90")
 
     def grant(self, credit: int) -> None:
         """Add flow control credit from the receiver, so that more items can be sent.
@@ -203,6 +210,7 @@ class ItemReceiver:
     Attributes:
         arrived: the number of items received.
         traffic: records the received items if there are observers.
+        start: on a client, set when the server announces the start of the stream.
     """
 
     # Items are validated when they are consumed, except that large batches are validated on arrival. The window bounds
@@ -210,7 +218,7 @@ class ItemReceiver:
     # single consumer.
 
     __slots__ = ("_abandon", "_batches", "_budget", "_ended", "_error", "_grant", "_path", "_plan", "_taken",
-                 "_waiters", "_window", "arrived", "traffic")  # fmt: skip
+                 "_waiters", "_window", "arrived", "start", "traffic")  # fmt: skip
 
     def __init__(
         self,
@@ -230,6 +238,7 @@ class ItemReceiver:
         self._batches: deque[tuple[Batch | bytes | memoryview, int, int]] = deque()
         self._taken = 0
         self.arrived = 0
+        self.start: StreamStart | None = None
         self.traffic: Traffic | None = None
         self._ended = False
         self._error: BaseException | None = None
@@ -274,6 +283,13 @@ class ItemReceiver:
         if length != count:
             self._budget.give(held)
             raise ProtocolError(f"{self._path}: expected {count:,} items in the batch, got {length:,}")
+        if not count:  # only announces the start of the stream
+            self._budget.give(held)
+            self._taken += cost
+            if self.start is not None:
+                self.start.set()
+            self._waiters.notify()
+            return None
         self.arrived += count
         if self.traffic is not None:
             self.traffic.items(count, size, is_sent=False)

@@ -166,6 +166,9 @@ class IdempotencyCache:
             message = f"{method.path}: failed to serialize the result: {problem}"
             outcome = Outcome(error=RpcError(Code.INTERNAL, message, executed=True))
         await self._keep(identity, method, outcome)
+        context: Any = call.server_context
+        if (work := getattr(context, "after_reply", None)) and (context.cancelled or context.ended):
+            work.start()  # the first request fails, but its retry receives this result
         return result
 
     async def _keep(self, identity: tuple[bytes, bytes], method: MethodSpec, outcome: Outcome) -> None:

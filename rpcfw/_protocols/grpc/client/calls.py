@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol, Self
 from rpcfw._core.budget import LARGE_BYTES, Budget
 from rpcfw._core.call import Call
 from rpcfw._core.codec import MessageError
-from rpcfw._core.items import Batch
+from rpcfw._core.items import Batch, stream_start
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._protocols.calls.attempts import Unsent
 from rpcfw._protocols.grpc.client.headers import reply_metadata
@@ -282,7 +282,14 @@ class StreamingCall(ClientCall):
         self._changed = changed = Notifier()
         self._error: Exception | None = None
         self._is_over = False
+        self._start = stream_start.get()
         future.add_done_callback(lambda _: changed.notify())
+
+    def on_headers(self, raw: RawHeaders, is_last: bool) -> None:
+        """Handle the trailers, or the response headers, which show that the stream has started."""
+        super().on_headers(raw, is_last)
+        if self._start is not None and not is_last and not self.future.done():
+            self._start.set()
 
     def _set_error(self, error: Exception) -> None:
         # In the future, the error would be part of a cycle through its traceback once it has been raised.

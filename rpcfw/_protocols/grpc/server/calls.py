@@ -205,6 +205,11 @@ class GrpcCall(ExchangeContext, eq=False):
         self.has_headers = True
         self.dialect.start(self.exchange, headers)
 
+    def announce_stream(self) -> None:
+        """Send the response headers, unless they have already been sent."""
+        if not self.has_headers:
+            self.send_headers()
+
     def _encoding_headers(self) -> Headers:
         return ((self.dialect.encoding_header, "gzip"),) if self.use_gzip else ()
 

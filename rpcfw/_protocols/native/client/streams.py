@@ -13,7 +13,7 @@ from typing import Any, Self
 
 from rpcfw._core.call import Call
 from rpcfw._core.codec import MessageError
-from rpcfw._core.items import Batch, Items
+from rpcfw._core.items import Batch, Items, stream_start
 from rpcfw._core.method_codec import MethodCodec
 from rpcfw._protocols.native.session import Session
 from rpcfw._protocols.native.streams import ItemReceiver, ItemSender
@@ -79,7 +79,7 @@ class ClientStreams:
                 lambda credit: writer.send(CREDIT, 0, 0, stream, credit),
                 lambda problem: self._abandon(stream, problem),
             )
-            receiver.traffic = call.traffic
+            receiver.traffic, receiver.start = call.traffic, stream_start.get()
             future.add_done_callback(receiver.end_with)
         writer.send(REQUEST, flags, method, stream, extra, body)
         pump: _Pump | None = None

@@ -113,6 +113,19 @@ class ServerExchange(ServerContext, eq=False):
             )
         self.reply_metadata = merged
 
+    def announce_stream(self) -> None:
+        """Notify the client that the stream has started."""
+        if self.sender is not None and not self.silent:
+            self.sender.announce()
+
+    def locate(self) -> tuple[ServerContext, Dispatcher | None]:
+        """Return this context and its dispatcher."""
+        return self, self.connection.dispatcher
+
+    def require_finish(self) -> None:
+        """Keep the call off the compiled core's shortcut, which only applies if `reply_metadata` is None."""
+        self.reply_metadata = self.reply_metadata or {}
+
     def reply(self, method: ServedMethod, result: Any, body: Encoded | None = None) -> Awaitable[None] | None:
         """Send the handler's result. Pass `body` if the result is already encoded.
 

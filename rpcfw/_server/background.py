@@ -1,0 +1,175 @@
+"""Background work that starts after a reply, and the shutdown notification for long-lived handlers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import functools
+import inspect
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, ParamSpec
+
+from rpcfw._core.call import detached, serving
+from rpcfw._core.interface import is_async
+from rpcfw._core.runtime.exits import ends_process
+from rpcfw._core.text.logs import get_logger
+from rpcfw._protocols.calls.stub import Stub
+from rpcfw._protocols.dispatcher import Dispatcher, ServerContext
+from rpcfw._protocols.dispatcher.context import AfterReply
+from rpcfw._server.offload import run_in_thread
+
+logger = get_logger("rpcfw")
+
+P = ParamSpec("P")
+
+_working_for: contextvars.ContextVar[Dispatcher | None] = contextvars.ContextVar("rpcfw_work", default=None)
+"""The dispatcher of the server whose background work is running in this context."""
+
+
+class Background:
+    """Runs the background work of one server.
+
+    Blocking functions have their own thread pool, so that a backlog cannot delay blocking handlers.
+
+    Attributes:
+        shutting_down: Set when the server starts to shut down.
+        warning: A message to log when work is first started.
+    """
+
+    def __init__(self, threads: int) -> None:
+        self.shutting_down = asyncio.Event()
+        self.warning = ""
+        self._max_threads = threads
+        self._threads: ThreadPoolExecutor | None = None
+        self._tasks: dict[asyncio.Task[Any], None] = {}  # ordered, to keep simulations deterministic
+        self._is_stopped = False
+
+    def start(self, work: functools.partial[Any], name: str) -> None:
+        """Run a function in a new task."""
+        if self._is_stopped:
+            logger.warning("%s was not started because the server has shut down", name)
+            return
+        if self.warning:
+            logger.warning("%s", self.warning)
+            self.warning = ""
+        task = asyncio.get_running_loop().create_task(self._run(work, name), name=name)
+        self._tasks[task] = None
+        task.add_done_callback(self._on_done)
+
+    def exempt_current_task(self) -> None:
+        """Stop tracking the current task. Work that shuts the server down must not wait for itself."""
+        if (task := asyncio.current_task()) is not None:
+            self._tasks.pop(task, None)
+
+    async def idle(self) -> None:
+        """Wait until all work has ended, including work that starts in the meantime."""
+        while self._tasks:
+            await asyncio.wait(self._tasks)
+
+    def stop(self) -> None:
+        """Cancel all work, and start no more."""
+        self._is_stopped = True
+        for task in self._tasks:
+            task.cancel()
+        if self._threads is not None:
+            self._threads.shutdown(wait=False, cancel_futures=True)
+
+    async def _run(self, work: functools.partial[Any], name: str) -> None:
+        try:
+            if is_async(work.func) or isinstance(getattr(work.func, "__self__", None), Stub):
+                result = work()
+            else:
+                self._threads = self._threads or ThreadPoolExecutor(self._max_threads, "rpcfw-background")
+                in_context = functools.partial(contextvars.copy_context().run, work)
+                result = await run_in_thread(self._threads, in_context)
+            if inspect.isawaitable(result):
+                await result
+        except (Exception, SystemExit) as error:
+            if ends_process(error):
+                raise
+            logger.error("%s failed with %s", name, type(error).__name__, exc_info=error)
+
+    def _on_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.pop(task, None)
+        if task.cancelled():
+            logger.warning("%s was cancelled before it finished", task.get_name())
+
+
+def after_reply(function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> None:
+    """Call a function in the background once the current call has succeeded. If the call fails, it is not called.
+
+    An async function runs in its own task, and any other function in a thread. The call's deadline and cancellation do
+    not apply to it. Its exceptions are logged, and a graceful shutdown waits for it during the grace period.
+
+    Example:
+        ```python
+        async def place(self, order: Order) -> None:
+            rpcfw.after_reply(send_confirmation, order.email)
+        ```
+
+    Raises:
+        LookupError: Called outside a server's handler or background work.
+        TypeError: `function` is not callable, or is a generator function.
+    """
+    if not callable(function):
+        if inspect.iscoroutine(function):
+            function.close()
+        raise TypeError(
+            f"after_reply() expects a function, got {function!r}; use after_reply(send, order) instead of "
+            "after_reply(send(order))"
+        )
+    work = functools.partial(function, *args, **kwargs)
+    name = getattr(work.func, "__qualname__", type(work.func).__qualname__)
+    if inspect.isgeneratorfunction(work) or inspect.isasyncgenfunction(work):
+        raise TypeError(f"after_reply() cannot run the generator function {name}; remove its `yield`")
+    context, dispatcher, background = _current_server("after_reply")
+    origin = f" of {call.method.path}" if (call := serving()) else ""
+    with detached():
+        variables = contextvars.copy_context()
+    variables.run(_working_for.set, dispatcher)
+
+    def start() -> None:
+        variables.run(background.start, work, f"the background work {name}{origin}")
+
+    dispatcher.run_on_loop(functools.partial(_start_after, context, start))
+
+
+def _start_after(context: ServerContext | None, start: Callable[[], None]) -> None:
+    if context is None or context.ended:
+        start()
+        return
+    if context.after_reply is None:
+        context.after_reply = AfterReply()
+        context.require_finish()
+    context.after_reply.starts.append(start)
+
+
+async def wait_for_shutdown() -> None:
+    """Wait until the server that runs the current call starts to shut down.
+
+    Use this to end a long-lived stream, which would otherwise delay the shutdown for the whole grace period.
+
+    Example:
+        ```python
+        shutdown = asyncio.create_task(rpcfw.wait_for_shutdown())
+        shutdown.add_done_callback(lambda _: queue.put_nowait(None))
+        ```
+
+    Raises:
+        LookupError: Called outside a server's handler or background work.
+    """
+    await _current_server("wait_for_shutdown")[2].shutting_down.wait()
+
+
+def _current_server(caller: str) -> tuple[ServerContext | None, Dispatcher, Background]:
+    """Return the context of the current call, if there is one, and the parts of the server that runs this code."""
+    call = serving()
+    locate = None if call is None else getattr(call.server_context, "locate", None)
+    context, dispatcher = (None, _working_for.get()) if locate is None else locate()
+    if dispatcher is None or not isinstance(dispatcher.background, Background):
+        raise LookupError(
+            f"{caller}() can only be called in a server's handler or background work, and not in an "
+            "@in_process method or a client's callback"
+        )
+    return context, dispatcher, dispatcher.background
