@@ -425,6 +425,7 @@ def connect(  # noqa: PLR0913  # the arguments of a client
     cluster: ClusterOptions | None = None,
     observers: Sequence[Observer] = (),
     callback_middleware: Sequence[Middleware] = (),
+    wait_for_ready: bool = False,
 ) -> BlockingClient:
     """Create a blocking client for the given servers. Takes the same arguments as `rpcfw.connect`.
 
@@ -446,5 +447,6 @@ def connect(  # noqa: PLR0913  # the arguments of a client
             cluster=cluster,
             observers=observers,
             callback_middleware=callback_middleware,
+            wait_for_ready=wait_for_ready,
         )
     )

@@ -18,12 +18,13 @@ def channel_to(
     transports: Mapping[str, Transport],
     shared: Shared,
     on_change: Callable[[], None] | None = None,
+    kind: type[Channel] = Channel,
 ) -> Channel | DatagramChannel:
     """Create a client channel to an endpoint for which `has_transport` is true. See `Channel` for the arguments."""
     transport = transports.get(endpoint.transport.scheme)
     if transport is None:
         return DatagramChannel(endpoint)
-    return Channel(
+    return kind(
         endpoint, transport, shared, on_change, _grpc_factory(endpoint, shared) if endpoint.is_grpc else None
     )
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import dataclasses
 import functools
 import random
 import warnings
@@ -19,6 +20,7 @@ from rpcfw._client.cluster.cluster import Cluster
 from rpcfw._client.cluster.events import EventKind
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.options import ClusterOptions
+from rpcfw._client.waiting_channel import MAX_BACKOFF_S, WaitingChannel
 from rpcfw._core.call import Handler, Middleware, chain, check_timeout
 from rpcfw._core.checks.arguments import (
     check_instance,
@@ -82,7 +84,9 @@ class Client:
         cluster: ClusterOptions | None = None,
         observers: Sequence[Observer] = (),
         callback_middleware: Sequence[Middleware] = (),
+        wait_for_ready: bool = False,
     ) -> None:
+        check_instance(wait_for_ready, "wait_for_ready", bool, "True, and limit the wait with timeout_s")
         check_middleware(callback_middleware, "callback_middleware")
         if timeout_s is not None:
             check_number(timeout_s, "timeout_s")
@@ -111,13 +115,21 @@ class Client:
         self._sole: Channel | DatagramChannel | None = None
         self._cluster: Cluster | None = None
         options = options or ConnectionOptions()
+        if wait_for_ready:
+            options = dataclasses.replace(options, max_backoff_s=min(options.max_backoff_s, MAX_BACKOFF_S))
         self._shared = Shared(options, rng)
         if isinstance(found, list) and len(found) == 1 and cluster is None:
-            self._sole = channel_to(found[0], self._transports, self._shared)
+            kind = WaitingChannel if wait_for_ready else Channel
+            self._sole = channel_to(found[0], self._transports, self._shared, kind=kind)
             bottom: Handler = self._sole
         else:
             self._cluster = Cluster(
-                found, balancer or PowerOfTwo(), cluster or ClusterOptions(), self._shared, self._transports
+                found,
+                balancer or PowerOfTwo(),
+                cluster or ClusterOptions(),
+                self._shared,
+                self._transports,
+                wait_for_ready=wait_for_ready,
             )
             bottom = self._cluster
         if retry is UNSET and middleware is None:
@@ -199,7 +211,8 @@ class Client:
             nodes: the number of servers to wait for.
 
         Raises:
-            RpcError: UNAVAILABLE if the client has a single endpoint and cannot connect to it.
+            RpcError: UNAVAILABLE if the client has a single endpoint and cannot connect to it, unless
+                `wait_for_ready` is set.
         """
         self.attach()
         if self._cluster is not None:
@@ -327,7 +340,7 @@ def _release(
     after_s = 1.0 if cluster is None else 1.0 + cluster.options.wait_s  # a call may wait this long for a node
 
     def close_if_idle() -> None:
-        if cluster is not None and any(node.in_flight for node in cluster.nodes):
+        if cluster is not None and cluster.is_busy:
             loop.call_later(after_s, close_if_idle)
             return
         for end in (sole, cluster, registry):
@@ -349,6 +362,7 @@ def connect(  # noqa: PLR0913  # mirrors the arguments of Client
     cluster: ClusterOptions | None = None,
     observers: Sequence[Observer] = (),
     callback_middleware: Sequence[Middleware] = (),
+    wait_for_ready: bool = False,
 ) -> Client:
     """Create a client for the given servers. No connection is opened until the first call.
 
@@ -375,6 +389,8 @@ def connect(  # noqa: PLR0913  # mirrors the arguments of Client
             calls that endpoint directly.
         observers: notified of each call and each attempt. See `Observer`.
         callback_middleware: server middleware for the calls that servers make on references from this client.
+        wait_for_ready: whether calls wait until their deadline for a server to become reachable, instead of failing
+            with UNAVAILABLE. A call without a deadline waits indefinitely.
 
     Raises:
         ValueError: an endpoint or registry URL is invalid.
@@ -398,6 +414,7 @@ def connect(  # noqa: PLR0913  # mirrors the arguments of Client
         cluster=cluster,
         observers=observers,
         callback_middleware=callback_middleware,
+        wait_for_ready=wait_for_ready,
     )
 
 

@@ -18,10 +18,14 @@ from rpcfw._cli.call.show import callable_method
 from rpcfw._cli.output import CommandError, Exit, put, put_content, put_text, say, say_text, to_json
 from rpcfw._cli.targets import TargetServers
 from rpcfw._cli.values import ValueProblem, ValueReader
+from rpcfw._client.client import DEFAULT_TIMEOUT_S
 from rpcfw._core.call_route import CallRoute, Note
 from rpcfw._core.interface import Schema
 from rpcfw._core.text.printable import as_line
+from rpcfw.errors import Code, RpcError
 from rpcfw.generic import GenericStub, service_from_schema
+
+_POLL_S = 0.2
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -37,6 +41,7 @@ class CallOptions:
         raw_input: Send stream input without parsing it: text line by line, and bytes in chunks.
         show_metadata: Print the reply's metadata on stderr.
         why: Print the routing decisions and attempts on stderr.
+        wait_for_ready: Wait for the server to start, for up to `timeout_s`.
     """
 
     access: Access
@@ -49,6 +54,7 @@ class CallOptions:
     show_metadata: bool = False
     why: bool = False
     as_json: bool = False
+    wait_for_ready: bool = False
 
 
 def call(options: CallOptions) -> None:
@@ -56,7 +62,30 @@ def call(options: CallOptions) -> None:
     asyncio.run(_call(options))
 
 
+async def _wait_for_server(options: CallOptions) -> None:
+    """Wait until a server provides the service or the timeout expires. The call itself reports any error."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(options.timeout_s or DEFAULT_TIMEOUT_S):
+            while await _is_starting(options):  # noqa: ASYNC110  # a server does not announce its start
+                await asyncio.sleep(_POLL_S)
+
+
+async def _is_starting(options: CallOptions) -> bool:
+    servers = TargetServers(options.access, show_notices=False)
+    try:
+        async with servers:
+            service, _ = await servers.split(options.method)
+            await servers.schema(service)
+    except RpcError as error:
+        return error.code is Code.UNAVAILABLE
+    except CommandError:  # the service is unknown
+        return servers.registry is not None
+    return False
+
+
 async def _call(options: CallOptions) -> None:
+    if options.wait_for_ready:
+        await _wait_for_server(options)
     async with TargetServers(options.access, show_notices=not options.as_json) as servers:
         service, name = await servers.split(options.method)
         schema = await servers.schema(service)

@@ -67,6 +67,10 @@ def call(  # noqa: PLR0913  # one parameter per option
             "--timeout", "-t", min=0.001, max=40_000, metavar="SECONDS", help="Timeout for the call."
         ),
     ] = None,
+    wait_for_ready: Annotated[
+        bool,
+        typer.Option("--wait-for-ready", help="Wait for the server to start, for up to --timeout or 10 s."),
+    ] = False,
     show_metadata: Annotated[
         bool, typer.Option("--show-metadata", help="Print the metadata of the reply on stderr.")
     ] = False,
@@ -118,6 +122,7 @@ def call(  # noqa: PLR0913  # one parameter per option
                 show_metadata,
                 why,
                 as_json=json,
+                wait_for_ready=wait_for_ready,
             )
         )
 

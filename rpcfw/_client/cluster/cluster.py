@@ -53,6 +53,7 @@ class Cluster(RetryableHandler):
         options: settings for monitoring and selecting nodes.
         shared: state shared by all connections. The cluster overrides some connection options with stricter values.
         transports: the transport for each scheme. Nodes with other schemes are ignored.
+        wait_for_ready: whether calls wait for a node until their deadline, instead of for `options.wait_s`.
     """
 
     def __init__(
@@ -62,7 +63,10 @@ class Cluster(RetryableHandler):
         options: ClusterOptions,
         shared: Shared,
         transports: Mapping[str, Transport],
+        *,
+        wait_for_ready: bool = False,
     ) -> None:
+        self.wait_for_ready = wait_for_ready
         self.options = options
         self.balancer = balancer
         self._source = source
@@ -126,6 +130,11 @@ class Cluster(RetryableHandler):
     def nodes(self) -> tuple[Node, ...]:
         """The nodes of every service that this client has called."""
         return tuple(node for pool in self._pools.values() for node in pool.nodes.values())
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether any call is in progress or is waiting for a node."""
+        return any(pool.is_busy for pool in self._pools.values())
 
     def watch(self, service: str) -> None:
         """Start discovering and connecting to the nodes of a service before its first call."""

@@ -81,7 +81,11 @@ async def call_at_node(self: Nodes, call: Call, recover: Recover | None = None) 
             passed = ((circuit, ticket),)
         if passed is not None:
             node.failed(began, error, passed)
-        again = next_attempt(call, recover, self, began, error)
+        again = (
+            self.call_with_routing(call, recover)
+            if node.lacks_method(error)
+            else next_attempt(call, recover, self, began, error)
+        )
         if again is None:
             raise
     return await again

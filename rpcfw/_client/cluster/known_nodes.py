@@ -14,6 +14,7 @@ from typing import Any, Protocol
 from rpcfw._client.cluster.events import ClusterEvent, EventKind
 from rpcfw._client.cluster.fast_path import FastPath
 from rpcfw._client.cluster.handover import Handover
+from rpcfw._client.cluster.missing_methods import MissingMethods
 from rpcfw._client.cluster.node import Node, WarmingNode
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.cluster.peer import Peer
@@ -34,6 +35,7 @@ class PoolOwner(Protocol):
     options: ClusterOptions
     balancer: Balancer
     client_id: str
+    wait_for_ready: bool
     fast_paths: dict[str, FastPath]
 
     def acquire(self, endpoint: Endpoint) -> Peer | None:
@@ -88,6 +90,7 @@ class KnownNodes:
         self._closed = False
         self._waiting = Notifier()
         self._handover = Handover(service)
+        self._missing = MissingMethods()
         self._timer: asyncio.TimerHandle | None = None
 
     def close(self) -> None:
@@ -123,6 +126,11 @@ class KnownNodes:
                 node.unlisted_at = now
         self._refresh()
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether any call is in progress or is waiting for a node."""
+        return bool(self._waiting) or any(node.in_flight for node in self.nodes.values())
+
     def may_be_outdated(self) -> bool:
         """Return whether the node list may be outdated.
 
@@ -139,6 +147,8 @@ class KnownNodes:
     def changed(self, peer: Peer) -> None:
         """Schedule an update of the nodes that can receive calls, because the state of the server `peer` changed."""
         if peer.address in self.nodes:
+            if not peer.up:
+                self._missing.forget(peer.address)
             self._refresh_soon()
 
     def forget_statistics(self, peer: Peer) -> None:
@@ -161,6 +171,7 @@ class KnownNodes:
 
     def _remove(self, node: Node, reason: str) -> None:
         del self.nodes[node.address]
+        self._missing.forget(node.address)
         if self._outlier is not None:
             self._apply(self._outlier.forget(node.address))
         self._owner.release(node.peer)
@@ -169,6 +180,7 @@ class KnownNodes:
     def _forget_statistics_of(self, node: Node) -> None:
         back = self._outlier.forget(node.address) if self._outlier is not None else []
         node.reset()
+        self._missing.forget(node.address)
         node.ejected = False
         self._apply(back)
 

@@ -187,6 +187,12 @@ class Node:
         breaker = self.method_breakers.get(call.method)
         return breaker is None or breaker.permits(now)
 
+    def lacks_method(self, error: BaseException) -> bool:
+        """Return whether a call failed without running because this node does not have its method."""
+        if not isinstance(error, RpcError) or error.code is not Code.UNIMPLEMENTED:
+            return False
+        return error.executed is False and (error.origin is not Origin.REMOTE or self.endpoint.is_grpc)
+
     @property
     def guarded(self) -> bool:
         """Whether any of the node's breakers is open or half-open."""
@@ -322,7 +328,7 @@ class Node:
                 error.endpoint = self.address
             if error.code is Code.UNAVAILABLE and self.peer.instance:
                 error.details.setdefault("instance", self.peer.instance)
-            if isinstance(error, Redirect):
+            if isinstance(error, Redirect) or self.lacks_method(error):
                 return None  # the node is healthy and did not run the call
             if error.executed is False and error.origin is not Origin.REMOTE:
                 return None  # the call never reached the server, and the peer tracks reachability

@@ -122,6 +122,11 @@ class Peer:
         """Whether the peer is connected but has not answered a ping."""
         return self.up and self._silence.stalled
 
+    @property
+    def is_connecting(self) -> bool:
+        """Whether the first connection attempt, or the first one after a graceful close, is in progress."""
+        return not self.up and (not self.attempted or bool(self._close_reason))
+
     def check(self, now: float, late_s: float) -> None:
         """Check whether the server has stopped responding, and send a ping if a reply is overdue.
 

@@ -6,20 +6,25 @@
 from __future__ import annotations
 
 import asyncio
+import functools
+import math
 from collections.abc import Sequence
 from typing import Any
 
 from rpcfw._client.cluster.choice import Choice, unavailable
 from rpcfw._client.cluster.handover import moved
 from rpcfw._client.cluster.known_nodes import KnownNodes, PoolOwner
+from rpcfw._client.cluster.missing_methods import Reroute
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.priority import active_priority
 from rpcfw._core.call import Call, Recover
 from rpcfw._core.call_route import CallRoute, Outcomes
+from rpcfw._core.items import Items
 from rpcfw._core.runtime.deadlines import LATE_S
 from rpcfw._protocols.calls.attempts import Abandoned, Unsent
 from rpcfw.balancer import ClockAware
-from rpcfw.errors import RpcError
+from rpcfw.errors import Code, RpcError
+from rpcfw.middleware.repeated_streams import RepeatedReply, with_source
 
 _MAX_LISTED_NODES = 5
 """The maximum number of nodes listed in an error message."""
@@ -33,6 +38,7 @@ class Pool(KnownNodes):
         if isinstance(owner.balancer, ClockAware):
             owner.balancer.use_clock(self._loop.time)
         self._choice = Choice(service, owner.options, owner.balancer)
+        self._wait_s = math.inf if owner.wait_for_ready else owner.options.wait_s
 
     async def ready(self, count: int) -> None:
         """Wait until at least `count` nodes are available. Raise `RpcError` if the client is closed while waiting."""
@@ -63,26 +69,43 @@ class Pool(KnownNodes):
         return await again
 
     async def _call_at_one(self, call: Call) -> Any:
-        node = await self._choose(call)
-        if call.route is not None and node.address not in call.route.tried:
-            call.route.tried.append(node.address)
-        return await node.handler(call)
+        """Send a call to one node, and to another if that node lacks the method."""
+        kind, source = call.method.kind, None
+        if kind.streams_in:
+            call, source = with_source(call)
+        while True:
+            node = await self._choose(call)
+            if call.route is not None and node.address not in call.route.tried:
+                call.route.tried.append(node.address)
+            reroute = Reroute(self._missing, node, call, source)
+            try:
+                result = await node.handler(call)
+            except RpcError as error:
+                if reroute.wait_s(error) is None:
+                    raise
+                continue
+            if kind.streams_out and node.endpoint.is_grpc:  # the rejection arrives in place of the first item
+                resend = functools.partial(self.call_with_routing, recover=None)
+                return Items(RepeatedReply(resend, call, result, reroute))
+            return result
 
     async def _call_every(self, call: Call) -> Outcomes:
         """Broadcast a call, and return each node's address with its result or exception."""
-        wait = Wait(self._loop, self._options.wait_s, call.deadline)
+        wait = Wait(self._loop, self._wait_s, call.deadline)
         in_time = not wait.is_over()
         while in_time and not self._all_tried() and not self._closed:
             in_time = await self._waiting.changes_before(wait.ends_at) or not wait.is_over()
         nodes = active_priority(self.nodes.values())
         if not call.method.oneway:
             nodes = [node for node in nodes if not node.peer.one_way] or nodes
-        if not nodes:
+        if not nodes or (self._owner.wait_for_ready and not any(node.peer.up for node in nodes)):
             raise self._no_node_error()
         outcomes = await asyncio.gather(*(self._at(node, call) for node in nodes), return_exceptions=True)
         return Outcomes((node.address, outcome) for node, outcome in zip(nodes, outcomes, strict=True))
 
     def _all_tried(self) -> bool:
+        if self._owner.wait_for_ready and not any(node.peer.up for node in self.nodes.values()):
+            return False
         return bool(self.nodes) and all(node.peer.up or node.peer.attempted for node in self.nodes.values())
 
     async def _at(self, node: Node, call: Call) -> Any:
@@ -96,7 +119,7 @@ class Pool(KnownNodes):
     async def _choose(self, call: Call) -> Node:
         """Select the node for a call. Raise `RpcError` if no node becomes available before the timeout."""
         route, is_noted = call.route, False
-        wait = Wait(self._loop, self._options.wait_s, call.deadline)
+        wait = Wait(self._loop, self._wait_s, call.deadline)
         in_time = not wait.is_over()
         while True:
             now = self._loop.time()
@@ -106,6 +129,11 @@ class Pool(KnownNodes):
                 # Use the node even if it is ejected, because the call cannot go anywhere else.
                 node = self.nodes.get(route.pinned)
                 nodes = [node] if node is not None and node.peer.up else []
+            elif nodes and self._missing and call.method.path in self._missing:
+                if (node := self._node_with_method(nodes, call, now)) is not None:
+                    return node
+                if in_time and any(node.peer.is_connecting for node in self.nodes.values()):
+                    nodes = []
             if nodes:
                 return self._choice.narrow(nodes, call, now)
             if self._closed:
@@ -123,6 +151,20 @@ class Pool(KnownNodes):
                 route.note(now, "cluster", f"waiting for a node: {route.pinned or self._no_node_reason()}")
             in_time = await self._waiting.changes_before(wait.ends_at) or not wait.is_over()
 
+    def _node_with_method(self, ready: Sequence[Node], call: Call, now: float) -> Node | None:
+        """Select a node that is not known to lack the call's method. Ejected and standby nodes are a last resort."""
+        lacking = self._missing[call.method.path]
+        others = (node for node in self.nodes.values() if node.available and not node.peer.one_way)
+        nodes = [node for node in ready if node.address not in lacking] or active_priority(
+            node for node in others if node.address not in lacking
+        )
+        try:
+            return self._choice.narrow(nodes, call, now) if nodes else None
+        except RpcError as error:
+            if "retry_after_s" in error.details:  # the circuit breakers are open
+                raise
+            return None  # the routers only allow nodes that lack the method
+
     # Errors
 
     def _no_node_reason(self) -> str:
@@ -139,10 +181,10 @@ class Pool(KnownNodes):
         return "; ".join(reasons) + (f"; and {more} more" if more > 0 else "")
 
     def _no_node_error(self) -> RpcError:
-        return unavailable(
-            f"no server is reachable for {self.service}: {self._no_node_reason()}",
-            {"waited_s": self._options.wait_s},
-        )
+        message = f"no server is reachable for {self.service}: {self._no_node_reason()}"
+        if self._owner.wait_for_ready and not self._closed:
+            return _waited_until_deadline(message)
+        return unavailable(message, {"waited_s": self._options.wait_s})
 
     def _is_target_unreachable(self, route: CallRoute) -> bool:
         """Return whether the target of a redirect is unknown or unreachable."""
@@ -158,7 +200,16 @@ class Pool(KnownNodes):
                 f"redirect target {route.pinned} is not one of this client's nodes: {known}", {}
             )
         message = f"the call is pinned to {route.pinned}, which cannot be reached"
+        if self._owner.wait_for_ready and not route.redirects:
+            return _waited_until_deadline(f"{message}: {self._no_node_reason()}")
         return unavailable(message, {})
+
+
+def _waited_until_deadline(reason: str) -> RpcError:
+    message = f"wait_for_ready is set, and the deadline expired; {reason}"
+    error = RpcError(Code.DEADLINE_EXCEEDED, message, executed=False)
+    error.names_nodes = True
+    return error
 
 
 class Wait:

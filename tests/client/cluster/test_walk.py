@@ -75,6 +75,7 @@ class MadeUpFleet:
     """What a pool needs of its client."""
 
     client_id = "walk"
+    wait_for_ready = False
     pool: Pool
 
     def __init__(self, rng: random.Random) -> None:

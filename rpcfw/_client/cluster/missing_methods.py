@@ -1,0 +1,57 @@
+"""Tracks which nodes lack a method, so that its calls go to other nodes during a rolling upgrade.
+
+A native connection rejects such a call before sending it, based on the handshake. A gRPC server sends an error.
+"""
+
+from __future__ import annotations
+
+from rpcfw._client.cluster.node import Node
+from rpcfw._core.call import Call
+from rpcfw.errors import Origin, RpcError
+from rpcfw.middleware.repeated_streams import RepeatableSource
+
+
+class MissingMethods(dict[str, set[str]]):
+    """The addresses of the nodes that have rejected each method, by method path."""
+
+    def forget(self, address: str) -> None:
+        """Discard a node's entries after its connection has ended, because the next server may have other methods."""
+        for path, addresses in list(self.items()):
+            addresses.discard(address)
+            if not addresses:
+                del self[path]
+
+
+class Reroute:
+    """Decides whether a failed attempt is resent because its node lacks the method. Implements `MoreAttempts`."""
+
+    __slots__ = ("_call", "_is_last", "_missing", "_node", "_source")
+
+    def __init__(
+        self, missing: MissingMethods, node: Node, call: Call, source: RepeatableSource | None
+    ) -> None:
+        self._missing = missing
+        self._node = node
+        self._call = call
+        self._source = source
+        # A node that is known to lack the method is only selected if there is no other.
+        self._is_last = node.address in missing.get(call.method.path, ())
+
+    def wait_s(self, error: RpcError) -> float | None:
+        """Record a missing method. Return 0 if the call should be resent, and None otherwise."""
+        call, is_consumed = self._call, self._source is not None and self._source.begun
+        if self._is_last or not self._node.lacks_method(error):
+            return None
+        self._is_last = True
+        if is_consumed and error.origin is not Origin.REMOTE:
+            return None  # the request stream raised the error
+        self._missing.setdefault(call.method.path, set()).add(self._node.address)
+        if is_consumed or (call.route is not None and call.route.pinned is not None):
+            return None
+        if call.route is not None:
+            call.route.note(self._node.now(), "cluster", f"{self._node.address} lacks {call.method.path}")
+        return 0.0
+
+    def next_call(self) -> Call:
+        """Return the call to resend."""
+        return self._call
