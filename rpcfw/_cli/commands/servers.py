@@ -146,7 +146,8 @@ def run(  # noqa: PLR0913  # one parameter per option
 
     SIGTERM or Ctrl-C starts a graceful shutdown: running calls finish, and clients send
     new calls to other servers. A second signal exits immediately. --workers N starts N
-    processes on the same port and restarts any that crash.
+    processes on the same port and restarts any that crash. SIGHUP replaces these workers
+    one at a time, which loads new code without losing calls.
 
     With --register, clients can discover the server by service name. The server
     registers once it accepts calls, and deregisters before it shuts down. All workers

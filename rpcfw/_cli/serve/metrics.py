@@ -115,7 +115,7 @@ async def collect_metrics(folder: Path) -> Iterable[Metric]:
     """
     from prometheus_client.core import GaugeMetricFamily, Metric
 
-    paths = [folder / name for name in sorted(os.listdir(folder), key=int)]
+    paths = [folder / name for name in sorted(filter(str.isdigit, os.listdir(folder)), key=int)]
     answers = await asyncio.gather(*map(_read, paths))
     up = GaugeMetricFamily(
         "rpcfw_worker_up", "Whether a worker answered with its metrics.", labels=["worker"]

@@ -61,10 +61,12 @@ class SignalListener:
 
     Attributes:
         callback: The callback, which may be replaced.
+        on_hangup: Called for each SIGHUP, if the process has a handler for that signal.
     """
 
     def __init__(self, callback: Callable[[signal.Signals], None]) -> None:
         self.callback = callback
+        self.on_hangup: Callable[[], None] = lambda: None
         self._received, self._written = socket.socketpair()
         self._written.setblocking(False)
         self._handlers: dict[signal.Signals, Any] = {}
@@ -155,3 +157,5 @@ class SignalListener:
             for number in numbers:
                 if number in STOP_SIGNALS:
                     self.callback(signal.Signals(number))
+                elif number == signal.SIGHUP:
+                    self.on_hangup()

@@ -1,8 +1,9 @@
 """`rpcfw run --workers N`: supervises worker processes that share a port.
 
-The supervisor never imports user code. It reserves the port, starts workers, restarts crashed ones, coordinates
-shutdown, and handles registration and probes. This resembles pre-fork servers such as nginx and gunicorn, but workers
-are spawned without inheriting state, and the kernel distributes connections (SO_REUSEPORT).
+The supervisor never imports user code. It reserves the port, starts workers, restarts crashed ones, replaces all
+of them on SIGHUP, coordinates shutdown, and handles registration and probes. This resembles pre-fork servers such as
+nginx and gunicorn, but workers are spawned without inheriting state, and the kernel distributes connections
+(SO_REUSEPORT).
 """
 
 from __future__ import annotations
@@ -12,11 +13,12 @@ import contextlib
 import dataclasses
 import os
 import signal
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 from rpcfw._cli.output import Exit, say
+from rpcfw._cli.serve.hangup import Hangups
 from rpcfw._cli.serve.log import start_logging
 from rpcfw._cli.serve.metrics import page, sockets
 from rpcfw._cli.serve.ports import reserve
@@ -51,12 +53,15 @@ SIGNALLED_S = 0.5
 """Seconds to wait for a stop signal after a worker exits, in case all processes are being stopped together."""
 
 _UNSHARED = ("unix", "udp", "mem")
+_REPLACEMENT = ".new"
+"""The suffix of a new worker's metrics socket until it replaces the old worker."""
 
 
 def run_workers(options: RunOptions, count: int) -> None:
     """Supervise `count` workers until shutdown. If a worker failed, exit with its exit code."""
     with contextlib.ExitStack() as held:
         signals = held.enter_context(SignalListener(lambda _: end_now(0)))
+        hangups = None if options.reload else Hangups()
         registration = options.registration or RegistrationOptions()
         if registration.register:
             start_logging()  # logs problems with the registries
@@ -65,7 +70,7 @@ def run_workers(options: RunOptions, count: int) -> None:
         supervisor = Supervisor(options, count, registration, held)
         if options.listen:
             supervisor.reserve(options.listen)
-        code = asyncio.run(supervisor.run(signals))
+        code = asyncio.run(supervisor.run(signals, hangups))
     if code:
         raise SystemExit(code)
 
@@ -74,6 +79,28 @@ def _reserved(endpoint: Endpoint, count: int, held: contextlib.ExitStack) -> str
     """Reserve an endpoint for `count` workers, and return its URL with the actual port."""
     # A single worker can use any kind of endpoint. Ports are still reserved, to keep them across restarts.
     return str(endpoint if count == 1 and endpoint.scheme in _UNSHARED else reserve(endpoint, held))
+
+
+def _call_soon(loop: asyncio.AbstractEventLoop, function: Callable[..., None], *arguments: object) -> None:
+    with contextlib.suppress(RuntimeError):  # the loop is closed, as all workers have ended
+        loop.call_soon_threadsafe(function, *arguments)
+
+
+def _working_directory() -> str:
+    """Return the working directory without resolving symbolic links, which a deployment may point to a new release."""
+    with contextlib.suppress(KeyError, OSError):
+        if os.path.samefile(os.environ["PWD"], os.curdir):
+            return os.environ["PWD"]
+    return os.curdir
+
+
+async def _first_of(*events: asyncio.Event) -> None:
+    waiting = [asyncio.ensure_future(event.wait()) for event in events]
+    try:
+        await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in waiting:
+            task.cancel()
 
 
 class Supervisor:
@@ -110,6 +137,11 @@ class Supervisor:
         self._all_serve = asyncio.Event()
         self._failure: BaseException | None = None
         self._leaving: asyncio.Task[None] | None = None
+        self._tasks: set[asyncio.Task[None]] = set()  # the supervisor exits when these have ended
+        self._keepers: dict[int, asyncio.Task[None]] = {}  # by worker number
+        self._outdated = asyncio.Event()  # a rolling restart was requested
+        self._directory = _working_directory()
+        self._is_registered = bool(registration.register)
 
     def reserve(self, listen: Sequence[str]) -> None:
         """Reserve the ports of all workers, before any of them listens.
@@ -124,7 +156,7 @@ class Supervisor:
         self._group.listen_at(reserved)
         self._options = dataclasses.replace(self._options, listen=reserved)
 
-    async def run(self, signals: SignalListener) -> int:
+    async def run(self, signals: SignalListener, hangups: Hangups | None = None) -> int:
         """Run until a stop signal arrives or the workers fail to start, and return the exit code.
 
         Errors from registries and probes are re-raised.
@@ -132,21 +164,24 @@ class Supervisor:
         async with page(self._metrics, self._sockets), self._registrations as registrations:
             await registrations.answer_probes()
             loop = asyncio.get_running_loop()
-
-            def pass_on(number: signal.Signals) -> None:
-                with contextlib.suppress(RuntimeError):  # the loop is closed, as all workers have ended
-                    loop.call_soon_threadsafe(self._signalled, number)
-
-            signals.callback = pass_on
+            signals.callback = lambda number: _call_soon(loop, self._signalled, number)
             signals.take_over()
-            keepers = [loop.create_task(self._keep_running(number)) for number in range(1, self._count + 1)]
+            for number in range(1, self._count + 1):
+                self._start_keeper(number)
             others = [loop.create_task(self._kill_overdue()), loop.create_task(self._register(registrations))]
             if self._watch is not None:
                 others.append(loop.create_task(self._watch.run(self._restart)))
+            if hangups is not None:
+                signals.on_hangup = lambda: _call_soon(loop, hangups.received.set)
+                others.append(loop.create_task(hangups.run(self._outdated.set)))
+                self._tasks.add(loop.create_task(self._restart_on_request()))
             try:
-                await asyncio.gather(*keepers)
+                while self._tasks:
+                    done, _ = await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
+                    self._tasks -= done
+                    await asyncio.gather(*done)
             finally:
-                for task in (*others, *keepers):
+                for task in (*others, *self._tasks):
                     task.cancel()
                 self._kill()
         if self._failure is not None:
@@ -163,23 +198,29 @@ class Supervisor:
         if not self._ending.is_set():
             notify(READY)
 
-    async def _keep_running(self, number: int) -> None:
-        """Keep one worker running, and replace it when it crashes."""
+    def _start_keeper(self, number: int, serving: WorkerProcess | None = None) -> None:
+        self._keepers[number] = asyncio.create_task(self._keep_running(number, serving))
+        self._tasks.add(self._keepers[number])
+
+    async def _keep_running(self, number: int, serving: WorkerProcess | None) -> None:
+        """Keep one worker running, and replace it when it crashes, until another task takes over its number."""
         loop = asyncio.get_running_loop()
-        crashes = 0
-        while not self._ending.is_set():
+        crashes, keeper = 0, asyncio.current_task()
+        while serving or (not self._ending.is_set() and self._keepers[number] is keeper):
             started_at, changes = loop.time(), self._watch.changes if self._watch else 0
-            worker = await self._start(number)
-            ready = await self._wait_until_serving(worker)
+            worker = serving or await self._start(number)
+            ready, serving = serving is not None or await self._wait_until_serving(worker), None
             following = loop.create_task(self._follow_status(worker))
             try:
                 code = await worker.ended()
             finally:
                 following.cancel()
-                self._group.remove(number)
+                self._group.remove(worker)
             await asyncio.wait([following])
             self._workers.discard(worker)
             worker.forget()
+            if self._keepers[number] is not keeper:
+                return
             if self._watch is not None and not self._ending.is_set():
                 if changes == self._watch.changes:
                     say(f"the server {exit_reason(code)}; it will restart when a file changes")
@@ -202,6 +243,75 @@ class Supervisor:
                 async with asyncio.timeout(delay_s):
                     await self._ending.wait()
 
+    async def _restart_on_request(self) -> None:
+        """Run a rolling restart for each SIGHUP, until shutdown."""
+        await _first_of(self._all_serve, self._ending)
+        while True:
+            await _first_of(self._outdated, self._ending)
+            if self._ending.is_set():
+                return
+            self._outdated.clear()
+            try:
+                problem = await self._replace_all()
+            except OSError as error:
+                problem = str(error)
+            if not self._ending.is_set() and not self._outdated.is_set():
+                failure = f"error: restart failed: {problem}; the remaining workers keep running"
+                say(failure if problem else "restart complete")
+
+    async def _replace_all(self) -> str:
+        """Replace the workers one at a time. Return the reason for stopping early, or an empty string."""
+        for url in self._options.listen:
+            if Endpoint.parse(url).scheme in _UNSHARED:
+                return f"two workers cannot share {url}; use a tcp:// or tls:// endpoint"
+        say(f"SIGHUP: restarting {self._counted()}, one at a time")
+        os.chdir(self._directory)
+        for number in range(1, self._count + 1):
+            if self._outdated.is_set() or self._ending.is_set():
+                return "interrupted"
+            worker = await self._start(number, _REPLACEMENT)
+            if not await self._replacement_serves(worker):
+                return f"the new {worker} {exit_reason(await worker.ended())} during startup"
+            if self._metrics:
+                with contextlib.suppress(FileNotFoundError):  # the worker has already exited
+                    (self._sockets / f"{number}{_REPLACEMENT}").replace(self._sockets / str(number))
+            async with self._starting:  # includes a worker that is being started after a crash
+                outdated = [old for old in self._workers if old.number == number and old is not worker]
+                self._start_keeper(number, worker)
+            for old in outdated:
+                await self._retire(old, Order(replaced_among=self._count))
+            if (code := worker.process.returncode) is not None:
+                return f"the new {worker} {exit_reason(code)}"
+        return ""
+
+    async def _replacement_serves(self, worker: WorkerProcess) -> bool:
+        """Wait until a new worker is serving. Another SIGHUP stops it, because its startup may never finish."""
+        starting = asyncio.create_task(self._wait_until_serving(worker))
+        interrupted = asyncio.create_task(_first_of(self._outdated, self._stopping))
+        try:
+            await asyncio.wait([starting, interrupted], return_when=asyncio.FIRST_COMPLETED)
+            if starting.done() and starting.result():
+                return True
+        finally:
+            starting.cancel()
+            interrupted.cancel()
+        await asyncio.wait([starting])
+        await self._retire(worker, Order(drain_s=self._grace_s))
+        self._group.remove(worker)
+        self._workers.discard(worker)
+        worker.forget()
+        return False
+
+    async def _retire(self, worker: WorkerProcess, order: Order) -> None:
+        """Stop a worker and wait until it has exited. Kill it if it outlasts its grace period."""
+        worker.order(order)
+        try:
+            await asyncio.wait_for(worker.ended(), max(self._grace_s, worker.grace_s) + LATE_S)
+        except TimeoutError:
+            say(f"{worker} is still running after the grace period; killing it")
+            worker.kill()
+            await worker.ended()
+
     def _restart(self, names: Sequence[str]) -> None:
         """Shut down the workers gracefully after a source file changes, so that the supervisor restarts them."""
         say(f"{', '.join(names)} changed: restarting")
@@ -220,8 +330,8 @@ class Supervisor:
                     await self._ending.wait()
         return self._ending.is_set()
 
-    async def _start(self, number: int) -> WorkerProcess:
-        path = str(self._sockets / str(number)) if self._metrics else ""
+    async def _start(self, number: int, suffix: str = "") -> WorkerProcess:
+        path = str(self._sockets / f"{number}{suffix}") if self._metrics else ""
         async with self._starting:
             worker = await WorkerProcess.start(number, dataclasses.replace(self._options, metrics=path))
         self._workers.add(worker)
@@ -241,9 +351,12 @@ class Supervisor:
                 self._watch.add(status.files)
         else:
             return False
-        self._group.update(worker.number, status)
+        self._group.update(worker, status)
+        worker.grace_s = status.grace_s
         if self._options.grace_s is None:
             self._grace_s = status.grace_s
+        if self._is_registered and status.services != {spec.name: spec.version for spec in self._group.specs}:
+            say(f"warning: {worker} has other services or versions; restart rpcfw run to register them")
         if worker.number not in self._served:
             self._served.add(worker.number)
             if len(self._served) == self._count:
@@ -279,7 +392,7 @@ class Supervisor:
                     # with --reload, the worker may be paused in a debugger
                     if missed == MAX_MISSED_HEARTBEATS and self._watch is None and not self._ending.is_set():
                         hangs = True
-                        self._group.set_hanging(worker.number, hangs)
+                        self._group.set_hanging(worker, hangs)
                         say(
                             f"{worker} has hung for {missed * HEARTBEAT_S:g} s, and still receives "
                             "connections; use --worker-timeout or kill -9 to replace it"
@@ -290,10 +403,10 @@ class Supervisor:
                 reading, missed = loop.create_task(worker.line()), 0
                 if hangs:
                     hangs = False
-                    self._group.set_hanging(worker.number, hangs)
+                    self._group.set_hanging(worker, hangs)
                     say(f"{worker} is responding again")
                 if line:
-                    self._group.update(worker.number, WorkerStatus.from_line(line))
+                    self._group.update(worker, WorkerStatus.from_line(line))
         finally:
             reading.cancel()
             await asyncio.wait([reading])  # finish reading before the socket is closed

@@ -14,15 +14,18 @@ import os
 import socket
 import sys
 import threading
+import time
 from collections.abc import Sequence
 from concurrent.futures import Future
 
 import rpcfw
 from rpcfw._cli.output import reporting, say
+from rpcfw._cli.serve.hangup import survive_hangups
 from rpcfw._cli.serve.protocols import ProtocolOptions
 from rpcfw._cli.serve.run import RunOptions, ignore, serve
 from rpcfw._cli.serve.shutdown import Shutdown
 from rpcfw._cli.serve.source_watch import own_files
+from rpcfw._cli.serve.steering import HANDSHAKES_S, steer_to_replacement
 from rpcfw._cli.serve.worker_messages import HEARTBEAT_S, Order, PortRequest, Sources, WorkerStatus
 from rpcfw._core.endpoint import Endpoint
 from rpcfw.transport.forks import close_on_fork
@@ -32,6 +35,8 @@ def main(descriptor: str, options_json: str) -> None:
     """Run the worker's server until the supervisor requests a shutdown or exits."""
     fields = json.loads(options_json)
     options = RunOptions(protocols=ProtocolOptions(**fields.pop("protocols", {})), **fields)
+    if not options.reload:
+        survive_hangups()  # SIGHUP may be sent to every process of a service
     link = socket.socket(fileno=int(descriptor))
     link.set_inheritable(False)
     close_on_fork(link)
@@ -96,6 +101,10 @@ def _follow_orders(link: socket.socket, reserved: Future[Sequence[str]], shutdow
             order = Order.from_line(line)
             if order.code:
                 shutdown.end_soon(order.code)
+            elif order.replaced_among:
+                steer_to_replacement(order.replaced_among)
+                time.sleep(HANDSHAKES_S)  # noqa: TID251  # this thread has no event loop
+                shutdown.drain("replaced by a new worker")
             elif order.drain_s is not None:
                 shutdown.drain("shutdown requested by the supervisor", order.drain_s)
             else:

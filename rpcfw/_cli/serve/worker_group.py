@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 
 from rpcfw._cli.serve.worker_messages import WorkerStatus
 from rpcfw._core.endpoint import Endpoint
@@ -42,10 +42,10 @@ class WorkerGroup:
         self.specs: list[OfferedService] = []
         self.endpoints: tuple[Endpoint, ...] = ()
         self.health = Health(())
-        self._hanging: set[int] = set()
+        self._hanging: set[Hashable] = set()
         self._endpoints: tuple[Endpoint, ...] = ()
         self.listen_at(endpoints)
-        self._statuses: dict[int, WorkerStatus] = {}
+        self._statuses: dict[Hashable, WorkerStatus] = {}
         self._before_drain: list[Callable[[], Awaitable[None]]] = []
 
     @property
@@ -57,24 +57,24 @@ class WorkerGroup:
         """Set the endpoints where the workers will listen."""
         self._endpoints = tuple(Endpoint.parse(url) for url in endpoints)
 
-    def update(self, number: int, status: WorkerStatus) -> None:
+    def update(self, worker: Hashable, status: WorkerStatus) -> None:
         """Record the status that a worker has reported."""
         if not self.endpoints:
             self.endpoints = self._endpoints
             self.specs = [OfferedService(name, version) for name, version in status.services.items()]
             self.health = Health(status.services)
-        self._statuses[number] = status
+        self._statuses[worker] = status
         self._update_health()
 
-    def remove(self, number: int) -> None:
+    def remove(self, worker: Hashable) -> None:
         """Remove a worker that has stopped serving."""
-        self._statuses.pop(number, None)
-        self._hanging.discard(number)
+        self._statuses.pop(worker, None)
+        self._hanging.discard(worker)
         self._update_health()
 
-    def set_hanging(self, number: int, hangs: bool) -> None:
+    def set_hanging(self, worker: Hashable, hangs: bool) -> None:
         """Record whether a worker's event loop is blocked."""
-        self._hanging = self._hanging | {number} if hangs else self._hanging - {number}
+        self._hanging = self._hanging | {worker} if hangs else self._hanging - {worker}
         self._update_health()
 
     def before_drain(self, leave: Callable[[], Awaitable[None]]) -> None:
@@ -96,7 +96,7 @@ class WorkerGroup:
                 logger.warning("failed to deregister the workers from a registry: %s", outcome)
 
     def _update_health(self) -> None:
-        running = [status for number, status in self._statuses.items() if number not in self._hanging]
+        running = [status for worker, status in self._statuses.items() if worker not in self._hanging]
         for name in self.health.services():
             healthy = any(name not in status.unhealthy for status in running)
             self.health.set(name, Status.SERVING if healthy else Status.NOT_SERVING)

@@ -66,11 +66,13 @@ class Order(_Message):
         listen: Listen on these reserved endpoints.
         drain_s: Shut down gracefully within this many seconds.
         code: Exit immediately with this code.
+        replaced_among: A replacement is serving, so shut down gracefully. The value is the number of workers.
     """
 
     listen: Sequence[str] = ()
     drain_s: float | None = None
     code: int = 0
+    replaced_among: int = 0
 
 
 def message_of(line: bytes) -> PortRequest | Sources | WorkerStatus:

@@ -23,12 +23,14 @@ class WorkerProcess:
     Attributes:
         number: The worker's number, starting at 1. A replacement worker reuses the number.
         process: The subprocess.
+        grace_s: The grace period of the worker's server, once it is serving.
     """
 
     number: int
     process: Process
     _link: socket.socket
     _rest: bytes = b""
+    grace_s: float = 0.0
 
     @classmethod
     async def start(cls, number: int, options: RunOptions) -> WorkerProcess:
