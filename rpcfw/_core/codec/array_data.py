@@ -143,7 +143,8 @@ def _without_data(message: memoryview, held: dict[bytes, Buffer]) -> Buffer:
         if (
             _LARGE_BYTES <= size <= len(message) - content
             and message[starts[2] : start + 1] == _DATA_KEY + _BIN32
-            and message[starts[0] : starts[1]] == _PADDING_KEY
+            and starts[1] - starts[0] == len(_PADDING_KEY)
+            and bytes(message[starts[0] : starts[1]]) == _PADDING_KEY
         ):
             pieces += message[copied:start], _short_binary(_hold(held, message[content:at]))
             copied = at

@@ -161,7 +161,7 @@ def json_encoder(declared: Any, plan: Plan) -> Callable[[Any], bytes]:
         if set_defaults is not None:
             set_defaults(value)
         if is_custom:
-            value = _writable(declared, value)
+            value = json_ready(declared, value)
         data = write(value)
         if has_floats and b"null" in data:  # msgspec writes NaN and infinity as null
             _check_finite(value)
@@ -170,7 +170,7 @@ def json_encoder(declared: Any, plan: Plan) -> Callable[[Any], bytes]:
     return encode
 
 
-def _writable(declared: Any, value: Any) -> Any:
+def json_ready(declared: Any, value: Any) -> Any:
     """Replace the custom types in a valid value with their JSON, and the objects around them with dicts and lists."""
     if value is None or not _needs_conversion(declared):
         return value
@@ -182,16 +182,16 @@ def _writable(declared: Any, value: Any) -> Any:
     declared = bare(declared)
     target, arguments = get_origin(declared) or declared, get_args(declared)
     if is_union(declared):
-        return _writable(_member_of(arguments, value), value)
+        return json_ready(_member_of(arguments, value), value)
     if sort_of(target) == "model":
         return msgspec.Raw(target.__pydantic_serializer__.to_json(value, by_alias=True, fallback=_in_model))
     if sort_of(target):
-        return _writable_fields(declared, value)
+        return _ready_fields(declared, value)
     if target in MAPS:
-        return {key: _writable(arguments[1], part) for key, part in value.items()}
+        return {key: json_ready(arguments[1], part) for key, part in value.items()}
     if target is tuple and Ellipsis not in arguments:
-        return [*map(_writable, arguments, value)]
-    return [_writable(arguments[0], item) for item in value]
+        return [*map(json_ready, arguments, value)]
+    return [json_ready(arguments[0], item) for item in value]
 
 
 @remembered
@@ -217,7 +217,7 @@ def _member_of(members: tuple[Any, ...], value: Any) -> Any:
     return next((member for member in members if get_origin(bare(member)) in collections), Any)
 
 
-def _writable_fields(declared: Any, value: Any) -> Any:
+def _ready_fields(declared: Any, value: Any) -> Any:
     config = getattr(value, "__struct_config__", None)
     fields = {} if config is None or config.tag is None else {config.tag_field: config.tag}
     for field in fields_of(declared):
@@ -227,7 +227,7 @@ def _writable_fields(declared: Any, value: Any) -> Any:
             else getattr(value, field.attribute)
         )
         if part is not msgspec.UNSET:
-            fields[field.name] = _writable(field.type, part)
+            fields[field.name] = json_ready(field.type, part)
     return [*fields.values()] if isinstance(value, tuple) or (config and config.array_like) else fields
 
 

@@ -7,17 +7,32 @@ import functools
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
-from rpcfw._core.codec.foreign import holds_custom, is_encoded, is_secret, mask_of, nested_types, writer_of
+from rpcfw._core.codec.foreign import (
+    adapter_of,
+    holds_custom,
+    is_encoded,
+    is_secret,
+    mask_of,
+    nested_types,
+    writer_of,
+)
 from rpcfw._core.codec.plain import converter_of
 from rpcfw._core.codec.structure import is_native, sort_of
 from rpcfw._core.codec.unset import marked_name, with_marks
-from rpcfw._core.custom_types import described_of
+from rpcfw._core.custom_types import custom_of, described_of
 from rpcfw._core.speedups.choice import records
 
 _MISSING = object()
 _MAX_CACHED = 4096
 _unconverted: dict[type, tuple[tuple[str, ...], tuple[Any, ...]]] = {}
 """The field names, and the keys for unset fields, of models whose values need no conversion."""
+
+
+def _custom_writer(cls: type) -> Callable[[Any], Any] | None:
+    """Return the function that converts an instance of a custom type if there is no annotation, or None."""
+    if described := described_of(cls):
+        return functools.partial(dump, adapter_of(cls).serializer, mode=described.mode)
+    return next((custom.encode for custom in map(custom_of, cls.__mro__) if custom), None)
 
 
 def _hook(write_secret: Callable[[Any], Any]) -> Callable[[Any], Any]:
@@ -27,7 +42,9 @@ def _hook(write_secret: Callable[[Any], Any]) -> Callable[[Any], Any]:
             pack = packer_of(cls)
             is_root = getattr(cls, "__pydantic_root_model__", False)
             return pack if is_root else lambda value: with_marks(value, pack(value))
-        convert = write_secret if is_secret(cls) else converter_of(cls) or writer_of(cls)
+        convert = (
+            write_secret if is_secret(cls) else converter_of(cls) or writer_of(cls) or _custom_writer(cls)
+        )
         if convert is None:
             name = f"{cls.__module__}.{cls.__qualname__}"
             raise NotImplementedError(f"objects of type {name} cannot be serialized")

@@ -10,7 +10,7 @@ import msgspec
 
 from rpcfw._core.codec import MessageError
 from rpcfw._core.codec.json_defaults import default_setter
-from rpcfw._core.codec.json_plan import encode_json
+from rpcfw._core.codec.json_plan import encode_json, json_ready
 from rpcfw._core.codec.structure import remembered
 from rpcfw._core.method_codec import MethodCodec
 from rpcfw._protocols.dispatcher.outcomes import unreadable_exception, unsendable
@@ -126,6 +126,7 @@ def _declared_body(error: Exception, codec: MethodCodec) -> bytes:
         fields = declared.plan.decode_record(packed)
         if (set_defaults := _default_setter(declared.plan.type)) is not None:
             set_defaults(fields)
+        fields = json_ready(declared.plan.type, fields)
     return _body(info.code, info.reason, str(error) or type(error).__name__, fields)
 
 

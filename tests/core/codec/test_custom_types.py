@@ -2,6 +2,8 @@
 
 import dataclasses
 import json
+import subprocess
+import sys
 from typing import Annotated, Literal, NamedTuple, NewType, NotRequired
 
 import msgspec
@@ -16,6 +18,7 @@ from rpcfw import Code, InterfaceError, RpcError
 from rpcfw._core.codec import MessageError, plan_of
 from rpcfw._core.codec.json_plan import json_decoder, json_encoder
 from rpcfw._protocols.http.json_schema import Schemas
+from rpcfw.middleware.idempotency.identity import digest_of
 from tests.core.codec.custom_samples import (
     Blob,
     Floats,
@@ -29,8 +32,15 @@ from tests.core.codec.custom_samples import (
     echo_service,
     echoing,
 )
-from tests.protocols.callers import HttpCaller
+from tests.protocols.callers import DeclaredError, HttpCaller
 from tests.protocols.http.raw import Connection
+
+
+class Tree(Open):
+    price: Money | None
+    children: list["Tree"]
+    names: dict[ObjectId, int] = pydantic.Field(default_factory=dict)
+
 
 SAMPLES = {
     "record": (Money, Money(5, "EUR"), {"cents": 5, "currency": "EUR"}),
@@ -109,7 +119,26 @@ def everywhere(declared, value, text):
 
 CASES = SAMPLES | {f"{name} everywhere": everywhere(*sample) for name, sample in SAMPLES.items()}
 CASES["str subclass"] = (list[Sku | None], [Sku("12"), None], [12, None])
+CASES["untyped serializer"] = (
+    Annotated[
+        Value,
+        pydantic.PlainValidator(lambda fields: Value(fields["x"])),
+        pydantic.PlainSerializer(lambda value: {"x": value.parts[0]}),
+    ],
+    Value("a"),
+    {"x": "a"},
+)
+CASES["union with a core schema"] = (list[ObjectId | int], [ObjectId("ab"), 1], ["ab", 1])
 CASES["new type"] = (NewType("Price", Money), *SAMPLES["record"][1:])
+CASES["recursive model"] = (
+    Tree,
+    Tree(price=Money(5, "EUR"), children=[Tree(price=None, children=[], names={ObjectId("ab"): 1})]),
+    {
+        "price": SAMPLES["record"][2],
+        "children": [{"price": None, "children": [], "names": {"ab": 1}}],
+        "names": {},
+    },
+)
 CASES["set"] = (frozenset[Money], frozenset([Money(5, "EUR")]), [SAMPLES["record"][2]])
 CASES["root model"] = (pydantic.RootModel[list[ObjectId]], pydantic.RootModel[list[ObjectId]](["ab"]), ["ab"])
 
@@ -184,6 +213,11 @@ def test_an_invalid_field_of_a_model_is_named():
 
     with pytest.raises(MessageError, match=r"prices\[0\]: invalid Money: .*`currency`"):
         json_decoder(plan_of(Order))(b'{"prices": [{"cents": 1}]}')
+
+
+def test_idempotency_digests_tell_custom_values_apart():
+    values = Money(1, "EUR"), Money(2, "EUR"), ObjectId("ab"), ObjectId("cd"), np.ones(1), np.zeros(1)
+    assert len({digest_of((value,)) for value in values} - {b""}) == len(values)
 
 
 def test_unset_fields_survive_next_to_custom_types():
@@ -269,3 +303,52 @@ def test_a_wire_type_is_filtered_like_any_other_value():
     rpcfw.register_type(Price, MoneyFields, encode=lambda _: Stored(1, "EUR"), decode=Price)
     assert msgspec.msgpack.decode(plan_of(Price).encode(Price())) == {"cents": 1, "currency": "EUR"}
     assert json_encoder(Price, plan_of(Price))(Price()) == b'{"cents":1,"currency":"EUR"}'
+
+
+@pytest.mark.slow
+def test_a_model_keeps_pydantics_json_for_a_class_that_pydantic_knows():
+    script = """
+import pydantic, rpcfw
+from rpcfw._core.codec import plan_of
+from rpcfw._core.codec.json_plan import json_decoder, json_encoder
+rpcfw.register_type(complex, tuple[float, float], encode=lambda z: (z.real, z.imag), decode=lambda z: complex(*z))
+class Signal(pydantic.BaseModel):
+    peak: complex
+plan, signal = plan_of(Signal), Signal(peak=1 + 2j)
+text = json_encoder(Signal, plan)(signal)
+print(text.decode(), json_decoder(plan)(text) == signal == plan.decode(plan.encode(signal)))
+"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+    assert done.stdout.strip() == '{"peak":"1+2j"} True'
+
+
+def test_a_model_with_a_registered_str_subclass_has_no_json():
+    class Line(Open):
+        sku: Sku
+
+    plan = plan_of(Line)
+    assert comparable(plan.decode(plan.encode(Line(sku=Sku("1"))))) == comparable(Line(sku=Sku("1")))
+    with pytest.raises(TypeError, match="pydantic writes Sku to JSON as its base class"):
+        json_encoder(Line, plan)
+
+
+async def test_a_declared_error_can_hold_custom_types():
+    class TooExpensive(rpcfw.ServiceError):
+        price: Money
+        history: np.ndarray
+
+    @rpcfw.service
+    class Shop:
+        @rpcfw.method(raises=[TooExpensive])
+        async def buy(self) -> None:
+            raise TooExpensive(Money(1, "EUR"), np.ones(1))
+
+    async with rpcfw.serve(Shop(), protocols=[rpcfw.http.Http()]) as server:
+        async with rpcfw.connect(server.endpoint) as client:
+            with pytest.raises(TooExpensive) as raised:
+                await client.stub(Shop).buy()
+        async with HttpCaller(server.endpoint) as caller:
+            with pytest.raises(DeclaredError) as answered:
+                await caller.call((Shop, "buy"))
+    assert (raised.value.price, raised.value.history.tolist()) == (Money(1, "EUR"), [1])
+    assert answered.value.args[1] == {"price": {"cents": 1, "currency": "EUR"}, "history": [1]}

@@ -68,7 +68,7 @@ MISTAKES = {
             async def get(self, basket: Basket) -> None: ...
         """,
         "Shop.get, parameter 'basket': Basket.lines[].when: threading.Thread cannot be serialized; "
-        "this standard library type is not supported; send its data as built-in types instead",
+        "this standard library type is not supported; use rpcfw.register_type, or a built-in type",
     ),
     "a result that cannot be serialized": (
         """
@@ -636,7 +636,7 @@ MISTAKES = {
             async def fetch(self) -> Basket: ...
         """,
         "Shop.fetch: in the result: declared_0.Basket cannot be serialized; make it a dataclass, a "
-        "msgspec.Struct, a pydantic model, a TypedDict or a NamedTuple",
+        "msgspec.Struct, a pydantic model, a TypedDict or a NamedTuple, or use rpcfw.register_type",
     ),
     "a dataclass with an InitVar": (
         """
@@ -780,7 +780,7 @@ MISTAKES = {
             async def fetch(self, e: type[int]) -> None: ...
         """,
         "Shop.fetch, parameter 'e': type[int] cannot be serialized; "
-        "this standard library type is not supported; send its data as built-in types instead",
+        "this standard library type is not supported; use rpcfw.register_type, or a built-in type",
     ),
     "a union of Structs with one tag": (
         """
