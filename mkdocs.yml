@@ -55,6 +55,7 @@ nav:
   - Guide:
       - guide/interfaces.md
       - guide/messages.md
+      - guide/custom-types.md
       - guide/calls.md
       - guide/streaming.md
       - guide/references.md
@@ -62,22 +63,29 @@ nav:
       - guide/middleware.md
       - guide/dependencies.md
       - guide/servers.md
+      - guide/background-work.md
       - guide/http.md
       - guide/grpc.md
       - guide/protobuf.md
       - guide/authentication.md
       - guide/tls.md
+      - guide/compression.md
       - guide/testing.md
       - guide/files.md
       - guide/versioning.md
       - guide/code-generation.md
   - Recipes:
       - recipes/sqlalchemy.md
+      - recipes/model-serving.md
+      - recipes/events.md
+      - recipes/sentry.md
+      - recipes/structlog.md
       - recipes/web-frameworks.md
       - recipes/migrating-from-grpcio.md
       - recipes/dubbo.md
       - examples/grpc/README.md
       - examples/chat/README.md
+      - examples/documents/README.md
   - Cluster:
       - cluster/service-discovery.md
       - cluster/health-checks.md

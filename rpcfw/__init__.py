@@ -16,9 +16,11 @@ from rpcfw import _aliases
 from rpcfw._client.client import Client, connect
 from rpcfw._client.cluster.events import ClusterEvent, Event, EventKind
 from rpcfw._client.cluster.options import ClusterOptions
+from rpcfw._client.started_streams import mark_started, wait_started
 from rpcfw._core.call import Call, Handler, Middleware, current_call, detached, set_reply_metadata
 from rpcfw._core.call_route import CallRoute, Route
 from rpcfw._core.codec.containers import set_message_limits
+from rpcfw._core.custom_types import register_type
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.interface import (
     CallKind,
@@ -44,11 +46,14 @@ from rpcfw._core.reflection import Reflection
 from rpcfw._protocols.calls.stub import Stub, with_options
 from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext, ServerProtocol
 from rpcfw._protocols.native.client.options import ConnectionOptions
+from rpcfw._server.background import after_reply, wait_for_shutdown
+from rpcfw._server.batching import batched
 from rpcfw._server.offload import in_process, in_thread
 from rpcfw._server.references.proxies import release
 from rpcfw._server.registration import Membership, ServiceRegistration, register
 from rpcfw._server.server import Limits, Server, serve
 from rpcfw._server.skeleton import Skeleton
+from rpcfw._server.worker_state import on_process_start
 from rpcfw.blocking import BlockingClient, BlockingStub
 from rpcfw.errors import Code, InterfaceError, Origin, Redirect, ReferenceLost, RpcError, ServiceError
 from rpcfw.registry import Registration, Registry, open_registry
@@ -115,6 +120,8 @@ __all__ = [
     "Stub",
     "TlsConfig",
     "aclosing",
+    "after_reply",
+    "batched",
     "connect",
     "current_call",
     "detached",
@@ -123,17 +130,22 @@ __all__ = [
     "in_thread",
     "local",
     "lookup",
+    "mark_started",
     "method",
     "naming",
+    "on_process_start",
     "on_release",
     "open_registry",
     "register",
+    "register_type",
     "release",
     "serve",
     "service",
     "set_message_limits",
     "set_reply_metadata",
     "spec_of",
+    "wait_for_shutdown",
+    "wait_started",
     "with_options",
 ]
 

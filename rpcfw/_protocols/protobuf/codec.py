@@ -17,7 +17,9 @@ from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec import MessageError, Plan, encode_value
 from rpcfw._core.codec.containers import ContainersError
+from rpcfw._core.codec.plan import ArgumentsPlan
 from rpcfw._core.codec.rules import rules_of
+from rpcfw._core.codec.unset import expose_marks, find_mark
 from rpcfw._protocols.protobuf.converter import ABSENT, Convert, Converter, FieldError
 from rpcfw._protocols.protobuf.expansion import MessageTooLarge, parser_of
 from rpcfw._protocols.protobuf.forms import Form
@@ -50,6 +52,8 @@ def message_codec(
             raise problem from None
         packed, fields = packed if isinstance(packed, bytes) else b"".join(packed), None
         try:
+            if isinstance(plan, ArgumentsPlan) and find_mark(packed):
+                packed = expose_marks(packed) or packed
             fields = write_plain(msgspec.msgpack.decode(packed))
             return _serialized(cls, fields)
         except Exception as error:

@@ -15,6 +15,7 @@ from typing import Any, Final
 import msgspec
 from google.protobuf.message_factory import GetMessageClass
 
+from rpcfw._core.codec.unset import PREFIX
 from rpcfw._protocols.protobuf import well_known
 from rpcfw._protocols.protobuf.forms import Form, Member
 from rpcfw._protocols.protobuf.layout import key_type
@@ -453,17 +454,32 @@ def _dataclass_reader(form: Form, read: Convert) -> Convert:
     return lambda message: cls(*read(message))
 
 
+def _given(data: dict[Any, Any], member: Member) -> Any:
+    """Return a field's value. A field that a pydantic model left unset is absent, unless its default varies."""
+    if member.name in data:
+        return data[member.name]
+    value = data.get(PREFIX + member.name, ABSENT)
+    return ABSENT if member.default is not None and value == member.default() else value
+
+
+def _has_empty_default(member: Member) -> bool:
+    """Return whether a field is a list or map for which protobuf cannot distinguish empty from absent."""
+    return member.default is not None and not member.needs_presence and member.form.kind in ("list", "map")
+
+
 def _plain_record(form: Form, write: Convert, read: Convert) -> tuple[Convert, Convert]:
     members, tag = form.members, form.shape.tag
     head = [tag[1]] if tag else []
 
     def write_map(data: Any) -> Any:
-        return write([data.get(member.name, ABSENT) for member in members])
+        return write([_given(data, member) for member in members])
 
     def read_map(message: Any) -> Any:
         pairs = zip(members, read(message), strict=True)
         return dict([tag] if tag else []) | {
-            member.name: value for member, value in pairs if value is not ABSENT
+            member.name: value
+            for member, value in pairs
+            if value is not ABSENT and (value or not _has_empty_default(member))
         }
 
     def write_array(data: Any) -> Any:

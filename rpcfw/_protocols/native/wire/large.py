@@ -19,6 +19,8 @@ _KEPT_BYTES = 8 * 1024 * 1024
 _BINARY = 0xC6
 _BINARY_HEAD_BYTES = 5
 _MAX_HEAD_BYTES = 4096
+_ARRAY_KEY = b"\xa4_pad"
+"""Precedes a large array. Such a message is allocated like `bytes`, because mapping new pages halves the rate."""
 
 
 class LargeBody:
@@ -56,8 +58,10 @@ class LargeBody:
             # object in the end. For large sizes, the system allocates each page on first write.
             self._store = _Store(_allocators()[0](size - start))
             self.view = self._store.getbuffer()
+        elif taken or _ARRAY_KEY in bytes(first[:_MAX_HEAD_BYTES]):
+            self.view = memoryview(_allocators()[1](size))
         else:
-            self.view = memoryview(_allocators()[1](size)) if taken else lazy_buffer(size)
+            self.view = lazy_buffer(size)
 
     def whole(self) -> memoryview:
         """Return a memoryview of the received data. Do not write to the buffer afterwards."""
