@@ -5,9 +5,11 @@ A short token takes the place of the data while a message is encoded or decoded.
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import itertools
 import secrets
+import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, Final
@@ -30,6 +32,8 @@ _BYTES_PER_STEP: Final = 256
 """The search for arrays visits one value for this many bytes of a message. The remaining arrays are copied."""
 
 _PREFIX: Final = secrets.token_bytes(16)
+_REUSED_SIZES: Final = range(1 << 20, (32 << 20) + 1)
+_spare = collections.deque[bytearray](maxlen=1)
 _numbers = itertools.count()
 _sending: ContextVar[dict[bytes, Buffer] | None] = ContextVar("rpcfw_arrays_out", default=None)
 _receiving: ContextVar[dict[bytes, Buffer] | None] = ContextVar("rpcfw_arrays_in", default=None)
@@ -58,8 +62,14 @@ def unpack_array(array: ArrayType, value: Any) -> Any:
     return array.decode(wire)
 
 
-def sending_arrays(encode: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Wrap an encoder so that it returns large arrays as separate buffers, which share their memory."""
+def sending_arrays(encode: Callable[[Any], Any], *, borrow: bool = False) -> Callable[[Any], Any]:
+    """Wrap an encoder so that it returns large arrays as separate buffers.
+
+    Args:
+        encode: The encoder.
+        borrow: Whether the buffers share the memory of the arrays. That is safe for arguments, because the caller waits
+            until they are sent. A result is sent after its handler has returned, when another call may overwrite it.
+    """
 
     def encode_in_parts(value: Any) -> Any:
         held: dict[bytes, Buffer] = {}
@@ -70,6 +80,8 @@ def sending_arrays(encode: Callable[[Any], Any]) -> Callable[[Any], Any]:
             _sending.reset(previous)
         if not held:
             return encoded
+        if not borrow:
+            held = {token: _copied(data) for token, data in held.items()}
         first, *rest = [encoded] if isinstance(encoded, bytes) else encoded  # the rest are `bytes` arguments
         return _with_data(first, held) + rest
 
@@ -99,6 +111,24 @@ def receiving_arrays(decode: Callable[[Buffer], Any]) -> Callable[[Buffer], Any]
         return decode(bytes(message)) if held else value
 
     return decode_in_place
+
+
+def _copied(data: Buffer) -> Buffer:
+    """Return a copy of an array's data. Large copies reuse one buffer, because mapping new pages is much slower."""
+    if len(data) not in _REUSED_SIZES:
+        return bytes(data)
+    import numpy
+
+    try:
+        spare = _spare.pop()
+    except IndexError:
+        spare = bytearray()
+    if len(spare) < len(data):
+        spare = bytearray(len(data))
+    copy = numpy.frombuffer(spare, "u1", len(data))
+    copy[:] = numpy.frombuffer(data, "u1")
+    weakref.finalize(copy, _spare.append, spare)
+    return copy.data
 
 
 def _hold(held: dict[bytes, Buffer], data: Buffer) -> bytes:

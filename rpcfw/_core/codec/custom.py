@@ -5,6 +5,7 @@ msgspec passes these types to a hook. pydantic has no such hook, so they are con
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 from collections.abc import Callable, Mapping
 from typing import Any, Literal, get_args, get_origin
@@ -181,8 +182,13 @@ def _matcher(member: Any) -> Callable[[Any], bool]:
         for field in fields_of(member)
         if get_origin(bare(field.type)) is Literal
     }
+    fields = dataclasses.fields(target) if sort_of(target) == "dataclass" else ()
+    required = {
+        field.name for field in fields if field.default is field.default_factory is dataclasses.MISSING
+    }
     return lambda value: (
         isinstance(value, dict)
+        and required <= value.keys()
         and all(value[name] in allowed for name, allowed in tags.items() if name in value)
     )
 

@@ -230,7 +230,7 @@ def _make_arguments_plan(
     if reduce is not None:
         encode = _after(reduce, encode)
     if any(holds_arrays(declared) for _, declared, _ in fields):
-        encode = sending_arrays(encode)
+        encode = sending_arrays(encode, borrow=reveal)
     return ArgumentsPlan(
         record,
         encode,

@@ -15,7 +15,8 @@ from typing import Any, Final
 import msgspec
 from google.protobuf.message_factory import GetMessageClass
 
-from rpcfw._core.codec.unset import PREFIX
+from rpcfw._core.codec.unset import PREFIX, without_marks
+from rpcfw._core.interface.shape import UNKNOWN
 from rpcfw._protocols.protobuf import well_known
 from rpcfw._protocols.protobuf.forms import Form, Member
 from rpcfw._protocols.protobuf.layout import key_type
@@ -209,6 +210,8 @@ class Converter:
             field.name: self.single(part, field) for part, field in zip(parts, descriptor.fields, strict=True)
         }
         choices = list(zip(parts, pairs, strict=True))
+        # The native codec identifies a member by its tag, which a sender may omit if it has a default.
+        tags = {name: _default_tags(part) for part, name in choices if self._plain and len(parts) > 1}
 
         def write(value: Any) -> dict[str, Any]:
             if value is None and is_nullable:
@@ -223,7 +226,8 @@ class Converter:
         def read(message: Any) -> Any:
             name = message.WhichOneof("kind")
             if name is not None:
-                return (pairs[name][1] or _same)(getattr(message, name))
+                value = (pairs[name][1] or _same)(getattr(message, name))
+                return tags[name] | value if tags.get(name) and type(value) is dict else value
             if not is_nullable or message.ByteSize():
                 raise ValueError("the value is missing, or its type is not a member of the union")
             return None
@@ -282,10 +286,17 @@ def _untyped(descriptor: Any) -> tuple[Convert, Convert]:
 
     def write(value: Any) -> Any:
         message = cls()
-        fill(message, value)
+        fill(message, without_marks(value))
         return message
 
     return write, read
+
+
+def _default_tags(form: Form) -> dict[str, Any]:
+    """Return the defaults of a record's Literal and enum fields."""
+    tags = (member for member in form.members if member.form.kind == "enum" and not member.is_nullable)
+    defaults = {member.name: member.default() for member in tags if member.default is not None}
+    return {name: value for name, value in defaults.items() if value is not UNKNOWN}
 
 
 def _fit(form: Form, value: Any) -> float:
@@ -301,9 +312,9 @@ def _fit(form: Form, value: Any) -> float:
     if tag := form.shape.tag:
         return 3 * ((value.get(tag[0]) if type(value) is dict else value[0]) == tag[1])
     enums = [member for member in form.members if member.form.kind == "enum" and not member.is_nullable]
-    data: Any = value
-    if type(data) is list:
+    if type(value) is list:
         return 2
+    data = {str(key).removeprefix(PREFIX): part for key, part in value.items()}
     shared = sum(member.name in data for member in form.members)  # it distinguishes dataclasses without a tag
     has_tags = all(_fit(member.form, data.get(member.name)) for member in enums)
     return 1 + has_tags + (shared / (len(data) + 1) if data else (not form.members) / 2)

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 import rpcfw
 from rpcfw import InterfaceError
-from rpcfw._core.codec import MessageError, plan_of
+from rpcfw._core.codec import MessageError, plan_of, plan_of_arguments
 from rpcfw._core.codec.json_plan import json_decoder, json_encoder
 from rpcfw._core.interface.versions.compatibility import compare
 from rpcfw._core.method_codec import codec_of
@@ -196,16 +196,28 @@ class PairModel(Open):
 
 
 @pytest.mark.parametrize("cls", [Pair, PairModel])
-def test_large_arrays_are_not_copied(cls):
+def test_large_arguments_are_not_copied(cls):
     odd = np.ones(70_001, np.uint8)
     for name in ("", "a", "abc"):
-        value, plan = cls(name=name, first=odd, rest=[LARGE, LARGE]), plan_of(cls)
-        parts = plan.encode(value)
+        value, plan = (
+            cls(name=name, first=odd, rest=[LARGE, LARGE]),
+            plan_of_arguments("f", [("v", cls, None)], None),
+        )
+        parts = plan.encode((value,))
         assert sum(np.shares_memory(np.frombuffer(part, np.uint8), LARGE) for part in parts) == 2
         message = joined(parts)
-        received = plan.decode(message)
+        (received,) = plan.decode(message)
         assert comparable(received) == comparable(value)
         assert all(np.shares_memory(each, np.frombuffer(message, np.uint8)) for each in received.rest)
+
+
+def test_results_that_are_being_sent_do_not_share_memory():
+    array, plan, sent = np.zeros(1 << 20, np.uint8), plan_of(np.ndarray), []
+    plan.encode(array)  # leaves a spare buffer
+    for value in (1, 2, 3):
+        array[:] = value
+        sent.append(plan.encode(array))
+    assert [set(plan.decode(joined(parts)).tolist()) for parts in sent] == [{1}, {2}, {3}]
 
 
 async def test_a_large_result_is_a_view_of_the_receive_buffer():

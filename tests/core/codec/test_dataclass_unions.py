@@ -7,8 +7,10 @@ from dataclasses import dataclass
 from typing import Generic, Literal, TypeVar
 
 import msgspec
+import numpy as np
 import pydantic
 import pytest
+from numpy.typing import NDArray
 
 import rpcfw
 from rpcfw._core.codec import containers, plan_of
@@ -239,3 +241,27 @@ def test_many_invalid_values_are_summarized(declared):
     document = {"rows": [[None] * 20_000]}
     with pytest.raises(MessageError, match=r"rows\[0\]\[0\]: .*and 19,999 more values are invalid"):
         json_decoder(plan_of(declared))(msgspec.json.encode(document if declared is Vectors else [document]))
+
+
+@dataclass
+class Image:
+    pixels: NDArray[np.uint8]
+
+
+@dataclass
+class Sound:
+    samples: NDArray[np.float32]
+
+
+class Media(pydantic.BaseModel):
+    model_config = pydantic.ConfigDict(arbitrary_types_allowed=True)
+    item: Image | Sound
+
+
+@pytest.mark.parametrize("declared", [Image | Sound, Media])
+def test_members_can_contain_arrays(declared):
+    sound, plan = Sound(np.ones(20_000, np.float32)), plan_of(declared)
+    parts = plan.encode(Media(item=sound) if declared is Media else sound)
+    sound.samples[:] = 0  # another call reuses the buffer before the result is sent
+    received = plan.decode(parts if isinstance(parts, bytes) else b"".join(parts))
+    assert getattr(received, "item", received).samples.sum() == 20_000
