@@ -15,7 +15,6 @@ from rpcfw._core.principal import NOBODY, Principal
 from rpcfw.errors import Code, RpcError
 
 if TYPE_CHECKING:
-    from rpcfw._protocols.dispatcher.dispatcher import Dispatcher
     from rpcfw._protocols.dispatcher.methods import ServedMethod
 
 
@@ -81,7 +80,7 @@ class ServerContext(msgspec.Struct, kw_only=True, eq=False):
     observation: Observation | None = None
     log_id: str = ""
     shielded: bool = False
-    served_by: Any = None  # `inspect.signature` must be able to resolve this annotation
+    served_by: Any = None  # the dispatcher imports this module
     after_reply: AfterReply | None = None
 
     @property
@@ -110,7 +109,7 @@ class ServerContext(msgspec.Struct, kw_only=True, eq=False):
     def announce_stream(self) -> None:
         """Notify the caller that the stream has started, because the handler called `rpcfw.mark_started`."""
 
-    def locate(self) -> tuple[ServerContext, Dispatcher | None]:
+    def locate(self) -> tuple[ServerContext, Any]:
         """Return this context and its dispatcher, even if called through a middleware's wrapper."""
         return self, self.served_by
 

@@ -312,7 +312,7 @@ def _fit(form: Form, value: Any) -> float:
     if tag := form.shape.tag:
         return 3 * ((value.get(tag[0]) if type(value) is dict else value[0]) == tag[1])
     enums = [member for member in form.members if member.form.kind == "enum" and not member.is_nullable]
-    if type(value) is list:
+    if not isinstance(value, dict):
         return 2
     data = {str(key).removeprefix(PREFIX): part for key, part in value.items()}
     shared = sum(member.name in data for member in form.members)  # it distinguishes dataclasses without a tag
