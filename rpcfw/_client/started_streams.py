@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterable
 from typing import Any
 
-from rpcfw._core.call import current_call
+from rpcfw._core.call import serving
 from rpcfw._protocols.calls.reply_stream import ReplyStream
 
 
@@ -49,10 +49,15 @@ def mark_started() -> None:
         ```
 
     Raises:
-        LookupError: Called outside a handler.
+        LookupError: Called outside a handler, or in an `in_process` method.
         TypeError: The method does not return a stream.
     """
-    call = current_call()
+    call = serving()
+    if call is None:
+        raise LookupError(
+            "mark_started() can only be called inside a handler, and not in an @in_process method; "
+            "use @rpcfw.in_thread, or yield a first item to start the stream"
+        )
     if not call.method.kind.streams_out:
         raise TypeError(f"mark_started() requires a method that returns a stream, not {call.method.path}")
     locate = getattr(

@@ -170,6 +170,6 @@ def _current_server(caller: str) -> tuple[ServerContext | None, Dispatcher, Back
     if dispatcher is None or not isinstance(dispatcher.background, Background):
         raise LookupError(
             f"{caller}() can only be called in a server's handler or background work, and not in an "
-            "@in_process method or a client's callback"
+            "@in_process method, a client's callback or a @batched method (a batch has no current call)"
         )
     return context, dispatcher, dispatcher.background

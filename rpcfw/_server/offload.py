@@ -11,6 +11,7 @@ import contextlib
 import contextvars
 import functools
 import io
+import os
 from collections.abc import (
     AsyncGenerator,
     AsyncIterable,
@@ -69,6 +70,10 @@ class Executors:
         self._objects[id(served)] = served
         return id(served)
 
+    def objects(self) -> dict[int, object]:
+        """Return the registered service instances by key."""
+        return self._objects
+
     def copy_objects(self) -> None:
         """Take a snapshot of each registered service instance, so that all workers start with the same state."""
         self._copies = {key: ObjectCopy.of(served) for key, served in self._objects.items()}
@@ -117,6 +122,27 @@ class Executors:
 
             self._processes = ProcessPoolExecutor(self._sizes[1], mp_context=PoolContext())
         return self._processes
+
+    def full_pool(self) -> tuple[Executor, int]:
+        """Create a process pool whose processes can call `wait_for_pool`, and return it with its size."""
+        from concurrent.futures import ProcessPoolExecutor
+
+        from rpcfw._server.pool_process import PoolContext, set_barrier
+
+        self._check_open()
+        size, context = self._sizes[1] or os.cpu_count() or 1, PoolContext()
+        self._processes = ProcessPoolExecutor(size, context, set_barrier, (context.Barrier(size),))
+        return self._processes, size
+
+    def kill_processes(self) -> None:
+        """Discard the process pool, without waiting for its work."""
+        if (pool := self._processes) is not None:
+            running: dict[int, Any] = (
+                getattr(pool, "_processes", None) or {}
+            )  # `kill_workers` requires Python 3.14
+            for process in list(running.values()):
+                process.kill()
+            self.replace(pool)
 
     def replace(self, broken: Executor) -> None:
         """Discard a broken process pool, so that the next call creates a new pool. Repeated calls do nothing."""

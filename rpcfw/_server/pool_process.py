@@ -14,9 +14,11 @@ import sys
 import threading
 from multiprocessing import resource_tracker
 from multiprocessing.context import SpawnContext, SpawnProcess
+from multiprocessing.synchronize import Barrier
 from types import FrameType
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
+_barriers: list[Barrier] = []
 
 
 class PoolProcess(SpawnProcess):
@@ -53,6 +55,17 @@ class PoolContext(SpawnContext):
     """The multiprocessing context that makes `ProcessPoolExecutor` use `PoolProcess`."""
 
     Process = PoolProcess
+
+
+def set_barrier(barrier: Barrier) -> None:
+    """Store the pool's barrier in a new worker process."""
+    _barriers.append(barrier)
+
+
+def wait_for_pool() -> None:
+    """Block until every process of the pool has called this function. Only the first call in a process blocks."""
+    if _barriers:
+        _barriers.pop().wait()
 
 
 def _ignore(number: int, frame: FrameType | None) -> None:

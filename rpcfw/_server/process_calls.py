@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.codec import MessageError
+from rpcfw._core.codec.containers import LIMITS
 from rpcfw._core.interface import MethodSpec, specs_of
 from rpcfw._core.method_codec import MethodCodec, codec_of
 from rpcfw._core.text.logs import get_logger
@@ -24,6 +25,7 @@ from rpcfw._protocols.native.failures import pack_failure, unpack_failure
 from rpcfw._server.item_pipe import ItemPipe, send_items
 from rpcfw._server.object_copy import ObjectCopy
 from rpcfw._server.offload import Executors, with_keywords
+from rpcfw._server.source_digests import Source, changed_module, sources_of
 from rpcfw._server.worker_state import start_hooks
 from rpcfw.errors import Code, InterfaceError, Origin, RpcError
 
@@ -41,15 +43,19 @@ def process_handler(implementation: Any, method: MethodSpec, executors: Executor
             f"{cls.__qualname__}.{method.attribute}: offload='process' requires a class defined at module level"
         )
     where = _Where(executors.add_object(implementation), method.service, method.name)
+    sources = sources_of(implementation)
 
     async def run(call: Call, where: _Where) -> bytes:
         data = codec.encode_arguments(call.arguments)
         outcome = await _in_process(executors, where, data, method.path)
         if outcome.needs_copy:
-            with_copy = where._replace(copy=executors.copy_of(where.key))
+            with_copy = where._replace(copy=executors.copy_of(where.key), sources=sources)
             outcome = await _in_process(executors, with_copy, data, method.path)
         if outcome.result is not None:
             return outcome.result
+        if outcome.changed:
+            logger.error("%s: %s", method.path, outcome.text)
+            raise RpcError(Code.UNAVAILABLE, f"{method.path}: {outcome.text}")
         if outcome.hook:
             what = f"{method.path}: {cls.__qualname__}.{outcome.hook} failed in a worker process"
             logger.error("%s: %s: %s", what, outcome.name, outcome.text, exc_info=outcome.failure())
@@ -86,14 +92,47 @@ def process_handler(implementation: Any, method: MethodSpec, executors: Executor
     return handle_stream_in_process if method.kind.streams_out else handle_in_process
 
 
+async def start_pool(executors: Executors) -> None:
+    """If a service has an `on_process_start` method, start all pool processes and recreate the services in each.
+
+    Raises RuntimeError if that fails.
+    """
+    objects = executors.objects()
+    if not any(start_hooks(served) for served in objects.values()):
+        return
+    services = [
+        _Where(key, "", "", executors.copy_of(key), sources=sources_of(served))
+        for key, served in objects.items()
+    ]
+    (pool, size), loop = executors.full_pool(), asyncio.get_running_loop()
+    try:
+        outcomes = await asyncio.gather(
+            *(loop.run_in_executor(pool, _start_process, services) for _ in range(size))
+        )
+    except BrokenExecutor as error:
+        raise RuntimeError(
+            "a worker process terminated during startup; check that it has enough memory, and that the main script "
+            "has an `if __name__ == '__main__':` guard"
+        ) from error
+    for key, outcome in filter(None, outcomes):
+        if outcome.changed:
+            raise RuntimeError(outcome.text)
+        name = type(objects[key]).__qualname__
+        what = f"{name}.{outcome.hook}" if outcome.hook else f"copying {name}"
+        raise RuntimeError(
+            f"{what} failed in a worker process with {outcome.name}: {outcome.text}"
+        ) from _RemoteTraceback(outcome.trace)
+
+
 async def _in_process(executors: Executors, where: _Where, data: bytes, path: str) -> _Outcome:
     pool, loop = executors.processes(), asyncio.get_running_loop()
+    limits = LIMITS.max_values, LIMITS.max_containers
     try:
-        future = loop.run_in_executor(pool, _run_in_process, where, data)
+        future = loop.run_in_executor(pool, _run_in_process, where, data, limits)
     except BrokenExecutor:  # it broke while idle, so no call is lost
         executors.replace(pool)
         pool = executors.processes()
-        future = loop.run_in_executor(pool, _run_in_process, where, data)
+        future = loop.run_in_executor(pool, _run_in_process, where, data, limits)
     try:
         return await future
     except BrokenExecutor as error:
@@ -109,8 +148,8 @@ async def _in_process(executors: Executors, where: _Where, data: bytes, path: st
 class _Where(NamedTuple):
     """Identifies the service instance and method that a worker process should call.
 
-    A snapshot of the instance is only included if the worker does not have the instance yet. For a stream, `pipe`
-    is the path of its `ItemPipe`.
+    A snapshot of the instance and its `sources` are only included if the worker does not have the instance yet. For a
+    stream, `pipe` is the path of its `ItemPipe`.
     """
 
     key: int
@@ -118,13 +157,15 @@ class _Where(NamedTuple):
     method: str
     copy: ObjectCopy | None = None
     pipe: str = ""
+    sources: tuple[Source, ...] = ()
 
 
 class _Outcome(NamedTuple):
     """The outcome of a call in another process.
 
     It holds an encoded result, an encoded error for the caller, or the name, text and traceback of another exception.
-    `hook` names the `on_process_start` method that raised the exception, if any.
+    `hook` names the `on_process_start` method that raised the exception, if any. `changed` means that the service's
+    source differs from the server's.
     """
 
     result: bytes | None = None
@@ -134,6 +175,7 @@ class _Outcome(NamedTuple):
     trace: str = ""
     hook: str = ""
     needs_copy: bool = False
+    changed: bool = False
 
     def failure(self) -> Exception:
         """Return an exception with the remote exception's name and message, and the remote traceback as its cause."""
@@ -153,18 +195,43 @@ _restored: dict[int, Any] = {}
 """The service instances that have been recreated in this worker process, by key."""
 
 
-def _run_in_process(where: _Where, data: bytes) -> _Outcome:
-    """Call the method inside a pool process. Never raises an exception."""
-    codec: MethodCodec | None = None
+def _start_process(services: list[_Where]) -> tuple[int, _Outcome] | None:
+    """Recreate the services in a pool process. If one fails, return its key and the failure."""
+    from rpcfw._server.pool_process import wait_for_pool  # imported here, as few servers need it
+
+    wait_for_pool()  # otherwise, one process could take the task of another
+    for where in services:
+        if (failure := _restore(where)) is not None:
+            return where.key, failure
+    return None
+
+
+def _restore(where: _Where) -> _Outcome | None:
+    """Recreate a service in a pool process and run its hooks. Return an outcome only if that fails."""
+    if where.copy is None:
+        return _Outcome(needs_copy=True)
+    if module := changed_module(where.sources):
+        text = f"the module {module} has changed since the server started, so a new worker process cannot load it"
+        return _Outcome(text=f"{text}; restart the server", changed=True)
     hook = ""
     try:
-        if where.key not in _restored:
-            if where.copy is None:
-                return _Outcome(needs_copy=True)
-            worker = where.copy.restore()
-            for hook in start_hooks(worker):
-                getattr(worker, hook)()
-            _restored[where.key], hook = worker, ""
+        worker = where.copy.restore()
+        for hook in start_hooks(worker):
+            getattr(worker, hook)()
+    except BaseException as error:
+        trace = "".join(traceback.format_exception(error))
+        return _Outcome(name=type(error).__name__, text=_text(error), trace=trace, hook=hook)
+    _restored[where.key] = worker
+    return None
+
+
+def _run_in_process(where: _Where, data: bytes, limits: tuple[int, int]) -> _Outcome:
+    """Call the method inside a pool process. Never raises an exception."""
+    codec: MethodCodec | None = None
+    if where.key not in _restored and (failure := _restore(where)) is not None:
+        return failure
+    LIMITS.max_values, LIMITS.max_containers = limits
+    try:
         worker = _restored[where.key]
         spec = next(spec for spec in specs_of(worker) if spec.name == where.service)
         method = spec.methods[where.method]
@@ -186,9 +253,7 @@ def _run_in_process(where: _Where, data: bytes) -> _Outcome:
         if codec is not None and (isinstance(error, RpcError) or declared_as(codec, error) is not None):
             return _Outcome(error=pack_failure(codec, error, dev=False))
         trace = "".join(traceback.format_exception(error))
-        return _Outcome(
-            name=type(error).__name__, text=_text(error) + how_to_declare(error), trace=trace, hook=hook
-        )
+        return _Outcome(name=type(error).__name__, text=_text(error) + how_to_declare(error), trace=trace)
 
 
 async def _awaited(result: Awaitable[Any]) -> Any:

@@ -41,6 +41,7 @@ from rpcfw._server.background import Background
 from rpcfw._server.drain import ENDING_S, PARTING_S, Drain
 from rpcfw._server.lifespan import PATIENCE_S, Lifespan, LifespanSource
 from rpcfw._server.offload import Executors
+from rpcfw._server.process_calls import start_pool
 from rpcfw._server.references.objects import ExportedObjects
 from rpcfw._server.references.table import References
 from rpcfw._server.served_methods import serve_methods, services_of
@@ -305,7 +306,7 @@ class Server:
         Raises:
             OSError: an endpoint cannot be bound.
             ValueError: an endpoint is invalid.
-            RuntimeError: the server has already shut down.
+            RuntimeError: the server has already shut down, or an `on_process_start` method failed.
         """
         self._check_not_ended()
         if self._is_started:
@@ -344,6 +345,8 @@ class Server:
         self._executors.copy_objects()
         self._dispatcher.start()
         try:
+            await start_pool(self._executors)
+            self._check_not_ended()
             for endpoint in self._listen:
                 if endpoint.scheme in self._transports:
                     accept = self._host.detect(endpoint, self._connections.accept)
@@ -355,6 +358,7 @@ class Server:
                 begun.append(protocol)
                 await protocol.start(self._dispatcher)
         except BaseException:
+            self._executors.kill_processes()
             self._connections.hang_up()
             self._datagrams.close()
             with contextlib.suppress(TimeoutError):

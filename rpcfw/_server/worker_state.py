@@ -16,10 +16,10 @@ _ATTRIBUTE = "__rpcfw_on_process_start__"
 
 
 def on_process_start(method: F) -> F:
-    """Mark a method that runs once in each pool process, before the service's first `in_process` call there.
+    """Mark a method that runs once in each pool process, before the process handles calls.
 
-    The method never runs in the server's process, and cannot be called remotely. If it raises an exception, the call
-    fails with UNAVAILABLE, and the next call tries again with a new copy of the service.
+    The server starts all of its pool processes before it listens. If the method raises an exception, startup fails.
+    The method never runs in the server's process, and cannot be called remotely.
 
     Example:
         ```python

@@ -78,6 +78,15 @@ class Pooled:
     def endless(self, log: str, gate: str = "") -> Generator[bytes, None, None]:
         yield from endless(log, gate)
 
+    @rpcfw.in_process
+    def length(self, rows: list[list[int]]) -> int:
+        return len(rows)
+
+    @rpcfw.in_process
+    def marked(self) -> Iterator[int]:
+        rpcfw.mark_started()
+        yield 1
+
 
 @rpcfw.service
 class Model:
@@ -106,3 +115,9 @@ class Tuned(Model):
     @rpcfw.on_process_start
     def tune(self):
         self.loads.append("tune")
+
+
+class Stuck(Model):
+    def load(self):
+        note(self.path / str(os.getpid()), "")
+        threading.Event().wait()

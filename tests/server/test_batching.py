@@ -259,3 +259,13 @@ def test_a_batched_remote_method_is_rejected_at_startup():
 
     with pytest.raises(InterfaceError, match=r"await self\._embed_many\(item\)"):
         rpcfw.serve(Model())
+
+
+async def test_after_reply_explains_that_a_batch_has_no_call():
+    class Mailer:
+        @rpcfw.batched(max_size=1, max_wait_s=0)
+        async def send(self, items):
+            rpcfw.after_reply(print)
+
+    with pytest.raises(LookupError, match="@batched method"):
+        await Mailer().send(1)

@@ -1,0 +1,53 @@
+"""Detects that a pool process would import other code for a service than its server did."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import sys
+from pathlib import Path
+from typing import Any, NamedTuple
+
+
+class Source(NamedTuple):
+    """A module's file, and the digest of its content when the server was created."""
+
+    module: str
+    path: str
+    digest: bytes
+
+
+_imported: dict[Source, bytes] = {}
+"""The digest of the version of each module that this pool process uses."""
+
+
+def sources_of(service: object) -> tuple[Source, ...]:
+    """Return the modules that define a service's class and its base classes."""
+    cls: Any = type(service)
+    return _sources(cls)
+
+
+@functools.cache
+def _sources(cls: type) -> tuple[Source, ...]:
+    paths = {
+        base.__module__: getattr(sys.modules.get(base.__module__), "__file__", None) for base in cls.__mro__
+    }
+    return tuple(Source(module, path, _digest(path)) for module, path in paths.items() if path)
+
+
+def changed_module(sources: tuple[Source, ...]) -> str:
+    """Return the name of the first module that differs in this process, or an empty string."""
+    for source in sources:
+        found = _imported.get(source) or _digest(source.path)
+        if found == source.digest or source.module in sys.modules:
+            _imported[source] = found
+        if found != source.digest:
+            return source.module
+    return ""
+
+
+def _digest(path: str) -> bytes:
+    try:
+        return hashlib.sha256(Path(path).read_bytes()).digest()
+    except OSError:  # such as a module in a zip file
+        return b""
