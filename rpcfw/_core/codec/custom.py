@@ -22,6 +22,8 @@ from rpcfw._core.hints import MAPS
 
 Convert = Callable[[Any], Any]
 
+wire_codecs: dict[str, Callable[[Any], Any]] = {}
+"""The factories for the codecs of wire types. `plan` and `json_plan` add them, because they import this module."""
 _encode = msgspec.msgpack.Encoder(enc_hook=pack_revealing).encode
 
 
@@ -40,9 +42,7 @@ def read_custom(custom: CustomType | ArrayType, value: Any, *, is_json: bool = F
 
 @remembered
 def _reader(wire_type: Any) -> Convert:
-    from rpcfw._core.codec.plan import plan_of  # which imports this module
-
-    plan = plan_of(wire_type)
+    plan = wire_codecs["native"](wire_type)
 
     def read(value: Any) -> Any:
         data = _encode(value)
@@ -56,10 +56,7 @@ def _reader(wire_type: Any) -> Convert:
 
 @remembered
 def _json_reader(wire_type: Any) -> Convert:
-    from rpcfw._core.codec.json_plan import json_decoder  # which imports this module
-    from rpcfw._core.codec.plan import plan_of
-
-    decode = json_decoder(plan_of(wire_type))
+    decode = wire_codecs["json"](wire_codecs["native"](wire_type))
     return lambda value: decode(msgspec.json.encode(value))
 
 

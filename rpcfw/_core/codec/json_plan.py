@@ -15,7 +15,7 @@ from typing import Any, get_args, get_origin
 import msgspec
 
 from rpcfw._core.codec.containers import holds_models
-from rpcfw._core.codec.custom import is_known_to_pydantic, read_custom
+from rpcfw._core.codec.custom import is_known_to_pydantic, read_custom, wire_codecs
 from rpcfw._core.codec.expansion import Deeper, decoder_of, read_deeper
 from rpcfw._core.codec.foreign import (
     adapter_of,
@@ -130,6 +130,9 @@ def json_decoder(plan: Plan) -> Callable[[bytes], Any]:
         return value
 
     return decode
+
+
+wire_codecs["json"] = json_decoder
 
 
 def json_encoder(declared: Any, plan: Plan) -> Callable[[Any], bytes]:

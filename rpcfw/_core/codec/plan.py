@@ -25,6 +25,7 @@ from rpcfw._core.codec.containers import (
     holds_many,
     holds_models,
 )
+from rpcfw._core.codec.custom import wire_codecs
 from rpcfw._core.codec.encoders import (
     Buffer,
     Encoded,
@@ -132,6 +133,7 @@ def _make_plan(declared: Any, reveal: bool) -> Plan:
 
 
 _known_plan = functools.lru_cache(maxsize=4096)(_make_plan)
+wire_codecs["native"] = plan_of
 
 
 def plan_of_items(item: Any, *, reveal: bool = False) -> Plan:
