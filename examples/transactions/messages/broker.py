@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -13,8 +14,10 @@ import rpcfw
 from examples.transactions.database import Database, Tables
 from examples.transactions.messages import contract
 from examples.transactions.messages.contract import Envelope, Mailbox, Undelivered
-from examples.transactions.messenger import AWAY, FIRST_PAUSE_S, LONGEST_PAUSE_S, MOST_MESSAGES, PATIENCE
+from examples.transactions.messenger import AWAY, FIRST_PAUSE_S, LONGEST_PAUSE_S, MOST_MESSAGES
 from rpcfw.crash_points import crash_point
+
+_logger = logging.getLogger("examples.transactions")
 
 TABLES = (
     """CREATE TABLE IF NOT EXISTS messages (
@@ -27,6 +30,9 @@ TABLES = (
 )
 FIRST_CHECK_S, CHECK_S, MOST_CHECKS = 6.0, 30.0, 15
 """The delay before the first check of a half message, the interval between checks and the maximum number of checks."""
+MOST_FAILURES = round(3600 / LONGEST_PAUSE_S)
+"""Number of handler failures (about an hour of retries) until a message is stuck. Codes in `AWAY` do not count."""
+SWEEP_S = 10.0
 Delivery = tuple[Envelope, str, bool]
 """A message, a service name and whether it is a half message. For a half message, the service is the sender."""
 _WAITING = """SELECT messages.id, topic, service, trouble, body, is_half
@@ -39,7 +45,7 @@ class Broker(contract.Broker):
     Args:
         database: a database that contains `TABLES`.
         mailboxes: the mailbox stub of each service, by name.
-        subscribers: the names of the subscribed services, by topic.
+        subscribers: the names of the subscribed services, by topic. Messages with other topics are kept as stuck.
     """
 
     def __init__(
@@ -50,30 +56,27 @@ class Broker(contract.Broker):
         self._subscribers = subscribers
         self._under_way = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(MOST_MESSAGES))
         self._tasks: set[asyncio.Task[None]] = set()
+        self._running: set[tuple[str, str, bool]] = set()
 
     async def __aenter__(self) -> Self:
-        """Resume all pending deliveries."""
-        await self._change(lambda tables: _deliveries(tables, "trouble = ''"))
+        """Resume all pending deliveries, including messages whose topic was unknown."""
+        await self._change(lambda tables: _deliveries(tables, "trouble = '' OR service = ''"))
+        self._sweeping = asyncio.create_task(self._sweep())
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Stop. Pending deliveries resume on the next start."""
-        for task in self._tasks:
+        for task in (self._sweeping, *self._tasks):
             task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await asyncio.gather(self._sweeping, *self._tasks, return_exceptions=True)
 
     async def publish(self, messages: list[Envelope]) -> None:
         """See the contract."""
 
         def keep(tables: Tables) -> list[Delivery]:
-            return [
-                delivery
-                for message in messages
-                if message.topic in self._subscribers and _keep(tables, message)
-                for delivery in self._address(tables, message)
-            ]
+            return [each for one in messages if _keep(tables, one) for each in self._address(tables, one)]
 
         await self._change(keep)
 
@@ -100,10 +103,7 @@ class Broker(contract.Broker):
             if not tables.run("DELETE FROM deliveries WHERE id = ? AND is_half = 1", id):
                 return []  # already settled
             [(topic, body)] = tables.rows("SELECT topic, body FROM messages WHERE id = ?", id)
-            deliveries = self._address(tables, Envelope(id, topic, body)) if commit else []
-            if not deliveries:
-                tables.run("DELETE FROM messages WHERE id = ?", id)
-            return deliveries
+            return self._address(tables, Envelope(id, topic, body), commit)
 
         await self._change(settle)
 
@@ -127,8 +127,10 @@ class Broker(contract.Broker):
         """See the contract."""
         await self._database.transact(lambda tables: _remove(tables, id, "trouble != ''"))
 
-    def _address(self, tables: Tables, message: Envelope) -> list[Delivery]:
-        services = self._subscribers.get(message.topic, ())
+    def _address(self, tables: Tables, message: Envelope, commit: bool = True) -> list[Delivery]:
+        services = self._subscribers.get(message.topic, [""]) if commit else []  # "" keeps an unknown topic
+        if not services:
+            tables.run("DELETE FROM messages WHERE id = ?", message.id)
         for service in services:
             tables.add("deliveries", id=message.id, service=service, is_half=0, trouble="")
         return [(message, service, False) for service in services]
@@ -138,8 +140,9 @@ class Broker(contract.Broker):
 
         async def change() -> None:
             for message, service, is_half in await self._database.transact(work):
-                tell = self._check if is_half else self._deliver
-                self._run(tell(message, service))
+                if (message.id, service, is_half) not in self._running:
+                    self._running.add((message.id, service, is_half))
+                    self._run(self._process(message, service, is_half))
 
         await asyncio.shield(self._run(change()))
 
@@ -149,11 +152,33 @@ class Broker(contract.Broker):
         task.add_done_callback(self._tasks.discard)
         return task
 
+    async def _sweep(self) -> None:
+        """Start pending deliveries that have no task, because it failed or a commit was not acknowledged."""
+        while True:
+            await asyncio.sleep(SWEEP_S)
+            try:
+                await self._change(lambda tables: _deliveries(tables, "trouble = ''"))
+            except Exception as error:
+                _logger.warning("the broker cannot read its database: %s", error)
+
+    async def _process(self, message: Envelope, service: str, is_half: bool) -> None:
+        try:
+            await (self._check if is_half else self._deliver)(message, service)
+        except Exception as error:
+            _logger.warning("message %s was interrupted and will be resumed: %s", message.id, error)
+        finally:
+            self._running.discard((message.id, service, is_half))
+
     # Outgoing calls.
 
     async def _deliver(self, message: Envelope, service: str) -> None:
+        if not service and message.topic in self._subscribers:  # the topic was unknown when it arrived
+            delete = "DELETE FROM deliveries WHERE id = ? AND service = ''", message.id
+            await self._change(lambda tables: self._address(tables, message) if tables.run(*delete) else [])
+            return
         if service not in self._mailboxes:
-            await self._give_up(message.id, service, f"the broker has no mailbox for {service}")
+            missing = f"mailbox for {service}" if service else f"subscribers for {message.topic}"
+            await self._give_up(message.id, service, f"the broker has no {missing}")
             return
         failures, pause_s = 0, FIRST_PAUSE_S
         while True:
@@ -161,9 +186,11 @@ class Broker(contract.Broker):
                 async with self._under_way[service]:
                     await self._mailboxes[service].deliver(message)
             except Exception as error:
-                failures += not (isinstance(error, rpcfw.RpcError) and error.code in AWAY)
-                if failures == PATIENCE:
-                    await self._give_up(message.id, service, str(error))
+                is_away = isinstance(error, rpcfw.RpcError) and error.code in AWAY
+                if not is_away and (failures := failures + 1) == 1:
+                    _logger.warning("%s failed to handle message %s: %r", service, message.id, error)
+                if failures == MOST_FAILURES:
+                    await self._give_up(message.id, service, str(error) or repr(error))
                     return
             else:
                 crash_point("message is delivered")
@@ -191,6 +218,7 @@ class Broker(contract.Broker):
         await self._give_up(message.id, sender, trouble)
 
     async def _give_up(self, id: str, service: str, trouble: str) -> None:
+        _logger.error("message %s is stuck: %s", id, trouble)
         update = "UPDATE deliveries SET trouble = ? WHERE id = ? AND service = ?"
         await self._database.transact(lambda tables: tables.run(update, trouble, id, service))
 

@@ -35,7 +35,7 @@ class Undelivered(msgspec.Struct, frozen=True):
     Attributes:
         id: the message ID.
         topic: the message's topic.
-        service: the recipient, or the sender of a half message.
+        service: the recipient, or the sender of a half message. Empty if the topic is unknown.
         trouble: why the broker stopped retrying. `resume` retries the message and `abandon` discards it.
     """
 
@@ -53,7 +53,7 @@ class Broker(Protocol):
     async def publish(
         self, messages: Annotated[list[Envelope], msgspec.Meta(max_length=MOST_AT_ONCE)]
     ) -> None:
-        """Deliver messages, each at least once."""
+        """Deliver messages, each at least once and in any order."""
 
     @rpcfw.idempotent
     async def prepare(self, message: Envelope, sender: Name) -> None:

@@ -13,6 +13,7 @@ import functools
 import logging
 import random
 from collections.abc import Callable
+from contextvars import ContextVar
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -41,6 +42,8 @@ PAUSE_S = 0.5
 """Delay between attempts to reach the broker."""
 LOOK_S = 5.0
 """Interval for polling the outbox, in case another worker crashed before publishing its messages."""
+_loop: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("loop", default=None)
+"""The loop that started the local transaction. A simulated loop provides seeded generators for message IDs."""
 
 
 def _envelope(message: msgspec.Struct) -> Envelope:
@@ -50,7 +53,8 @@ def _envelope(message: msgspec.Struct) -> Envelope:
             f"a {type(message).__name__} of {len(body)} characters is too long: at most {LONGEST_BODY}; "
             "keep the data in a table, and send its key"
         )
-    return Envelope(random.randbytes(8).hex(), type(message).__name__, body)
+    rng: random.Random = getattr(_loop.get(), "new_rng", random.SystemRandom)()
+    return Envelope(rng.randbytes(8).hex(), type(message).__name__, body)
 
 
 def send(tables: Tables, message: msgspec.Struct) -> None:
@@ -107,6 +111,7 @@ class Mailbox(contract.Mailbox):
 
     async def transact(self, work: Callable[[Tables], T]) -> T:
         """Call a function in a local transaction, then publish the messages that it passed to `send`."""
+        _loop.set(asyncio.get_running_loop())
         try:
             return await self._database.transact(work)
         finally:
@@ -118,6 +123,7 @@ class Mailbox(contract.Mailbox):
         The function's result must be JSON-serializable. If the broker is unreachable, this raises RpcError without
         calling the function.
         """
+        _loop.set(asyncio.get_running_loop())
         envelope = _envelope(message)
         await self._broker.prepare(envelope, self._name)
         crash_point("half a message is sent")

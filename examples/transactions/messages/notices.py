@@ -23,10 +23,10 @@ from examples.transactions.messages.contract import LONGEST_BODY
 
 T = TypeVar("T")
 
-SENDER_TABLES = ("CREATE TABLE IF NOT EXISTS notices (number INTEGER PRIMARY KEY, text TEXT NOT NULL)",)
+SENDER_TABLES = ("CREATE TABLE IF NOT EXISTS notices (number BIGINT PRIMARY KEY, text TEXT NOT NULL)",)
 RECEIVER_TABLES = (
     guard.TABLE,
-    "CREATE TABLE IF NOT EXISTS notices_compared (name VARCHAR(20) PRIMARY KEY, number INTEGER NOT NULL)",
+    "CREATE TABLE IF NOT EXISTS notices_compared (name VARCHAR(20) PRIMARY KEY, number BIGINT NOT NULL)",
 )
 SCHEDULE_S = (0.0, 1.0, 5.0, 30.0, 180.0)
 """The delay before each delivery attempt."""
@@ -116,7 +116,7 @@ class Sender(Notices):
         with rpcfw.detached():
             for pause_s in self._schedule_s:
                 await asyncio.sleep(pause_s)
-                with contextlib.suppress(rpcfw.RpcError):
+                with contextlib.suppress(Exception):  # `Receiver.compare` raises errors that persist
                     await self._receiver.notify(notice)
                     return
 

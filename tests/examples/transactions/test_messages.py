@@ -162,6 +162,7 @@ def test_without_the_broker_half_messages_are_refused_and_an_outbox_waits() -> N
             broker_host = simulation.host("coordinator")
             await client.stub(messages.Orders).outcome("messages-1")  # all are there
             broker_host.crash()
+            await asyncio.sleep(600)  # connections to the broker are closed meanwhile
             with pytest.raises(Aborted):
                 await client.stub(half_messages.Orders).place_order("ada", "tea", 2)
             orders = client.stub(messages.Orders)
