@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, NoReturn
 
-from examples.transactions.catalog import queries
+from examples.transactions.catalog import QUERIES, WRITERS
 from examples.transactions.database import Tables, Value
 from examples.transactions.statements import Statement, Unsupported, read
 from examples.transactions.undo import Row, RowChange, packed, quoted
@@ -22,15 +22,13 @@ LONGEST_NAME = 400
 
 
 class _Table(NamedTuple):
-    """A table's columns, primary key and unique indexes."""
+    """A table's columns, as a change without rows, and the columns of its constraints. See `catalog.Queries`."""
 
-    name: str
-    columns: list[str]
-    key: list[str]
-    unique: list[list[str]]
+    shape: RowChange
+    constraints: dict[tuple[object, str, bool], list[str]]
 
     def change(self, before: Row | None, after: Row | None = None) -> RowChange:
-        return RowChange(self.name, self.key, self.columns, before, after)
+        return self.shape._replace(before=before, after=after)
 
 
 class Recorder:
@@ -39,12 +37,13 @@ class Recorder:
     Attributes:
         changes: the changes in order.
         locks: the names of the required locks. They cover rows that were changed or read with ``FOR UPDATE``, and
-            unique values that were added or removed.
+            unique or referenced values that were added or removed.
         refused: the error that prevents a commit, in case the work caught it and continued.
     """
 
     def __init__(self, tables: Tables) -> None:
         self._tables = tables
+        self._dialect = getattr(tables, "dialect", "sqlite")
         self._known: dict[str, _Table] = {}
         self.changes: list[RowChange] = []
         self.locks: set[str] = set()
@@ -52,22 +51,23 @@ class Recorder:
 
     def run(self, statement: str, *values: Value) -> int:
         """See `Tables.run`. Raises Unsupported if the statement could not be undone."""
-        change = read(statement)
+        change = self._read(statement)
         if change.kind == "SELECT":
             raise Unsupported(statement, "it changes nothing", "Use `rows` instead")
         table = self._describe(statement, change.table)
         if change.kind == "INSERT":
-            change, found_by = _find_new(change, table, values)
+            change, found_by = self._find_new(change, values)
         else:
             found_by = [*values[change.values]]
-            if wrong := [name for name in change.columns if name in table.key or name not in table.columns]:
-                why = f"it sets {wrong[0]}, which is unknown or part of the primary key"
+            allowed = {*table.shape.without("identity")} - {*table.shape.key}
+            if wrong := [name for name in change.columns if self._column(name) not in allowed]:
+                why = f"it sets {wrong[0]}, which is unknown, an identity column or part of the primary key"
                 raise Unsupported(statement, why, "DELETE the row, and INSERT it with its new key")
         return self._record(change, found_by, lambda: self._tables.run(statement, *values))
 
     def rows(self, query: str, *values: Value) -> list[tuple[Any, ...]]:
         """See `Tables.rows`. A query that ends with ``FOR UPDATE`` never sees changes that may still be undone."""
-        asked = read(query)
+        asked = self._read(query)
         if asked.kind != "SELECT":
             raise Unsupported(query, "it changes rows", "Use `run` instead")
         if asked.table:
@@ -79,14 +79,25 @@ class Recorder:
     def add(self, table: str, **columns: Value) -> bool:
         """See `Tables.add`."""
         text = f"INSERT INTO {table} ({', '.join(columns)})"
-        given = {name.lower(): value for name, value in columns.items()}
-        key = self._describe(text, table.lower()).key
+        given = {self._column(name): value for name, value in columns.items()}
+        key = self._describe(text, table).shape.key
         if missing := [name for name in key if given.get(name) is None]:
             raise _without_key(text, missing[0])
         condition = " AND ".join(f"{quoted(name)} = ?" for name in key)
-        change = Statement(text, "INSERT", table.lower(), table, f"WHERE {condition}")
+        change = Statement(text, "INSERT", table, table, f"WHERE {condition}")
         found_by = [given[name] for name in key]
         return self._record(change, found_by, lambda: int(self._tables.add(table, **columns))) == 1
+
+    def _read(self, text: str) -> Statement:
+        """Parse a statement, and reject it if it calls a stored function that may change rows."""
+        if self._dialect == "postgresql" and "(" in text and (found := self._tables.rows(WRITERS, text)):
+            raise Unsupported(text, f"the function {found[0][0]} may change rows", "Run its SQL directly")
+        return read(text)
+
+    def _column(self, name: str) -> str:
+        """Normalize a column name as written in SQL. Only PostgreSQL's quoted names are case-sensitive."""
+        is_exact = self._dialect == "postgresql" and name.startswith('"')
+        return _unquoted(name) if is_exact else _unquoted(name).encode().lower().decode()
 
     def _record(self, change: Statement, found_by: Sequence[Value], work: Callable[[], int]) -> int:
         """Run the work, and record the matching rows before and after it."""
@@ -104,7 +115,12 @@ class Recorder:
             self._refuse(change.text, why, "Pass the keys of new rows as values")
         if change.kind == "UPDATE" and any(one.after is None for one in changes):
             self._refuse(change.text, "a row has NULL in its primary key", "Give it a key")
-        self._lock(change.text, [name for one in changes for name in (one.name, *_unique_values(one, table))])
+        owned = [name for one in changes for name in _constrained(one, table, is_unique=True)]
+        used = {name for one in changes for name in _constrained(one, table, is_unique=False)}
+        if len({*owned} - used) < len(owned):  # undoing these rows one by one could violate a constraint
+            why = "its rows refer to themselves or each other, or exchange unique values"
+            self._refuse(change.text, why, "Change one row at a time, and set a reference to it with UPDATE")
+        self._lock(change.text, [*(one.name for one in changes), *owned, *used])
         self.changes += [one for one in changes if packed(one.before) != packed(one.after)]
         return number
 
@@ -122,9 +138,8 @@ class Recorder:
         raise self.refused
 
     def _select(self, statement: Statement, table: _Table, values: Sequence[Value]) -> list[Row]:
-        names = ", ".join(map(quoted, table.columns))
-        query = f"SELECT {names} FROM {statement.source} {statement.condition} LIMIT {MOST_LOCKS + 1}"
-        rows = [list(row) for row in self._tables.rows(query, *values)]
+        source = f"{statement.source} {statement.condition} LIMIT {MOST_LOCKS + 1}"
+        rows = table.shape.select(self._tables, source, values)
         if len(rows) > MOST_LOCKS:
             self._refuse(statement.text, f"it affects more than {MOST_LOCKS} rows", "Use smaller batches")
         return rows
@@ -133,50 +148,58 @@ class Recorder:
         """Read a table's metadata from the database."""
         if name in self._known:
             return self._known[name]
-        ask = queries(self._tables)
-        columns = self._tables.rows(ask.columns, name)
-        key = [column for column, is_key in columns if is_key]
+        folded = _unquoted(name) if self._dialect == "mariadb" else self._column(name)
+        ask = QUERIES[self._dialect]
+        found, cascades, constraints = (self._tables.rows(one, *[folded] * one.count("?")) for one in ask)
+        columns = [self._column(quoted(row[1])) for row in found]
+        key = [column for column, row in zip(columns, found, strict=True) if row[2]]
         if not key:
             raise Unsupported(statement, f"{name} has no primary key", "Create the table with one")
-        if rows := self._tables.rows(ask.cascades, name):
-            why = f"the trigger {rows[0][0]} may change other rows"
-            raise Unsupported(statement, why, "Move its logic into the method and drop it")
-        unique: dict[str, list[str]] = {}
-        for index, column in self._tables.rows(ask.unique, name):
-            unique.setdefault(index, []).append(column)
-        self._known[name] = _Table(name, [column for column, _ in columns], key, [*unique.values()])
-        return self._known[name]
+        stored, _, _, casts, kinds = zip(*found, strict=True)
+        if cascades:
+            raise Unsupported(statement, f"{cascades[0][0]} may change other rows", "Do that in the method")
+        table = _Table(RowChange(stored[0], key, columns, None, None, casts, kinds), {})
+        for index, parent, is_unique, column, _ in constraints:
+            parts = table.constraints.setdefault((index, parent, is_unique), [])
+            parts.append(self._column(quoted(column or "")))
+        return self._known.setdefault(name, table)
+
+    def _find_new(self, change: Statement, values: Sequence[Value]) -> tuple[Statement, list[Value]]:
+        """Add a condition that matches the rows of an INSERT. Return the statement and the condition's values."""
+        table, is_sqlite = self._known[change.table].shape, self._dialect == "sqlite"
+        listed = [self._column(name) for name in change.columns]
+        names = listed or (table.without("generated") if is_sqlite else table.columns)
+        keys: list[str] = []
+        found_by: list[Value] = []
+        for row in change.rows:
+            if len(row) != len(names):
+                why = f"values: {len(row)}, columns: {len(names)}"
+                raise Unsupported(change.text, why, "Provide one value per column")
+            cells = dict(zip(names, row, strict=True))
+            if missing := [key for key in table.key if key not in cells or cells[key].text == "DEFAULT"]:
+                raise _without_key(change.text, missing[0])
+            keys.append(f"({', '.join(cells[name].text for name in table.key)})")
+            found_by += [value for name in table.key for value in values[cells[name].values]]
+        rows = ("VALUES " if is_sqlite else "") + ", ".join(keys)  # PostgreSQL types VALUES as text
+        return change._replace(condition=f"WHERE ({', '.join(map(quoted, table.key))}) IN ({rows})"), found_by
 
 
-def _unique_values(change: RowChange, table: _Table) -> set[str]:
-    """Return locks for the unique values that a change adds or removes, so that an undo cannot cause a conflict."""
+def _constrained(change: RowChange, table: _Table, *, is_unique: bool) -> set[str]:
+    """Return locks for the unique or referenced values that a change adds or removes, which its undo depends on."""
     names = set()
-    for columns in table.unique:
-        values = [row and change.values(row, columns) for row in (change.before, change.after)]
-        if packed(values[0]) != packed(values[1]):
-            names |= {
-                f"{table.name}.{'.'.join(columns)} {packed(one)}" for one in values if one and None not in one
-            }
+    for (_, parent, unique), columns in table.constraints.items():
+        if not all(columns):  # the index's values are unknown, so all changes share one lock
+            names |= set() if is_unique else {change.table}
+        elif unique == is_unique:
+            values = [row and change.values(row, columns) for row in (change.before, change.after)]
+            if packed(values[0]) != packed(values[1]):
+                prefix = parent or ".".join([change.table, *columns])
+                names |= {f"{prefix} {packed(one)}" for one in values if one and None not in one}
     return names
 
 
-def _find_new(change: Statement, table: _Table, values: Sequence[Value]) -> tuple[Statement, list[Value]]:
-    """Add a condition that matches the rows of an INSERT. Return the statement and the condition's values."""
-    names = change.columns or table.columns
-    if missing := [name for name in table.key if name not in names]:
-        raise _without_key(change.text, missing[0])
-    keys: list[str] = []
-    found_by: list[Value] = []
-    for row in change.rows:
-        if len(row) != len(names):
-            why = f"values: {len(row)}, columns: {len(names)}"
-            raise Unsupported(change.text, why, "Provide one value per column")
-        cells = dict(zip(names, row, strict=True))
-        keys.append(f"({', '.join(cells[name].text for name in table.key)})")
-        for name in table.key:
-            found_by += values[cells[name].values]
-    condition = f"WHERE ({', '.join(map(quoted, table.key))}) IN (VALUES {', '.join(keys)})"
-    return change._replace(condition=condition), found_by
+def _unquoted(name: str) -> str:
+    return name[1:-1].replace(name[0] * 2, name[0]) if name[0] in '"`[' else name
 
 
 def _without_key(text: str, column: str) -> Unsupported:

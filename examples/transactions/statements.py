@@ -7,6 +7,7 @@ parsing is slower than execution. Requires ``pip install 'rpcfw[transactions]'``
 from __future__ import annotations
 
 import functools
+import re
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ class Cell(NamedTuple):
 
 
 class Statement(NamedTuple):
-    """A parsed statement. Names are lowercased because SQLite ignores their case.
+    """A parsed statement. Names keep their case and their quotes.
 
     Attributes:
         text: the SQL to run.
@@ -82,33 +83,33 @@ def read(text: str) -> Statement:
     """Parse a statement. Raises Unsupported if it could not be undone."""
     try:
         import sqlglot
-        from sqlglot import exp
     except ImportError as error:
         message = "the scheme `at` reads SQL with sqlglot: pip install 'rpcfw[transactions]'"
         raise ImportError(message, name="sqlglot") from error
 
-    tokens = sqlglot.tokenize(text, dialect=DIALECT)
+    try:
+        tokens = sqlglot.tokenize(text, dialect=DIALECT)
+    except sqlglot.TokenError as error:
+        raise Unsupported(text, "it cannot be parsed", "Pass strings as parameters") from error
     while tokens and tokens[-1].token_type.name == "SEMICOLON":
         tokens.pop()
     kind = tokens[0].text.upper() if tokens else ""
     if kind not in {*_KNOWN, "WITH"}:
-        known = ", ".join(_KNOWN)
-        raise Unsupported(
-            text, f"it does not start with one of {known}", "Rewrite it as one of these statements"
-        )
-    if kind == "SELECT" and _find(tokens, "FOR") is None:
-        return Statement(text, kind)
+        why = f"it does not start with one of {', '.join(_KNOWN)}"
+        raise Unsupported(text, why, "Rewrite it as one of these statements")
+    words = " ".join(token.token_type.name for token in tokens)
+    if "SEMICOLON" in words:
+        raise Unsupported(text, "it contains several statements", "Run them one by one")
+    if kind in {"SELECT", "WITH"} and re.search(r"\b(INTO|DELETE|(?<!FOR )(?<!FOR VAR VAR )UPDATE)\b", words):
+        raise Unsupported(text, "it has WITH or SELECT around a write", "Pass each write to `run` separately")
+    if kind in {"SELECT", "WITH"} and _find(tokens, "FOR") is None:
+        return Statement(text, "SELECT")
+    if kind == "WITH":
+        _refuse(text, "with_")
     try:
-        trees = sqlglot.parse(text[: tokens[-1].end + 1], dialect=DIALECT)
+        tree: Any = sqlglot.parse_one(text[: tokens[-1].end + 1], dialect=DIALECT)
     except sqlglot.ParseError as error:
         raise Unsupported(text, "it cannot be parsed", "Use simpler statements") from error
-    if len(trees) != 1:
-        raise Unsupported(text, f"it contains {len(trees)} statements", "Run them one by one")
-    tree: Any = trees[0]
-    if kind == "WITH":
-        if isinstance(tree, exp.Query) and not tree.args.get("locks"):
-            return Statement(text, "SELECT")
-        _refuse(text, "with_")
     for part, value in tree.args.items():
         if value and part not in _KNOWN[kind]:
             _refuse(text, part)
@@ -149,7 +150,7 @@ def _insert(text: str, tree: exp.Insert) -> Statement:
             first, count = count, count + sum(1 for _ in cell.find_all(exp.Placeholder))
             cells.append(Cell(cell.sql(dialect=DIALECT), slice(first, count)))
         rows.append(tuple(cells))
-    names = tuple(column.name.lower() for column in columns)
+    names = tuple(column.sql(dialect=DIALECT) for column in columns)
     return Statement(
         text, "INSERT", _name(text, table), table.sql(dialect=DIALECT), columns=names, rows=tuple(rows)
     )
@@ -164,7 +165,7 @@ def _name(text: str, table: Any) -> str:
     for part, value in table.args.items():
         if value and part not in {"this", "alias"}:
             _refuse(text, part)
-    return table.name.lower()
+    return str(table.this.sql(dialect=DIALECT))
 
 
 def _columns(text: str, tree: exp.Update) -> list[str]:
@@ -174,7 +175,7 @@ def _columns(text: str, tree: exp.Update) -> list[str]:
     for change in tree.expressions:
         if not isinstance(change.this, exp.Column):
             raise Unsupported(text, "it sets several columns at once", "Set each of them: SET a = ?, b = ?")
-        columns.append(change.this.name.lower())
+        columns.append(change.this.this.sql(dialect=DIALECT))
     return columns
 
 

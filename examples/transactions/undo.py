@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from itertools import zip_longest
 from typing import NamedTuple
 
 from examples.transactions.database import Tables, Value
@@ -33,6 +34,8 @@ class RowChange(NamedTuple):
         table: the table that contains the row.
         key: the columns of the table's primary key.
         columns: all columns, in the order of the row's values.
+        casts: for each column, the type to read it as, if the driver's conversion would lose information.
+        kinds: for each column, "generated" if it cannot be written, or "identity" if it cannot be updated.
     """
 
     table: str
@@ -40,6 +43,8 @@ class RowChange(NamedTuple):
     columns: list[str]
     before: Row | None
     after: Row | None
+    casts: Sequence[str] = ()
+    kinds: Sequence[str] = ()
 
     @property
     def row_key(self) -> Row:
@@ -56,23 +61,34 @@ class RowChange(NamedTuple):
         """Return the row's values for the given columns."""
         return [row[self.columns.index(column)] for column in columns]
 
+    def select(self, tables: Tables, source: str, values: Sequence[Value]) -> list[Row]:
+        """Read rows in a form that can be stored and written back exactly. `source` is the SQL after ``FROM``."""
+        pairs = zip_longest(map(quoted, self.columns), self.casts)
+        names = ", ".join(f"CAST({name} AS {cast})" if cast else name for name, cast in pairs)
+        return [list(row) for row in tables.rows(f"SELECT {names} FROM {source}", *values)]
+
     def now(self, tables: Tables) -> Row | None:
         """Read the current row from the database."""
-        names = ", ".join(map(quoted, self.columns))
-        rows = tables.rows(f"SELECT {names} FROM {quoted(self.table)} WHERE {self._is_it}", *self.row_key)
-        return list(rows[0]) if rows else None
+        rows = self.select(tables, f"{quoted(self.table)} WHERE {self._is_it}", self.row_key)
+        return rows[0] if rows else None
+
+    def without(self, *kinds: str) -> list[str]:
+        """Return the columns that are of none of the given kinds."""
+        return [name for name, kind in zip_longest(self.columns, self.kinds) if kind not in kinds]
 
     def undo(self, tables: Tables) -> None:
         """Restore the row to its previous state."""
-        table, names = quoted(self.table), [quoted(column) for column in self.columns]
+        table, names = quoted(self.table), self.without("generated")
         if self.before is None:
             tables.run(f"DELETE FROM {table} WHERE {self._is_it}", *self.row_key)
         elif self.after is None:
-            places = ", ".join("?" * len(names))
-            tables.run(f"INSERT INTO {table} ({', '.join(names)}) VALUES ({places})", *self.before)
+            override = "OVERRIDING SYSTEM VALUE" if "identity" in self.kinds else ""
+            into, places = f"{table} ({', '.join(map(quoted, names))})", ", ".join("?" * len(names))
+            tables.run(f"INSERT INTO {into} {override} VALUES ({places})", *self.values(self.before, names))
         else:
-            sets = ", ".join(f"{name} = ?" for name in names)
-            tables.run(f"UPDATE {table} SET {sets} WHERE {self._is_it}", *self.before, *self.row_key)
+            names = self.without("generated", "identity")
+            sets, values = ", ".join(f"{quoted(name)} = ?" for name in names), self.values(self.before, names)
+            tables.run(f"UPDATE {table} SET {sets} WHERE {self._is_it}", *values, *self.row_key)
 
     @property
     def _is_it(self) -> str:
@@ -83,7 +99,8 @@ def write(tables: Tables, gid: str, branch: str, changes: Sequence[RowChange]) -
     """Store a branch's changes. Call this in the local transaction that makes them."""
     if changes:
         [(number,)] = tables.rows("SELECT COALESCE(MAX(number), 0) + 1 FROM undo_records WHERE gid = ?", gid)
-        tables.add("undo_records", gid=gid, number=number, branch=branch, changes=packed(changes))
+        stored = [one if any((*one.casts, *one.kinds)) else one[:5] for one in changes]
+        tables.add("undo_records", gid=gid, number=number, branch=branch, changes=packed(stored))
 
 
 def forget(tables: Tables, gid: str, branch: str) -> None:
