@@ -37,15 +37,25 @@ class _Block:
 
     gid: str
     failure: str = ""
+    running: int = 0
+    is_over: bool = False
 
 
 _current: ContextVar[_Block | None] = ContextVar("transaction", default=None)
 _used: ContextVar[str] = ContextVar("transaction_id_used", default="")
 
 
+def new_id(size: int = 8) -> str:
+    """Return `size` random bytes in hex. They are reproducible in a simulation, but `random.seed` has no effect."""
+    rng: random.Random = random.SystemRandom()
+    with contextlib.suppress(RuntimeError, AttributeError):  # there is no loop, or it is not simulated
+        rng = asyncio.get_running_loop().new_rng()  # type: ignore[attr-defined]
+    return rng.randbytes(size).hex()
+
+
 def new_gid(scheme: str) -> str:
     """Return a new unique global transaction ID (gid)."""
-    return f"{scheme}-{random.randbytes(8).hex()}"
+    return f"{scheme}-{new_id()}"
 
 
 def identified(scheme: str) -> rpcfw.Middleware:
@@ -102,7 +112,8 @@ class Transactions:
     async def __call__(self, scheme: str, *, timeout_s: float = 5.0) -> AsyncIterator[str]:
         """Run a transaction and yield its gid.
 
-        The transaction commits when the block exits. It aborts if the block or any of its calls raises an exception.
+        The transaction commits once the block has exited and its calls have returned. It aborts if the block or one
+        of its branches raises an exception, or if the outcome of any other call is unknown. Blocks cannot be nested.
 
         Args:
             scheme: the transaction scheme, such as ``tcc``.
@@ -113,9 +124,19 @@ class Transactions:
             OutcomeUnknown: the coordinator did not report the outcome in time. Also raised for a gid that the caller
                 set with `ID`, if it was already used or the coordinator did not confirm the start.
         """
+        outer = _current.get()
+        inside: object = outer.gid if outer and not outer.is_over else None
+        with contextlib.suppress(LookupError):
+            call = rpcfw.current_call()
+            inside = inside or (None if call.is_over else call.metadata.get(GID))
+        if inside:
+            message = (
+                f"transactions cannot be nested; remove the inner block, and its calls will join {inside!r}"
+            )
+            raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, message)
         gid = wanted_gid(scheme)
         try:
-            await self._coordinator.begin(gid, timeout_s, random.randbytes(8).hex())
+            await self._coordinator.begin(gid, timeout_s, new_id())
         except TooLate:
             raise OutcomeUnknown(gid) from None
         except rpcfw.RpcError as error:
@@ -125,7 +146,13 @@ class Transactions:
         block = _Block(gid)
         token = _current.set(block)
         try:
+            expires = asyncio.get_running_loop().time() + timeout_s
             yield gid
+            await asyncio.sleep(0.001)  # let tasks that the block has just created start their calls
+            while block.running and not block.failure:
+                await asyncio.sleep(0.01)
+                if asyncio.get_running_loop().time() > expires:
+                    block.failure = f"a call was still running after {timeout_s:g} s"
             if block.failure:
                 raise Aborted(gid, block.failure)
         except BaseException as error:
@@ -134,6 +161,7 @@ class Transactions:
                 raise Aborted(gid, str(error)) from error
             raise
         finally:
+            block.is_over = True
             _current.reset(token)
         crash_point("calls are made")
         if await self._commit(gid, timeout_s) != "committed":
@@ -160,28 +188,39 @@ class Transactions:
         This includes nested calls that a handler makes while serving a branch, if its client has this middleware.
         """
 
-        async def enlisted(call: rpcfw.Call) -> Any:
-            block = _current.get()
-            gid = block.gid if block else call.metadata.get(GID)
-            if not isinstance(gid, str):
-                return await handler(call)
-            scheme = call.method.marker(Scheme)
+        async def send(call: rpcfw.Call, gid: str, scheme: Scheme | None) -> Any:
             if scheme is None:
                 return await handler(call.with_metadata({GID: gid}))
-            if not gid.startswith(f"{scheme.scheme}-"):
+            branch = new_id(4)
+            await self._coordinator.enlist(gid, branch, call.method.path, scheme.note)
+            return await handler(call.with_metadata({GID: gid, BRANCH: branch}))
+
+        async def enlisted(call: rpcfw.Call) -> Any:
+            own = _current.get()
+            gid = own.gid if own else call.metadata.get(GID)
+            if not isinstance(gid, str):
+                return await handler(call)
+            block, scheme = own or _Block(gid), call.method.marker(Scheme)
+            if scheme and not gid.startswith(f"{scheme.scheme}-"):
                 raise rpcfw.RpcError(
                     rpcfw.Code.FAILED_PRECONDITION,
                     f"{call.method.path} uses the scheme {scheme.scheme} and cannot take part in {gid}",
                 )
-            branch = random.randbytes(4).hex()
-            await self._coordinator.enlist(gid, branch, call.method.path, scheme.note)
+            if block.is_over:
+                if scheme:
+                    raise TooLate(gid)
+                return await handler(call)
+            block.running += 1
             try:
-                return await handler(call.with_metadata({GID: gid, BRANCH: branch}))
-            except BaseException as error:  # the call may or may not have taken effect, so a commit is unsafe
-                if block:
+                return await send(call, gid, scheme)
+            except BaseException as error:
+                # A commit is unsafe after a failed branch, or after a call that may still be running branches.
+                if scheme or not isinstance(error, Exception) or getattr(error, "executed", True) is None:
                     block.failure = f"{call.method.path} failed: {error!r}"
-                else:
-                    await self._abort(gid)
+                    if scheme and not own:
+                        await self._abort(gid)
                 raise
+            finally:
+                block.running -= 1
 
         return Propagate(GID)(enlisted)

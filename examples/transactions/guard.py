@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Collection
 from typing import Any
 
+import rpcfw
 from examples.transactions.database import Tables
 
 TABLE = """
@@ -32,6 +33,7 @@ PRUNED_AT_ONCE = 100
 now = time.time
 """Return the current Unix timestamp."""
 _THIS = "WHERE gid = ? AND branch = ? AND action = ?"
+_NOT_JSON = "__rpcfw_not_json__"
 
 
 class Closed(Exception):
@@ -48,18 +50,21 @@ class Guard:
     def once(self, action: str, work: Callable[[Tables], Any], arguments: str = "[]") -> Any:
         """Run an action once. If it has already run, return its stored result, decoded from JSON.
 
-        Raises Closed if the action was closed.
+        Raises Closed if the action was closed, and RpcError if it has run but its result was not JSON data.
         """
         if self._add(action, arguments, is_closed=False):
             result = work(self._tables)
             if result is not None:
-                self._tables.run(
-                    f"UPDATE branch_actions SET result = ? {_THIS}", json.dumps(result), *self._branch, action
-                )
+                text = json.dumps(result, default=lambda _: _NOT_JSON)
+                self._tables.run(f"UPDATE branch_actions SET result = ? {_THIS}", text, *self._branch, action)
             return result
         is_closed, _, result = self._row(action)
         if is_closed:
             raise Closed
+        if _NOT_JSON in result:
+            raise rpcfw.RpcError(
+                rpcfw.Code.ABORTED, "cannot retry a step whose `transact` result is not JSON"
+            )
         return json.loads(result)
 
     def close(self, action: str) -> str | None:
@@ -73,6 +78,10 @@ class Guard:
         """Return the stored result of an action, or None if it has not run."""
         rows = self._tables.rows(f"SELECT result FROM branch_actions {_THIS}", *self._branch, action)
         return json.loads(rows[0][0]) if rows else None
+
+    def void(self, action: str) -> None:
+        """Close an action that has run without effect, so that it is not undone."""
+        self._tables.run(f"UPDATE branch_actions SET is_closed = 1 {_THIS}", *self._branch, action)
 
     def forget(self) -> None:
         """Delete the branch's rows. Only call this if something else prevents duplicates."""
@@ -95,6 +104,25 @@ class Guard:
         query = f"SELECT is_closed, arguments, result FROM branch_actions {_THIS}"
         [(is_closed, arguments, result)] = self._tables.rows(query, *self._branch, action)
         return is_closed, arguments, result
+
+
+class Watched:
+    """A `Tables` wrapper that records in `has_changes` whether any statement may have changed a row."""
+
+    def __init__(self, tables: Tables) -> None:
+        self._tables, self.has_changes = tables, False
+
+    def __getattr__(self, name: str) -> Any:
+        """Return a method of `Tables`."""
+
+        def watched(text: str, /, *values: Any, **columns: Any) -> Any:
+            result = getattr(self._tables, name)(text, *values, **columns)
+            self.has_changes |= bool(result) and not (
+                name == "rows" and text.lstrip()[:6].upper() == "SELECT"
+            )
+            return result
+
+        return watched
 
 
 def branches(tables: Tables, gid: str) -> set[str]:

@@ -9,23 +9,40 @@ Serve the participant alongside your own service::
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import functools
+import inspect
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import rpcfw
 from examples.transactions.contract import Branches, Coordinator, Epoch, Refused
 from examples.transactions.database import Database, Held, Tables
 from examples.transactions.fence import Fenced, check
-from examples.transactions.guard import Closed
-from examples.transactions.scheme import BRANCH, GID, Action, Resource, Scheme
+from examples.transactions.guard import Closed, Guard
+from examples.transactions.scheme import BRANCH, CALL, GID, PARTIAL, UNCHANGED, Action, Resource, Scheme, bind
 from rpcfw.crash_points import crash_point
 
 T = TypeVar("T")
 
-_acting: ContextVar[tuple[Action, Resource] | None] = ContextVar("transactions_acting", default=None)
-_worked: ContextVar[object] = ContextVar("transactions_worked", default=None)
+
+@dataclasses.dataclass(slots=True)
+class _Run:
+    """One run of a branch's method, shared by its tasks. `count` excludes local transactions that failed."""
+
+    action: Action
+    resource: Resource
+    count: int = 0
+
+    def check(self) -> None:
+        if self.count > 1:
+            path = self.action.method.path
+            raise RuntimeError(f"{path} has a second local transaction: read and write in one function")
+
+
+_running: ContextVar[_Run | None] = ContextVar("transactions_running", default=None)
 
 
 class BranchDatabase:
@@ -44,23 +61,27 @@ class BranchDatabase:
 
     async def transact(self, work: Callable[[Tables], T]) -> T:
         """See `Database.transact`."""
-        action, resource = _acting.get() or (_called(), self.resource)
-        if action is None:
+        run = _running.get()
+        if (run is None or run.action.name == CALL) and _called() is None:
             return await self.resource.database.transact(work)
+        if run is None:
+            raise RuntimeError(
+                "this method is a branch, so pass its service to Participant before serving it"
+            )
+        action, resource = run.action, self.resource if run.action.name == CALL else run.resource
         scheme = action.method.marker(Scheme)
         assert scheme is not None
-        if _worked.get() == action:
-            raise RuntimeError(
-                f"{action.method.path} has a second local transaction: make all changes in one function"
-            )
+        run.count += 1
+        run.check()
         crash_point("branch is to work")
         try:
             result: T = await scheme.run(action, resource, work)
-        except Closed:
-            raise rpcfw.RpcError(
-                rpcfw.Code.ABORTED, f"{action.method.path}: {action.gid} was aborted before this call arrived"
-            ) from None
-        _worked.set(action)
+        except Exception as error:
+            run.count = 0 if run.count == 1 else run.count
+            if isinstance(error, Closed):
+                message = f"{action.method.path}: {action.gid} was aborted before this call arrived"
+                raise rpcfw.RpcError(rpcfw.Code.ABORTED, message) from error
+            raise
         crash_point("branch has worked")
         return result
 
@@ -91,8 +112,68 @@ def _called() -> Action | None:
     return Action(gid, branch, call.method, arguments=call.arguments)
 
 
+def _check(service: Any, method: rpcfw.MethodSpec, scheme: Scheme) -> None:
+    """Raise InterfaceError unless the step and the methods that its marker names can be called with its arguments."""
+    if method.kind is not rpcfw.CallKind.UNARY or method.oneway or not hasattr(service, "__dict__"):
+        raise rpcfw.InterfaceError(
+            f"{method.path} must be unary, not one-way, and in a class without __slots__"
+        )
+    for name in (method.attribute, *scheme.follow_ups.values()):
+        function: Any = getattr(service, name, None)
+        with contextlib.suppress(TypeError):
+            bind(method, function, method.parameters)
+            if inspect.iscoroutinefunction(inspect.unwrap(function, stop=inspect.iscoroutinefunction)):
+                continue
+        raise rpcfw.InterfaceError(
+            f"{method.path} requires an async method {name!r} that accepts its arguments"
+        )
+
+
+def _step(database: BranchDatabase, service: Any, method: rpcfw.MethodSpec, scheme: Scheme) -> Any:
+    """Wrap the method of a branch, so that the guard also records calls that do not make one local transaction."""
+    body = getattr(service, method.attribute)
+
+    @functools.wraps(body)
+    async def step(*args: Any, **kwargs: Any) -> Any:
+        action = None if _running.get() else _called()
+        if action is None:
+            return await body(*args, **kwargs)
+        action.check()
+        token = _running.set(run := _Run(action, database.resource))
+        try:
+            result = None if getattr(scheme, "retriable", False) else await body(*args, **kwargs)
+            run.check()
+            if scheme.undo and not run.count:
+                try:
+                    await database.transact(lambda _: None)
+                except rpcfw.RpcError as error:  # if the undo action came too early, run its method now
+                    if isinstance(error.__cause__, Closed) and (name := scheme.follow_ups.get(scheme.undo)):
+                        await bind(method, getattr(service, name), action.arguments)()
+                    raise
+            return result
+        except Exception as error:
+            if scheme.undo and (run.count > 1 or (run.count and isinstance(error, method.raises))):
+                await database.resource.database.transact(functools.partial(_record_failure, run))
+            raise
+        finally:
+            _running.reset(token)
+
+    return step
+
+
+def _record_failure(run: _Run, tables: Tables) -> None:
+    guard = Guard(tables, run.action.gid, run.action.branch)
+    if guard.result(UNCHANGED):
+        guard.void(CALL)
+    elif run.count > 1:
+        guard.once(PARTIAL, lambda _: True)
+
+
 class Participant(Branches):
-    """Applies the coordinator's instructions to the branches of the given services."""
+    """Applies the coordinator's instructions to the branches of the given services. Create it before serving them.
+
+    Raises InterfaceError if a marker names a method that is missing or does not accept the arguments of the call.
+    """
 
     def __init__(self, database: BranchDatabase, *services: object) -> None:
         self._resource = database.resource
@@ -102,6 +183,10 @@ class Participant(Branches):
             for method in rpcfw.spec_of(service).methods.values()
         }
         self._latest: Epoch | None = None
+        for service, method in self._methods.values():
+            if scheme := method.marker(Scheme):
+                _check(service, method, scheme)
+                vars(service)[method.attribute] = _step(database, service, method, scheme)
 
     async def act(self, gid: str, branch: str, method: str, action: str, epoch: Epoch | None = None) -> None:
         """See `Branches.act`."""
@@ -121,9 +206,9 @@ class Participant(Branches):
                     await held.run(lambda tables: check(tables, epoch))
                 self._latest = epoch
             resource = dataclasses.replace(resource, database=fenced)
-        doing = Action(gid, branch, spec, action)
-        token = _acting.set((doing, resource))
+        token = _running.set(run := _Run(Action(gid, branch, spec, action), resource))
         try:
-            await scheme.act(doing, resource, service)
+            await scheme.act(run.action, resource, service)
+            run.check()
         finally:
-            _acting.reset(token)
+            _running.reset(token)

@@ -49,7 +49,7 @@ class Pruning:
         self._keep_s = keep_s
 
     async def __aenter__(self) -> Self:
-        """Start pruning. The first run is after one hour."""
+        """Start pruning. The first run is immediate, so frequent restarts cannot prevent it."""
         self._task = asyncio.create_task(self._prune_always())
         return self
 
@@ -61,16 +61,24 @@ class Pruning:
         await asyncio.gather(self._task, return_exceptions=True)
 
     async def _prune_always(self) -> None:
+        pause_s = 0.1  # doubles until the first success, because the coordinator may still be starting
         while True:
-            await asyncio.sleep(PAUSE_S)
             try:
                 await self._prune()
+                pause_s = PAUSE_S
             except rpcfw.RpcError as error:
                 _logger.info("guard rows are kept for now: %s", error)
             except Exception:
                 _logger.exception("guard rows cannot be pruned")
+            await asyncio.sleep(pause_s := min(2 * pause_s, PAUSE_S))
 
     async def _prune(self) -> None:
+        query, before = (
+            "SELECT 1 FROM branch_actions WHERE written_at < ? LIMIT 1",
+            guard.now() - self._keep_s,
+        )
+        if not await self._database.transact(lambda tables: tables.rows(query, int(before))):
+            return
         unfinished = [status.gid for status in await self._coordinator.unfinished()]
         undelivered = [] if self._broker is None else [one.id for one in await self._broker.undelivered()]
         if max(len(unfinished), len(undelivered)) >= MOST_LISTED:

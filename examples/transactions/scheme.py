@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
+import functools
+import inspect
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 from weakref import WeakValueDictionary
 
 import msgspec
 
 import rpcfw
-from examples.transactions.contract import Coordinator
+from examples.transactions.contract import Coordinator, Refused
 from examples.transactions.database import Database, Held, Tables
-from examples.transactions.guard import Guard
+from examples.transactions.guard import Guard, Watched
 from examples.transactions.machine import Event, Message, State, pending
 from examples.transactions.peers import Operational
 
@@ -21,6 +24,16 @@ CALL = ""
 """The action name of a branch's original call."""
 GID, BRANCH = "transaction", "transaction-branch"
 """Metadata keys for the transaction ID and branch ID of a call."""
+UNCHANGED, PARTIAL = "changed no rows", "was stopped at its second local transaction"
+"""Guard rows that mark a call whose compensation must not change any rows."""
+
+
+def _dump_model(model: Any) -> msgspec.Raw:
+    return msgspec.Raw(model.model_dump_json(by_alias=True, round_trip=True))
+
+
+def _load_model(model: Any, value: Any) -> Any:
+    return model.model_validate_json(msgspec.json.encode(value))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -43,14 +56,35 @@ class Action:
 
     @property
     def packed(self) -> str:
-        """The arguments encoded as JSON for storage. Their types must be supported by msgspec."""
-        return msgspec.json.encode(self.arguments).decode()
+        """The arguments as a JSON object, for storage."""
+        names = [one.name for one in self.method.parameters]
+        return msgspec.json.encode(
+            dict(zip(names, self.arguments, strict=False)), enc_hook=_dump_model
+        ).decode()
 
     def unpacked(self, text: str) -> tuple[Any, ...]:
-        """Decode stored arguments into the types that the method declares."""
-        types = tuple(parameter.type for parameter in self.method.parameters)
-        arguments: tuple[Any, ...] = msgspec.json.decode(text, type=tuple[types])  # type: ignore[valid-type]
-        return arguments
+        """Decode stored arguments, using the defaults of parameters that were added since."""
+        stored = msgspec.json.decode(text, type=dict[str, msgspec.Raw] | list[msgspec.Raw])
+        if isinstance(stored, list):  # written by an earlier release
+            stored = dict(zip((one.name for one in self.method.parameters), stored, strict=False))
+
+        def value(one: rpcfw.Parameter) -> Any:
+            if one.name in stored:
+                return msgspec.json.decode(stored[one.name], type=one.type, dec_hook=_load_model)
+            if one.default is rpcfw.Parameter("", Any).default:
+                raise Refused(f"{self.method.path} was called without {one.name!r}; give it a default")
+            return one.default
+
+        return tuple(map(value, self.method.parameters))
+
+    def check(self) -> None:
+        """Raise RpcError if storing the arguments would change them, as it does with secrets and NaN."""
+        with contextlib.suppress(Exception):
+            if self.unpacked(self.packed) == tuple(self.arguments):
+                return
+        raise rpcfw.RpcError(
+            rpcfw.Code.INVALID_ARGUMENT, f"{self.method.path}: cannot store the arguments as JSON"
+        )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -79,14 +113,21 @@ class Scheme(rpcfw.Marker):
 
     Attributes:
         scheme: the scheme's name, which is also the prefix of its gids.
+        undo: the action that undoes a call, if a service method implements it.
     """
 
     scheme: ClassVar[str]
+    undo: ClassVar[str | None] = None
 
     @property
     def note(self) -> str:
         """Information about the marked method that the coordinator stores in the `Branch`."""
         return ""
+
+    @property
+    def follow_ups(self) -> dict[str, str]:
+        """The names of the service methods that `act` calls, by action."""
+        return {}
 
     @staticmethod
     def step(state: State, event: Event) -> State:
@@ -104,14 +145,34 @@ class Scheme(rpcfw.Marker):
         By default it commits immediately and takes effect only once, even if the call or message is repeated.
         """
 
+        def checked(tables: Tables) -> Any:
+            guard, watched = Guard(tables, action.gid, action.branch), Watched(tables)
+            result = work(cast(Tables, watched))
+            if action.name == CALL and self.undo in self.follow_ups and not watched.has_changes:
+                guard.once(UNCHANGED, lambda _: True)
+            if action.name == self.undo and watched.has_changes:
+                for mark in filter(guard.result, (UNCHANGED, PARTIAL)):
+                    raise Refused(f"{action.method.path} {mark}, so its undo must not change any rows")
+            return result
+
         def guarded(tables: Tables) -> Any:
-            return Guard(tables, action.gid, action.branch).once(action.name, work, action.packed)
+            return Guard(tables, action.gid, action.branch).once(action.name, checked, action.packed)
 
         return await resource.database.transact(guarded)
 
     async def act(self, action: Action, resource: Resource, service: Any) -> None:
         """Apply a coordinator's instruction on the participant. Raises Refused if it can never succeed."""
         raise NotImplementedError
+
+
+def bind(step: rpcfw.MethodSpec, method: Callable[..., Any], values: Sequence[Any]) -> Callable[[], Any]:
+    """Bind the arguments of a step to `method`. Raises TypeError if they do not fit its parameters."""
+    named = {one.name: value for one, value in zip(step.parameters, values, strict=True) if one.keyword_only}
+    try:
+        bound = inspect.signature(method).bind(*values[: len(values) - len(named)], **named)
+    except TypeError:
+        bound = inspect.signature(method).bind(*values)
+    return functools.partial(method, *bound.args, **bound.kwargs)
 
 
 async def follow_up(action: Action, resource: Resource, method: Callable[..., Awaitable[None]]) -> bool:
@@ -124,5 +185,5 @@ async def follow_up(action: Action, resource: Resource, method: Callable[..., Aw
     )
     if arguments is None:
         return False
-    await method(*action.unpacked(arguments))
+    await bind(action.method, method, action.unpacked(arguments))()
     return True

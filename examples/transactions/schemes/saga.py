@@ -8,15 +8,14 @@ Based on Hector Garcia-Molina and Kenneth Salem, "Sagas" (1987), with both backw
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
 from examples.transactions.contract import Refused
-from examples.transactions.database import Tables
 from examples.transactions.machine import Decide, Event, Expire, Message, State, follow, pending, tell
-from examples.transactions.scheme import CALL, Action, Resource, Scheme, follow_up
+from examples.transactions.scheme import Action, Resource, Scheme, follow_up
 
 RETRIABLE = "retriable"
 
@@ -32,6 +31,7 @@ class Saga(Scheme, schema_name="saga"):
     """
 
     scheme = "saga"
+    undo = "compensate"
     compensate: str = ""
     retriable: bool = False
 
@@ -47,6 +47,11 @@ class Saga(Scheme, schema_name="saga"):
     def note(self) -> str:
         """See `Scheme`."""
         return RETRIABLE if self.retriable else ""
+
+    @property
+    def follow_ups(self) -> dict[str, str]:
+        """See `Scheme`."""
+        return {"compensate": self.compensate} if self.compensate else {}
 
     @staticmethod
     def step(state: State, event: Event) -> State:
@@ -67,16 +72,12 @@ class Saga(Scheme, schema_name="saga"):
         waiting = pending(state)
         return waiting[-1:] if state.action == "compensate" else waiting
 
-    async def run(self, action: Action, resource: Resource, work: Callable[[Tables], Any]) -> Any:
-        """Run the work immediately, or only store the arguments if the step is retriable."""
-        if self.retriable and action.name == CALL:
-            return await super().run(action, resource, lambda _: None)
-        return await super().run(action, resource, work)
-
     async def act(self, action: Action, resource: Resource, service: Any) -> None:
         """Compensate the call, or run a deferred retriable step."""
         if action.name == "compensate":
-            await follow_up(action, resource, getattr(service, self.compensate or "", _nothing))
+            await follow_up(
+                action, resource, getattr(service, self.compensate) if self.compensate else _nothing
+            )
         elif action.name != "complete" or not self.retriable:
             raise Refused(f"{action.method.path} has no action {action.name!r}")
         elif not await follow_up(action, resource, getattr(service, action.method.attribute)):

@@ -22,8 +22,14 @@ class Tcc(Scheme, schema_name="tcc"):
     """
 
     scheme = "tcc"
+    undo = "cancel"
     confirm: str
     cancel: str
+
+    @property
+    def follow_ups(self) -> dict[str, str]:
+        """See `Scheme`."""
+        return {"confirm": self.confirm, "cancel": self.cancel}
 
     @staticmethod
     def step(state: State, event: Event) -> State:
