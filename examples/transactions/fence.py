@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from examples.transactions.contract import Epoch, EpochOver
-from examples.transactions.database import Database, Held, Tables
+from examples.transactions.database import Database, Held, ServerDatabase, Tables
 
 T = TypeVar("T")
 
@@ -24,6 +24,8 @@ def check(tables: Tables, epoch: Epoch) -> None:
     latest = rows[0][0] if rows else 0
     if latest > epoch.number:
         raise EpochOver(latest)
+    if getattr(tables, "is_snapshot", False):  # a write conflict would roll back an LCN branch
+        return
     if not rows:
         tables.add("coordinators", log=epoch.log, epoch=epoch.number)
     elif latest < epoch.number:
@@ -63,7 +65,8 @@ class Fenced:
             return found
 
         async def fenced(*arguments: Any, **named: Any) -> Any:
-            await self.transact(lambda _: None)
+            urgency = {"is_urgent": True} if isinstance(self._database, ServerDatabase) else {}
+            await self._database.transact(lambda tables: check(tables, self._epoch), **urgency)
             return await found(*arguments, **named)
 
         return fenced

@@ -7,12 +7,15 @@ deferred update, or no-steal.
 
 from __future__ import annotations
 
+import math
+import re
 from collections.abc import Callable
 from typing import Any
 
 import msgspec
 
 from examples.transactions.database import Tables, Value
+from examples.transactions.database.placeholders import effect
 
 TABLE = """
 CREATE TABLE IF NOT EXISTS redo_records (
@@ -24,6 +27,8 @@ CREATE TABLE IF NOT EXISTS redo_records (
 """
 PREPARED, PRE_COMMITTED = 1, 2
 """Values of `is_prepared` once the lock is guaranteed to be kept. `PRE_COMMITTED` is for three-phase commit."""
+_COUNTED = re.compile(r"\s*(INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
+_COMMITS = re.compile(r"\s*(CREATE|ALTER|DROP|RENAME|TRUNCATE)\b", re.IGNORECASE)
 
 
 class Locked(Exception):
@@ -38,8 +43,8 @@ class RecordedChange(msgspec.Struct, frozen=True, array_like=True):
     """A statement with its values and the number of rows it changed, or a table and its columns for a new row."""
 
     text: str
-    values: tuple[str | int | float | None, ...]
-    rows: int = 1
+    values: tuple[str | bool | int | float | None, ...]
+    rows: int | None = 1  # None for a query that calls a function, which may write
     columns: tuple[str, ...] = ()
 
     def redo(self, tables: Tables) -> None:
@@ -47,7 +52,7 @@ class RecordedChange(msgspec.Struct, frozen=True, array_like=True):
         if self.columns:
             is_same = tables.add(self.text, **dict(zip(self.columns, self.values, strict=True)))
         else:
-            is_same = tables.run(self.text, *self.values) == self.rows
+            is_same = self.rows in {tables.run(self.text, *self.values), None}
         if not is_same:
             raise RuntimeError(
                 f"{self.text!r} with {self.values} has a different effect than when it was prepared: change such rows "
@@ -60,16 +65,26 @@ class _Recorder:
 
     def __init__(self, tables: Tables) -> None:
         self._tables = tables
+        self._dialect = getattr(tables, "dialect", "sqlite")
         self.changes: list[RecordedChange] = []
 
     def run(self, statement: str, *values: Value) -> int:
+        if self._dialect == "mariadb" and _COMMITS.match(statement):
+            raise ValueError(f"{statement!r} commits immediately on MariaDB: run it outside the transaction")
         rows = self._tables.run(statement, *values)
-        if rows:
+        if rows or not _COUNTED.match(statement):
             self.changes.append(RecordedChange(statement, _as_text(values), rows))
         return rows
 
     def rows(self, query: str, *values: Value) -> list[tuple[Any, ...]]:
-        return self._tables.rows(query, *values)
+        if (
+            effect(query) == "writes"
+        ):  # when it is applied again, it may return other values, such as new keys
+            raise ValueError(f"{query!r} changes rows, which `rows` cannot defer: use `run`, then a SELECT")
+        rows = self._tables.rows(query, *values)
+        if effect(query) and self._dialect != "sqlite":
+            self.changes.append(RecordedChange(query, _as_text(values), None))
+        return rows
 
     def add(self, table: str, **columns: Value) -> bool:
         is_new = self._tables.add(table, **columns)
@@ -78,15 +93,11 @@ class _Recorder:
         return is_new
 
 
-def _as_text(values: tuple[Value, ...]) -> tuple[str | int | float | None, ...]:
-    kept = []
+def _as_text(values: tuple[Any, ...]) -> tuple[Any, ...]:
     for value in values:
-        if isinstance(value, bytes):
-            raise TypeError(
-                f"{value[:20]!r} cannot be stored in a redo record: convert it to text, such as value.hex()"
-            )
-        kept.append(value)
-    return tuple(kept)
+        if isinstance(value, bytes | list) or (isinstance(value, float) and not math.isfinite(value)):
+            raise TypeError(f"{value!r:.40} cannot be stored in a redo record: convert it to text")
+    return values
 
 
 class Redo:
@@ -170,8 +181,7 @@ def in_doubt(tables: Tables, scheme: str) -> set[str]:
 
 def promises(tables: Tables, gid: str) -> list[int]:
     """Return `is_prepared` for each of a transaction's records, and lock them until the local transaction ends."""
-    # The update locks the rows on databases with concurrent writers.
-    tables.run("UPDATE redo_records SET gid = gid WHERE gid = ?", gid)
+    keep(tables, gid)
     return [promise for (promise,) in tables.rows("SELECT is_prepared FROM redo_records WHERE gid = ?", gid)]
 
 

@@ -6,12 +6,12 @@
 | `sqlite` | SQLite files |
 | `server` | connection pooling and reconnection for database servers |
 | `postgresql`, `mariadb` | a single connection to each kind of server |
-| `placeholders` | conversion of `?` placeholders for drivers that use another style |
+| `placeholders` | conversion of `?` placeholders, and detection of statements that write |
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from examples.transactions.database.interface import Database, Held, ResourceManager, Tables, Value, Xid
@@ -30,6 +30,7 @@ __all__ = [
     "Value",
     "Xid",
     "database_at",
+    "seed",
 ]
 
 
@@ -54,3 +55,14 @@ def database_at(where: str | Path, schema: Sequence[str] = ()) -> Database:
     raise ValueError(
         f"{kind}:// is not a supported database; use postgresql://, mysql://, or the path of a file"
     )
+
+
+async def seed(database: Database, query: str, fill: Callable[[Tables], object]) -> None:
+    """Call `fill` in a transaction unless `query` finds a row. The query does not wait for prepared XA branches."""
+    held = await database.hold()
+    try:
+        if await held.run(lambda tables: tables.rows(query)):
+            return
+    finally:
+        await held.rollback()
+    await database.transact(fill)

@@ -24,7 +24,7 @@ class Tables(Protocol):
         ...
 
     def add(self, table: str, **columns: Value) -> bool:
-        """Insert a row unless its primary key already exists. Return whether it was inserted."""
+        """Insert a row unless its primary key already exists. Return whether it did. Other conflicts raise errors."""
         ...
 
 
@@ -83,5 +83,5 @@ class ResourceManager(Protocol):
         ...
 
     async def prepared(self) -> set[Xid]:
-        """Return the prepared transactions. This may include those of other databases on the same server."""
+        """Return the prepared transactions. Those of other databases and schemas are not included."""
         ...

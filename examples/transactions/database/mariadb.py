@@ -7,6 +7,7 @@ import re
 import socket
 import ssl
 import time
+import zlib
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar, cast
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -17,7 +18,7 @@ from pymysql.converters import conversions
 
 import rpcfw
 from examples.transactions.database.interface import Tables, Value, Xid
-from examples.transactions.database.placeholders import with_percents
+from examples.transactions.database.placeholders import effect, with_percents
 from examples.transactions.database.server import (
     FORMAT,
     LOCK_TIMEOUT_S,
@@ -40,17 +41,13 @@ SETTINGS = {
 _CONFLICTS = {ER.LOCK_DEADLOCK, ER.CHECKREAD}
 _KILLED = 1927
 _GONE = {0, CR.CR_SERVER_GONE_ERROR, CR.CR_SERVER_LOST, ER.SERVER_SHUTDOWN, _KILLED}
-_BUSY = {CR.CR_CONN_HOST_ERROR, ER.CON_COUNT_ERROR}
+_BUSY = {CR.CR_CONN_HOST_ERROR, ER.CON_COUNT_ERROR, ER.TOO_MANY_USER_CONNECTIONS, ER.USER_LIMIT_REACHED}
 """Connection errors that are worth retrying."""
 
 
 def _number(text: str) -> int | float:
     """Convert a DECIMAL so that sums of integers remain integers."""
     return float(text) if "." in text else int(text)
-
-
-def _name(xid: Xid) -> str:
-    return f"X'{xid.gid.encode().hex()}', X'{xid.branch.encode().hex()}', {FORMAT}"
 
 
 def _dial(path: str, host: str, port: int) -> socket.socket:
@@ -98,6 +95,7 @@ class MariadbSession:
         self._has_changed = self._is_in_transaction = False
         self._broken: Again | None = None
         self._xid: Xid | None = None
+        self._format = zlib.crc32(name.encode()) >> 1
         self._link: socket.socket | None = None
         converters: Any = conversions | {FIELD_TYPE.DECIMAL: _number, FIELD_TYPE.NEWDECIMAL: _number}
         self._connection = _Connection(
@@ -135,7 +133,7 @@ class MariadbSession:
 
     def create(self, schema: Sequence[str]) -> None:
         for statement in schema:
-            if re.match(r"\s*CREATE TABLE", statement):
+            if re.fullmatch(r"(?is)\s*CREATE\s+TABLE.*\)", statement := statement.rstrip("; \n")):
                 statement = re.sub(r"\bTEXT\b", "LONGTEXT", statement)  # TEXT is limited to 64 KiB
                 statement += f" ENGINE = InnoDB CHARACTER SET utf8mb4 COLLATE {COLLATION}"
             self._ask(statement)
@@ -146,6 +144,10 @@ class MariadbSession:
             self._ask("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
         self._ask("START TRANSACTION")
         self._is_in_transaction = True
+
+    def isolate(self) -> None:
+        self.rollback()  # the isolation level cannot change within a transaction
+        self.begin(is_serializable=True)
 
     def commit(self) -> None:
         try:
@@ -160,10 +162,10 @@ class MariadbSession:
         xid, self._xid, self._broken = self._xid, None, None
         if xid:
             with contextlib.suppress(pymysql.Error, Again):
-                self._ask(f"XA END {_name(xid)}")
+                self._ask(f"XA END {self._name(xid)}")
             self._broken = None
             try:
-                self._ask(f"XA ROLLBACK {_name(xid)}")
+                self._ask(f"XA ROLLBACK {self._name(xid)}")
             except (pymysql.Error, Again):
                 self.close()  # closing also rolls back, after a short delay
         if self._is_in_transaction:
@@ -172,13 +174,12 @@ class MariadbSession:
                 self._ask("ROLLBACK")
 
     def prepare(self, xid: Xid, work: Callable[[Tables], T]) -> T:
-        self._ask("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
-        self._ask(f"XA START {_name(xid)}")
+        self._ask(f"XA START {self._name(xid)}")
         self._xid = xid
         result = work(self)
-        self._ask(f"XA END {_name(xid)}")
+        self._ask(f"XA END {self._name(xid)}")
         try:
-            self._ask(f"XA PREPARE {_name(xid)}")
+            self._ask(f"XA PREPARE {self._name(xid)}")
         except Gone as error:
             raise CommitUnknown(self.server, "XA PREPARE") from error
         self._xid = None
@@ -187,13 +188,13 @@ class MariadbSession:
 
     def finish(self, xid: Xid, *, commit: bool) -> bool:
         try:
-            self._ask(f"XA {'COMMIT' if commit else 'ROLLBACK'} {_name(xid)}")
+            self._ask(f"XA {'COMMIT' if commit else 'ROLLBACK'} {self._name(xid)}")
         except pymysql.Error as error:
             if error.args[0] == ER.XA_RBROLLBACK and not commit:
                 return True  # the server returns this error for a branch that made no changes
             if error.args[0] != ER.XAER_NOTA:
                 raise
-            if xid not in self.prepared():
+            if xid not in self.prepared(FORMAT):
                 return False
             raise Again(
                 f"{self.server} has {xid.gid} prepared, on a connection that is still open: finish it there, or "
@@ -201,15 +202,16 @@ class MariadbSession:
             ) from error
         return True
 
-    def prepared(self) -> set[Xid]:
+    def prepared(self, *other_formats: int) -> set[Xid]:
         found = set()
-        for format, length, _, data in self._ask(
-            "XA RECOVER"
-        ).fetchall():  # `data` contains both parts of the Xid
-            if format == FORMAT:
+        for format, length, _, data in self._ask("XA RECOVER").fetchall():  # of the whole server
+            if format in {self._format, *other_formats}:
                 both = data.decode() if isinstance(data, bytes) else data
                 found.add(Xid(both[:length], both[length:]))
         return found
+
+    def _name(self, xid: Xid) -> str:
+        return f"X'{xid.gid.encode().hex()}', X'{xid.branch.encode().hex()}', {self._format}"
 
     def abort(self) -> None:
         if self._link:
@@ -227,7 +229,7 @@ class MariadbSession:
         return int(self._ask(statement, values).rowcount)
 
     def rows(self, query: str, *values: Value) -> list[tuple[Any, ...]]:
-        self._has_changed |= query.lstrip()[:6].upper() != "SELECT"
+        self._has_changed |= bool(effect(query))
         return list(self._ask(query, values).fetchall())
 
     def add(self, table: str, **columns: Value) -> bool:
@@ -235,7 +237,9 @@ class MariadbSession:
         try:
             self.run(f"INSERT INTO {table} ({names}) VALUES ({places})", *columns.values())
         except pymysql.IntegrityError as error:
-            if error.args[0] != ER.DUP_ENTRY:
+            code, message = error.args  # InnoDB checks the primary key first
+            key = f"SHOW KEYS FROM {table} WHERE Key_name = 'PRIMARY'"
+            if code != ER.DUP_ENTRY or (not message.endswith("'PRIMARY'") and self.rows(key)):
                 raise
             return False
         return True

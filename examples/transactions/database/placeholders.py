@@ -1,4 +1,4 @@
-"""Convert `?` placeholders for drivers that use `%s`."""
+"""Scan SQL text: convert `?` placeholders for drivers that use `%s`, and recognize statements that write."""
 
 from __future__ import annotations
 
@@ -6,9 +6,19 @@ import functools
 import re
 
 _TOKENS = re.compile(
-    r"""(?P<text>'(?:[^']|'')*') | "(?:[^"]|"")*" | `[^`]*` | --[^\n]* | /\*.*?\*/ | \? | %""",
+    r"""(?P<text>'(?:[^']|'')*') | "(?:[^"]|"")*" | `[^`]*` | (?P<tag>\$\w*\$).*?(?P=tag)
+    | --[^\n]* | /\*.*?\*/ | \? | %""",
     re.DOTALL | re.VERBOSE,
 )
+_WRITES = re.compile(r"^(?![ (]*(SELECT|WITH|VALUES|TABLE|SHOW|PRAGMA)\b)|\b(INTO|DELETE|UPDATE .*\bSET)\b")
+_CALLS = re.compile(r"\b(?!(COUNT|SUM|MIN|MAX|COALESCE|SELECT|FROM|WHERE|AND|OR|IN|AS|EXISTS)\b)\w+ ?\(")
+
+
+@functools.lru_cache(maxsize=1000)
+def effect(query: str) -> str:
+    """Return "writes" if a statement changes rows, "calls" if it calls a function that might, or else ""."""
+    words = " ".join(_TOKENS.sub(" ", query).upper().split())
+    return "writes" if _WRITES.search(words) else "calls" if _CALLS.search(words) else ""
 
 
 @functools.lru_cache(maxsize=1000)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import socket
 import time
+import zlib
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
@@ -16,7 +18,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 import rpcfw
 from examples.transactions.database.interface import Tables, Value, Xid
-from examples.transactions.database.placeholders import with_percents
+from examples.transactions.database.placeholders import effect, with_percents
 from examples.transactions.database.server import (
     FORMAT,
     LOCK_TIMEOUT_S,
@@ -44,6 +46,8 @@ _PERMANENT_ERRORS = (
     "no password supplied",
 )
 """Fragments of connection errors that retrying will not fix."""
+_INDEX = re.compile(r"\s*CREATE\s+(?:UNIQUE\s+)?INDEX\s+IF\s+NOT\s+EXISTS\s+(\S+)", re.IGNORECASE)
+_KEY = "SELECT quote_ident(conname) FROM pg_constraint WHERE conrelid = to_regclass(?) AND contype = 'p'"
 
 
 class PostgresqlSession:
@@ -62,7 +66,7 @@ class PostgresqlSession:
             f"PostgreSQL at {settings.get('host', 'localhost')}, database {settings.get('dbname', '')!r}"
         )
         self.waiting_since: float | None = None
-        self._has_changed = False
+        self._has_changed = self.is_snapshot = False
         try:
             self._connection = psycopg.connect(**settings, autocommit=True)
         except psycopg.OperationalError as error:
@@ -74,6 +78,8 @@ class PostgresqlSession:
         self._connection.adapters.register_loader("numeric", _Number)
         try:
             self._ask(f"SET lock_timeout = '{LOCK_TIMEOUT_S:g}s'")
+            [(schema,)] = self.rows("SELECT current_schema")
+            self._format = FORMAT if schema in {"public", None} else zlib.crc32(schema.encode()) >> 1
         except BaseException:
             self.close()
             raise
@@ -86,12 +92,19 @@ class PostgresqlSession:
         self._ask("BEGIN")
         self._ask("SELECT pg_advisory_xact_lock(7266)")  # other processes may be creating the same tables
         for statement in schema:
-            self._ask(statement)
+            index = _INDEX.match(statement)  # even if the index exists, this would wait for prepared branches
+            if not index or self.rows("SELECT to_regclass(?)", index[1]) == [(None,)]:
+                self._ask(statement)
         self._ask("COMMIT")
 
     def begin(self, *, is_serializable: bool) -> None:
-        self._has_changed = False
+        self._has_changed = self.is_snapshot = False
         self._ask(f"BEGIN ISOLATION LEVEL {'SERIALIZABLE' if is_serializable else 'READ COMMITTED'}")
+
+    def isolate(self) -> None:
+        # A serializable transaction that stays open or prepared eventually makes unrelated transactions fail.
+        self._ask("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        self.is_snapshot = True
 
     def commit(self) -> None:
         try:
@@ -116,9 +129,10 @@ class PostgresqlSession:
 
     def prepare(self, xid: Xid, work: Callable[[Tables], T]) -> T:
         self.begin(is_serializable=False)
+        self.isolate()
         result = work(self)
         try:
-            self._end(f"PREPARE TRANSACTION '{_name(xid)}'")
+            self._end(f"PREPARE TRANSACTION '{_name(xid, self._format)}'")
         except Gone as error:
             raise CommitUnknown(self.server, "PREPARE TRANSACTION") from error
         except psycopg.errors.ObjectNotInPrerequisiteState as error:
@@ -133,18 +147,20 @@ class PostgresqlSession:
         return result
 
     def finish(self, xid: Xid, *, commit: bool) -> bool:
-        try:
-            self._ask(f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{_name(xid)}'")
-        except psycopg.errors.UndefinedObject:
-            return False
-        except psycopg.errors.ObjectNotInPrerequisiteState as error:
-            raise Again(f"{self.server}: {_line(error)}") from error  # another connection is finishing it
-        return True
+        for format in dict.fromkeys((self._format, FORMAT)):
+            try:
+                self._ask(f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{_name(xid, format)}'")
+            except psycopg.errors.UndefinedObject:
+                continue
+            except psycopg.errors.ObjectNotInPrerequisiteState as error:
+                raise Again(f"{self.server}: {_line(error)}") from error  # another connection is finishing it
+            return True
+        return False
 
     def prepared(self) -> set[Xid]:
         found = self._ask("SELECT gid FROM pg_prepared_xacts WHERE database = current_database()").fetchall()
         parsed = [psycopg.Xid.from_string(name) for (name,) in found]
-        return {Xid(one.gtrid, one.bqual or "") for one in parsed if one.format_id == FORMAT}
+        return {Xid(one.gtrid, one.bqual or "") for one in parsed if one.format_id == self._format}
 
     def abort(self) -> None:
         with (
@@ -161,16 +177,21 @@ class PostgresqlSession:
         return self._ask(statement, values).rowcount
 
     def rows(self, query: str, *values: Value) -> list[tuple[Any, ...]]:
-        self._has_changed |= query.lstrip()[:6].upper() != "SELECT"
+        self._has_changed |= bool(effect(query))
         return self._ask(query, values).fetchall()
 
     def add(self, table: str, **columns: Value) -> bool:
         names, places = ", ".join(columns), ", ".join("?" * len(columns))
-        statement = f"INSERT INTO {table} ({names}) VALUES ({places}) ON CONFLICT DO NOTHING"
-        return self.run(statement, *columns.values()) == 1
+        statement = f"INSERT INTO {table} ({names}) VALUES ({places}) ON CONFLICT"
+        # Concurrent duplicates may meet in any unique index, so the first attempt ignores all conflicts.
+        added = self.run(f"{statement} DO NOTHING", *columns.values())
+        if not added and (key := self.rows(_KEY, table)):
+            added = self.run(f"{statement} ON CONSTRAINT {key[0][0]} DO NOTHING", *columns.values())
+        return added == 1
 
     def _ask(self, statement: str, values: Sequence[Value] = ()) -> psycopg.Cursor[tuple[Any, ...]]:
-        sent = [int(value) if isinstance(value, bool) else value for value in values]
+        # Strings are sent without a type, so '1' and '0' suit both BOOLEAN and INTEGER columns.
+        sent = [str(int(value)) if isinstance(value, bool) else value for value in values]
         self.waiting_since = time.monotonic()
         try:
             return self._connection.execute(with_percents(statement).encode(), sent)
@@ -190,9 +211,9 @@ class PostgresqlSession:
             self.waiting_since = None
 
 
-def _name(xid: Xid) -> str:
+def _name(xid: Xid, format: int) -> str:
     """Encode an Xid in the JDBC driver's format, which needs no quoting."""
-    return str(psycopg.Xid.from_parts(FORMAT, xid.gid, xid.branch))
+    return str(psycopg.Xid.from_parts(format, xid.gid, xid.branch))
 
 
 def _line(error: psycopg.Error) -> str:
@@ -204,4 +225,4 @@ class _Number(Loader):
 
     def load(self, data: psycopg.abc.Buffer) -> int | float:
         text = bytes(data).decode()
-        return float(text) if "." in text or "N" in text else int(text)
+        return int(text) if text.lstrip("-").isdigit() else float(text)

@@ -11,6 +11,7 @@ import contextlib
 import random
 import threading
 import time
+from asyncio import Semaphore
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Protocol, TypeVar
@@ -22,12 +23,14 @@ T = TypeVar("T")
 
 CONNECTIONS = 8
 """Maximum number of concurrent transactions."""
+RESERVED = 2
+"""Additional connections for finishing prepared transactions, whose locks all the others may be waiting for."""
 TIMEOUT_S = 5.0
 """How long to wait for a response, or for an unavailable server."""
 LOCK_TIMEOUT_S = 2.0
 """How long a statement waits for a lock."""
 FORMAT = 7266
-"""The Xid format ID, which distinguishes these prepared transactions from those of other programs."""
+"""The Xid format ID in PostgreSQL's public schema. Elsewhere, a hash of the schema's name identifies the owner."""
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.002, 0.25
 """The range of delays between retries."""
 
@@ -150,14 +153,16 @@ class ServerDatabase:
         self._schema = schema
         self._connections = connections
         self._timeout_s = timeout_s
-        self._permits = asyncio.Semaphore(connections)
-        self._threads = ThreadPoolExecutor(connections, thread_name_prefix="database")
+        self._permits = Semaphore(connections)
+        self._reserved = Semaphore(RESERVED)
+        self._preparing = Semaphore(max(1, connections // 2))  # branches often wait for locks
+        self._threads = ThreadPoolExecutor(connections + RESERVED, thread_name_prefix="database")
         self._idle: list[Session] = []
         self._creating = threading.Lock()
         self._is_created = False
 
-    async def transact(self, work: Callable[[Tables], T]) -> T:
-        """See `Database.transact`."""
+    async def transact(self, work: Callable[[Tables], T], *, is_urgent: bool = False) -> T:
+        """See `Database.transact`. If `is_urgent`, it uses a reserved connection and must not wait for a branch."""
 
         def whole(session: Session) -> T:
             session.begin(is_serializable=True)
@@ -165,36 +170,38 @@ class ServerDatabase:
             session.commit()
             return result
 
-        return await self.insist(whole)
+        return await self.insist(whole, self._reserved if is_urgent else self._permits)
 
     async def hold(self) -> Held:
         """See `Database.hold`. The transaction uses read committed isolation."""
         await self._permits.acquire()
-        return _ServerHeld(self)
+        return _ServerHeld(self, self._permits)
 
     async def prepare(self, xid: Xid, work: Callable[[Tables], T]) -> T:
-        """See `ResourceManager`. The transaction uses read committed isolation."""
-        return await self.insist(lambda session: session.prepare(xid, work))
+        """See `ResourceManager`. The transaction is serializable on MariaDB, and repeatable read on PostgreSQL."""
+        async with self._preparing:
+            return await self.insist(lambda session: session.prepare(xid, work), self._permits)
 
     async def finish(self, xid: Xid, *, commit: bool) -> bool:
         """See `ResourceManager`."""
-        return await self.insist(lambda session: session.finish(xid, commit=commit))
+        return await self.insist(lambda session: session.finish(xid, commit=commit), self._reserved)
 
     async def prepared(self) -> set[Xid]:
         """See `ResourceManager`."""
-        return await self.insist(lambda session: session.prepared())
+        return await self.insist(lambda session: session.prepared(), self._reserved)
 
     async def close(self) -> None:
         """See `Database.close`."""
-        for _ in range(self._connections):
-            await self._permits.acquire()
+        every = [self._permits] * self._connections + [self._reserved] * RESERVED
+        for permits in every:
+            await permits.acquire()
         await asyncio.get_running_loop().run_in_executor(self._threads, self._close_idle)
         self._threads.shutdown(wait=False)
-        for _ in range(self._connections):  # later callers get an error from the closed executor
-            self._permits.release()
+        for permits in every:  # later callers get an error from the closed executor
+            permits.release()
 
-    async def insist(self, function: Callable[[Session], T]) -> T:
-        """Call a function with a session, retrying on `Again` until the timeout."""
+    async def insist(self, function: Callable[[Session], T], permits: Semaphore) -> T:
+        """Call a function with a session and one of the permits, retrying on `Again` until the timeout."""
 
         def borrow(watch: _Watch) -> T:
             session = self.take()
@@ -208,8 +215,8 @@ class ServerDatabase:
                 self.give_back(session)
 
         async def attempt() -> T:
-            await self._permits.acquire()
-            return await self.start(borrow, ends=True)
+            await permits.acquire()
+            return await self.start(borrow, permits)
 
         return await self.persist(attempt)
 
@@ -226,19 +233,17 @@ class ServerDatabase:
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.5))
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
 
-    def start(self, function: Callable[[_Watch], T], *, ends: bool = False) -> asyncio.Future[T]:
-        """Call a function in a thread. It continues even if the caller is cancelled.
+    def start(self, function: Callable[[_Watch], T], permits: Semaphore | None = None) -> asyncio.Future[T]:
+        """Call a function in a thread. It continues even if the caller is cancelled, and then releases `permits`.
 
-        Args:
-            function: the function to call. It must register its session with the watchdog that it receives.
-            ends: whether to release the caller's permit afterwards.
+        The function must register its session with the watchdog that it receives.
         """
         watch = _Watch(self._timeout_s)
 
         def end(running: asyncio.Future[T]) -> None:
             watch.end()
-            if ends:
-                self._permits.release()
+            if permits is not None:
+                permits.release()
             if not running.cancelled():
                 running.exception()  # mark the exception as retrieved in case the caller was cancelled
 
@@ -280,8 +285,8 @@ class ServerDatabase:
 class _ServerHeld:
     """A held transaction. It begins with the first call to `run`."""
 
-    def __init__(self, database: ServerDatabase) -> None:
-        self._database = database
+    def __init__(self, database: ServerDatabase, permits: Semaphore) -> None:
+        self._database, self._permits = database, permits
         self._using = threading.Lock()
         self._session: Session | None = None
 
@@ -328,7 +333,7 @@ class _ServerHeld:
                 finally:
                     self._database.give_back(session)
 
-        await self._database.start(end, ends=True)
+        await self._database.start(end, self._permits)
 
 
 def _once(function: Callable[[Session], T], session: Session) -> T:

@@ -14,8 +14,9 @@ from examples.transactions.database.interface import Held, Tables, Value
 T = TypeVar("T")
 Connect = Callable[[str | Path], sqlite3.Connection]
 """A function that opens an SQLite file in autocommit mode."""
-SETTINGS = ("journal_mode = WAL", "synchronous = FULL")
+SETTINGS = ("journal_mode = WAL", "synchronous = FULL", "foreign_keys = ON")
 """SQLite pragmas. With ``synchronous = NORMAL``, a power failure could lose the latest commits."""
+_KEY = """SELECT group_concat('"' || name || '"') FROM pragma_table_info(?) WHERE pk"""
 
 
 class SqliteDatabase:
@@ -155,12 +156,24 @@ class _SqliteTables:
         self._connection = connection
 
     def run(self, statement: str, *values: Value) -> int:
-        return self._connection.execute(statement, values).rowcount
+        cursor = self._execute(statement, values)
+        cursor.fetchall()  # a statement with RETURNING is only complete once its rows are read
+        if cursor.rowcount < 0 and statement.lstrip()[:4].upper() == "WITH":  # sqlite3 does not count these
+            return int(self.rows("SELECT changes()")[0][0])
+        return cursor.rowcount
 
     def rows(self, query: str, *values: Value) -> list[tuple[Any, ...]]:
-        return self._connection.execute(query, values).fetchall()
+        return self._execute(query, values).fetchall()
 
     def add(self, table: str, **columns: Value) -> bool:
         names, places = ", ".join(columns), ", ".join("?" * len(columns))
-        statement = f"INSERT INTO {table} ({names}) VALUES ({places}) ON CONFLICT DO NOTHING"
-        return self.run(statement, *columns.values()) == 1
+        statement = f"INSERT INTO {table} ({names}) VALUES ({places}) ON CONFLICT"
+        added = self.run(f"{statement} DO NOTHING", *columns.values())
+        if not added and (key := self.rows(_KEY, table.rpartition(".")[2].strip('"`[]'))[0][0]):
+            added = self.run(f"{statement} ({key}) DO NOTHING", *columns.values())
+        return added == 1
+
+    def _execute(self, statement: str, values: Sequence[Value]) -> sqlite3.Cursor:
+        if not self._connection.in_transaction:  # the statement would be committed on its own
+            raise RuntimeError("SQLite rolled back the transaction after an error: do not catch such errors")
+        return self._connection.execute(statement, values)

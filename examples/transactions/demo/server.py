@@ -16,7 +16,7 @@ from pathlib import Path
 import uvloop
 
 import rpcfw
-from examples.transactions.database import Tables
+from examples.transactions.database import Tables, seed
 from examples.transactions.demo.recorder import LOOKS, Kind, ProcessRecorder, SeenDatabase
 from examples.transactions.shop import coordinators
 from examples.transactions.shop.servers import open_database, serving
@@ -60,7 +60,9 @@ async def serve(options: argparse.Namespace) -> None:
         else:
             database = await open_database(name, options.database, pieces=PIECES, cents=CENTS)
             stack.push_async_callback(database.close)
-            await database.transact(lambda tables: _add_strangers(name, tables))
+            if name in {"stock", "accounts"}:
+                query = f"SELECT 1 FROM {name} LIMIT 1 OFFSET {STRANGERS - 1}"
+                await seed(database, query, lambda tables: _add_strangers(name, tables))
             if recorder is not None and name in LOOKS and "://" not in options.database:
                 # SQLite only: on a server, these queries would take locks.
                 database = SeenDatabase(database, recorder, LOOKS[name])

@@ -51,7 +51,7 @@ class Lcn(TwoPhase, schema_name="lcn"):
                 result = await super().run(action, resource, work)
                 await _hold(resource, gid, lambda tables: (None, _redone(tables, gid)))
                 return result
-            is_open = gid in resource.held
+            is_open = was_open = gid in resource.held
 
             def first(tables: Tables) -> Any:
                 nonlocal is_open
@@ -59,6 +59,8 @@ class Lcn(TwoPhase, schema_name="lcn"):
                 return work(tables)
 
             def call(tables: Tables) -> tuple[Any, bool]:
+                if not was_open and (isolate := getattr(tables, "isolate", None)):
+                    isolate()  # on a server, nothing else prevents lost updates
                 result = Guard(tables, gid, action.branch).once(CALL, first, action.packed)
                 return result, is_open
 
@@ -72,7 +74,8 @@ class Lcn(TwoPhase, schema_name="lcn"):
 
         def end(tables: Tables) -> bool:
             was_called = Guard(tables, action.gid, action.branch).close(CALL) is not None
-            redo.end_all(tables, action.gid, commit=is_committed)
+            if self.locks or held is None:  # an isolated transaction must not wait for the records of others
+                redo.end_all(tables, action.gid, commit=is_committed)
             return was_called
 
         crash_point("branch is to vote or end")

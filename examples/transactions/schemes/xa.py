@@ -15,6 +15,7 @@ from typing import Any, cast
 import rpcfw
 from examples.transactions.contract import Refused
 from examples.transactions.database import Database, ResourceManager, Tables, Xid
+from examples.transactions.database.server import LockTimeout
 from examples.transactions.emulated_xa import EmulatedResourceManager
 from examples.transactions.guard import Guard
 from examples.transactions.machine import Decide, Event, Expire, State, follow, tell
@@ -83,10 +84,18 @@ class Xa(Scheme, schema_name="xa"):
                 raise _Known(result)  # a second prepared transaction would never be finished
             return result
 
+        manager, xid = resource_manager(resource.database), _xid(action)
         try:
-            return await resource_manager(resource.database).prepare(_xid(action), guarded)
+            return await manager.prepare(xid, guarded)
         except _Known as known:
             return known.result
+        except LockTimeout as error:
+            if any(one.gid == xid.gid for one in await manager.prepared() - {xid}):
+                hint = (
+                    "an earlier call of the same transaction may hold the lock: combine calls that share rows"
+                )
+                raise rpcfw.RpcError(error.code, f"{action.method.path}: {hint} ({error.message})") from error
+            raise
 
     async def act(self, action: Action, resource: Resource, service: Any) -> None:
         """Commit or roll back the prepared transaction. If there is none, it has finished or never started."""

@@ -22,7 +22,7 @@ from examples.transactions.context import Transactions
 from examples.transactions.contract import Branches
 from examples.transactions.contract import Coordinator as CoordinatorService
 from examples.transactions.coordinator import Coordinator
-from examples.transactions.database import Connect, Database, SqliteDatabase, Tables, database_at
+from examples.transactions.database import Connect, Database, SqliteDatabase, database_at, seed
 from examples.transactions.messages import broker, mailbox
 from examples.transactions.messages.broker import Broker
 from examples.transactions.messages.contract import Broker as BrokerService
@@ -94,14 +94,12 @@ async def open_database(
         connect: a custom function to open the file, for example on a simulated disk.
     """
     database = SqliteDatabase(path, TABLES[name], connect) if connect else database_at(path, TABLES[name])
-
-    def fill(rows: Tables) -> None:
-        if name == "stock":
-            tables.fill_stock(rows, pieces)
-        if name == "accounts":
-            tables.fill_accounts(rows, cents)
-
-    await database.transact(fill)
+    if name == "stock":
+        await seed(database, "SELECT 1 FROM stock LIMIT 1", lambda rows: tables.fill_stock(rows, pieces))
+    elif name == "accounts":
+        await seed(database, "SELECT 1 FROM accounts LIMIT 1", lambda rows: tables.fill_accounts(rows, cents))
+    else:
+        await database.transact(lambda _: None)
     return database
 
 
