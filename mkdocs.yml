@@ -102,6 +102,10 @@ nav:
   - Data:
       - data/raft.md
       - data/transactions.md
+      - data/sagas.md
+      - data/tcc.md
+      - data/outbox.md
+      - data/transactions-operations.md
       - data/transaction-schemes.md
       - data/transactions-own.md
       - data/transactions-coordinators.md

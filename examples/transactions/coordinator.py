@@ -33,6 +33,7 @@ class Coordinator(contract.Coordinator):
         schemes: the supported transaction schemes.
         keep_s: how long to keep a finished transaction. This must cover the period in which callers may request its
             outcome.
+        retry_s: how long to retry a failing action before its branch is stuck. The default is one day.
     """
 
     def __init__(
@@ -42,9 +43,10 @@ class Coordinator(contract.Coordinator):
         schemes: Sequence[type[Scheme]],
         *,
         keep_s: float = KEEP_S,
+        retry_s: float | None = None,
     ) -> None:
         self._log = log
-        self._messenger = Messenger(participants)
+        self._messenger = Messenger(participants, retry_s)
         self._active = ActiveTransactions(log, schemes, self._messenger.tell, keep_s)
 
     @property

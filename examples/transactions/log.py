@@ -15,17 +15,19 @@ import msgspec
 from examples.transactions.contract import Epoch, HistoryEntry
 from examples.transactions.database import Database, Tables
 from examples.transactions.machine import Event, State
+from rpcfw.transactions.coordinator import active
+from rpcfw.transactions.coordinator.active import Superseded as Superseded  # noqa: PLC0414
 
 TABLES = (
     """CREATE TABLE IF NOT EXISTS logs (
         name VARCHAR(20) PRIMARY KEY, id VARCHAR(100) NOT NULL, epoch BIGINT NOT NULL, writes BIGINT NOT NULL
     )""",
     """CREATE TABLE IF NOT EXISTS transactions (
-        gid VARCHAR(100) PRIMARY KEY, is_over INTEGER NOT NULL, written_at INTEGER NOT NULL, state TEXT NOT NULL
+        gid VARCHAR(100) PRIMARY KEY, is_over INTEGER NOT NULL, written_at BIGINT NOT NULL, state TEXT NOT NULL
     )""",
     "CREATE INDEX IF NOT EXISTS unfinished ON transactions (is_over, written_at)",
     """CREATE TABLE IF NOT EXISTS transaction_events (
-        gid VARCHAR(100) NOT NULL, number INTEGER NOT NULL, written_at INTEGER NOT NULL, event TEXT NOT NULL,
+        gid VARCHAR(100) NOT NULL, number INTEGER NOT NULL, written_at BIGINT NOT NULL, event TEXT NOT NULL,
         PRIMARY KEY (gid, number)
     )""",
 )
@@ -35,38 +37,11 @@ PRUNED_AT_ONCE = 100
 """Maximum number of transactions to prune in one local transaction, to avoid blocking other writers."""
 
 
-class Superseded(Exception):
-    """Another coordinator has taken over this log."""
-
-
-class Log(Protocol):
-    """Durable storage for a coordinator."""
-
-    async def start(self) -> tuple[Epoch, list[State]]:
-        """Take over the log. Return the new epoch and the unfinished transactions.
-
-        A coordinator may call this again to recover from a failed write. That raises Superseded if another coordinator
-        has taken over in the meantime.
-        """
-        ...
-
-    async def write(self, changes: Sequence[tuple[State, Event | None]]) -> None:
-        """Durably store states and the events that produced them. An event of None marks a transaction's start.
-
-        Raises Superseded if another coordinator has taken over. After any error, some changes may have been stored.
-        """
-        ...
-
-    async def read(self, gid: str) -> State | None:
-        """Return the state of a transaction, or None if it does not exist."""
-        ...
+class Log(active.Log, Protocol):
+    """A coordinator's log that also keeps the history of each transaction."""
 
     async def history(self, gid: str) -> list[HistoryEntry]:
         """Return the first events of a transaction with their timestamps."""
-        ...
-
-    async def prune(self, keep_s: float) -> bool:
-        """Delete a batch of transactions that finished over `keep_s` ago. Return whether more may remain."""
         ...
 
 

@@ -6,19 +6,17 @@ The messages are derived from the states in `active_transactions`.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import random
+import functools
 from collections.abc import Mapping
 
 import rpcfw
 from examples.transactions.active_transactions import ActiveTransactions, taken_over
 from examples.transactions.contract import Branches, EpochOver, Refused
-from examples.transactions.machine import Answer, Message
-from rpcfw.crash_points import crash_point
+from examples.transactions.machine import Message
+from rpcfw.transactions.coordinator import delivery
 
 PATIENCE = 5
-"""Number of failures after which a branch is marked as stuck. Failures with a code in `AWAY` do not count."""
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.05, 5.0
+FIRST_PAUSE_S, LONGEST_PAUSE_S = delivery.FIRST_PAUSE_S, delivery.LONGEST_PAUSE_S
 MOST_MESSAGES = 64
 """Maximum number of concurrent messages per service. Other messages wait, and their deadlines start when sent."""
 AWAY = {
@@ -35,9 +33,11 @@ class Messenger:
 
     Args:
         participants: the `Branches` stub of each service, by service name.
+        retry_s: how long to retry a failing action before its branch is stuck. The default is one day.
     """
 
-    def __init__(self, participants: Mapping[str, Branches]) -> None:
+    def __init__(self, participants: Mapping[str, Branches], retry_s: float | None = None) -> None:
+        self._retry_s = delivery.RETRY_S if retry_s is None else retry_s
         self._participants = participants
         self._under_way = {service: asyncio.Semaphore(MOST_MESSAGES) for service in participants}
 
@@ -52,34 +52,20 @@ class Messenger:
 
     async def tell(self, message: Message, active: ActiveTransactions) -> None:
         """Send a message until the branch's reply has been logged or the message is obsolete."""
-        failures, pause_s = 0, FIRST_PAUSE_S
-        while True:
-            refusal: str | None
-            try:
-                refusal = await self._act(message, active)
-            except rpcfw.RpcError as error:
-                failures += error.code not in AWAY
-                refusal = str(error) if failures == PATIENCE else None
-            if refusal is not None:
-                crash_point("branch has answered")
-                with contextlib.suppress(rpcfw.RpcError):  # resend if the reply could not be logged
-                    await active.post(message.gid, Answer(message.branch, message.action, refusal))
-                    return
-            await asyncio.sleep(pause_s * random.uniform(0.5, 1.5))
-            pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
-            if not active.is_pending(message):
-                return
+        send = functools.partial(self._act, message, active)
+        await delivery.deliver(message, active, send, timeout_s=5.0, retry_s=self._retry_s)
 
-    async def _act(self, message: Message, active: ActiveTransactions) -> str:
+    async def _act(self, message: Message, active: ActiveTransactions, timeout_s: float) -> str:
         """Make one attempt. Return the branch's reason for rejecting the action, or "" on success."""
         service, epoch = message.method.partition("/")[0], active.epoch
         if service not in self._participants:
             return f"the coordinator has no participant for {service}"
+        branches = self._participants[service]
+        if hasattr(branches, "with_options"):
+            branches = rpcfw.with_options(branches, timeout_s=timeout_s)
         try:
             async with self._under_way[service]:
-                await self._participants[service].act(
-                    message.gid, message.branch, message.method, message.action, epoch
-                )
+                await branches.act(message.gid, message.branch, message.method, message.action, epoch)
         except Refused as error:
             return error.why or "refused"
         except EpochOver:

@@ -36,6 +36,7 @@ class Owners:
         servers = list(self._servers)
         if servers:
             yield from _of_servers(servers)
+            yield from _of_transactions(servers)
             yield _of_references("server", [server._references for server in servers])
         self._settle()
         clients = [client for known, _ in self._clients if (client := known()) is not None]
@@ -122,6 +123,19 @@ def _of_references(side: str, references: list[References]) -> Measurement:
             Point({"role": "held"}, sum(len(table.held) for table in tables)),
         ],
     )
+
+
+def _of_transactions(servers: list[Server]) -> Iterator[Measurement]:
+    points: dict[tuple[str, str, str], dict[str, float]] = {}
+    for wrap in (wrap for server in servers for wrap in server.middleware):
+        application = getattr(wrap, "transactions_name", None)
+        for name, unit, description, value in (
+            getattr(wrap, "gauges", ()) if isinstance(application, str) else ()
+        ):
+            points.setdefault((name, unit, description), {})[str(application)] = value
+    for (name, unit, description), values in points.items():
+        labelled = [Point({"application": application}, value) for application, value in values.items()]
+        yield Measurement(f"rpcfw.{name}", MetricKind.GAUGE, unit, description, ("application",), labelled)
 
 
 def _of_servers(servers: list[Server]) -> Iterator[Measurement]:

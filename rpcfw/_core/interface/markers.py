@@ -149,9 +149,14 @@ def check_handled(methods: Iterable[Any], middleware: Sequence[Any]) -> None:
         handled = (*everywhere, *(kind for handles_at in scoped for kind in handles_at(method)))
         for marker in method.markers:
             if marker.middleware and not isinstance(marker, handled):
+                is_factory = marker.middleware.endswith("serve(...)")
                 raise InterfaceError(
                     f"{method.path} has the marker {marker!r}, but the server has no middleware that handles it; "
-                    f"pass middleware=[{marker.middleware}] to the server"
+                    + (
+                        f"create the server with {marker.middleware}"
+                        if is_factory
+                        else f"pass middleware=[{marker.middleware}] to the server"
+                    )
                 )
 
 

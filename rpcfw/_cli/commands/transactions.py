@@ -1,0 +1,167 @@
+"""`rpcfw transactions`, which inspects and repairs transactions in an application's database."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime
+import os
+from collections.abc import Awaitable, Callable
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+import typer
+
+from rpcfw._cli.help_page import Command, Group
+from rpcfw._cli.options import JsonOption
+from rpcfw._cli.output import EXIT_CODES_SHORT, CommandError, put, put_table, reporting, to_json
+from rpcfw.transactions._log import Status, request, statuses
+from rpcfw.transactions._store import Store, describe, fetch
+from rpcfw.transactions.coordinator.machine import Abandon, Resume
+
+T = TypeVar("T")
+Database = Annotated[
+    str,
+    typer.Option(
+        "--database", "-d", envvar="RPCFW_DATABASE", metavar="URL", help="The application's database."
+    ),
+]
+Id = Annotated[str, typer.Argument(metavar="ID", help="The ID of the transaction.")]
+Application = Annotated[
+    str | None,
+    typer.Option("--application", metavar="NAME", help="The application, if several have used this ID."),
+]
+
+app = typer.Typer(
+    cls=Group,
+    help="Inspect and repair sagas and the outbox.",
+    no_args_is_help=True,
+    pretty_exceptions_enable=False,
+)
+
+
+@app.command("list", cls=Command, epilog=EXIT_CODES_SHORT)
+def list_unfinished(database: Database, as_json: JsonOption = False) -> None:
+    """List up to 1,000 unfinished transactions, starting with those that have errors."""
+    with reporting(as_json=as_json):
+        found = _run(database, lambda store: statuses(store, "delete_at IS NULL"))
+        rows = [
+            [each.id, each.application, _state(each), _time(each.started_at), each.error] for each in found
+        ]
+        _show(as_json, found, ["ID", "Application", "State", "Started", "Error"], rows)
+
+
+@app.command(cls=Command, epilog=EXIT_CODES_SHORT)
+def show(id: Id, database: Database, application: Application = None, as_json: JsonOption = False) -> None:
+    """Show a transaction and its steps."""
+    with reporting(as_json=as_json):
+        status = _run(database, lambda store: _find(store, id, application))
+        rows = [[status.id, _state(status), status.error]]
+        for step in status.steps:
+            state = "called" if status.outcome == "open" else "pending" if step.is_pending else "finished"
+            rows.append([step.method, state, step.trouble])
+        _show(as_json, status, ["Name", "State", "Error"], rows)
+
+
+@app.command(cls=Command, epilog=EXIT_CODES_SHORT)
+def resume(id: Id, database: Database, application: Application = None, as_json: JsonOption = False) -> None:
+    """Retry the stuck steps of a transaction."""
+    _request(database, id, application, Resume(), as_json)
+
+
+@app.command(cls=Command, epilog=EXIT_CODES_SHORT)
+def abandon(
+    id: Id,
+    database: Database,
+    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="How you repaired the data.")],
+    application: Application = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Skip the remaining follow-ups of a transaction, after you have repaired its data."""
+    _request(database, id, application, Abandon(reason), as_json)
+
+
+@app.command(cls=Command, epilog=EXIT_CODES_SHORT)
+def outbox(database: Database, as_json: JsonOption = False) -> None:
+    """List up to 1,000 undelivered messages, starting with those that have errors."""
+    names = ["id", "application", "topic", "key", "error"]
+    query = """SELECT id, application, topic, message_key, error FROM rpcfw_outbox
+        ORDER BY error = '', number LIMIT 1000"""
+    with reporting(as_json=as_json):
+        rows = [[*row] for row in _run(database, lambda store: fetch(store, query))]
+        data = [dict(zip(names, row, strict=True)) for row in rows]
+        _show(as_json, data, ["ID", "Application", "Topic", "Key", "Error"], rows)
+
+
+def _request(database: str, id: str, application: str | None, event: Resume | Abandon, as_json: bool) -> None:
+    async def send(store: Store) -> None:
+        status = await _find(store, id, application)
+        if status.is_finished or status.outcome == "open":
+            raise CommandError(f"{id!r} is {_state(status)}, so it has no pending follow-ups")
+        await request(store, status, event)
+
+    with reporting(as_json=as_json):
+        _run(database, send)
+        put(
+            to_json({"id": id, "requested": True})
+            if as_json
+            else "Requested. A running instance applies it shortly."
+        )
+
+
+async def _find(store: Store, id: str, application: str | None) -> Status:
+    found = [
+        each for each in await statuses(store, "id = :id", id=id) if application in (None, each.application)
+    ]
+    if not found:
+        raise CommandError(f"the transaction {id!r} has not started, or has been pruned")
+    if len(found) > 1:
+        raise CommandError(
+            f"{' and '.join(each.application for each in found)} have used {id!r}; pass --application"
+        )
+    return found[0]
+
+
+def _run(database: str, work: Callable[[Store], Awaitable[T]]) -> T:
+    try:
+        from sqlalchemy.exc import SQLAlchemyError
+
+        from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
+    except ImportError:
+        raise CommandError("this command requires an extra: pip install 'rpcfw[transactions]'") from None
+
+    async def run() -> T:
+        store = SqlAlchemyStore(database)
+        try:
+            if store.dialect == "sqlite" and not await asyncio.to_thread(
+                os.path.isfile, store.engine.url.database or ""
+            ):
+                raise CommandError(f"{store.engine.url.database} does not exist")
+            return await work(store)
+        finally:
+            await store.close()
+
+    try:
+        return asyncio.run(run())
+    except (SQLAlchemyError, ValueError) as error:
+        problem = describe(getattr(error, "orig", None) or error)
+        raise CommandError(
+            f"cannot read the transactions ({problem}); use a URL such as sqlite:///shop.db"
+        ) from None
+
+
+def _show(as_json: bool, data: Any, headers: list[str], rows: list[list[str]]) -> None:
+    if as_json:
+        put(to_json(msgspec.to_builtins(data)))
+    elif rows:
+        put_table(headers, rows)
+    else:
+        put("Nothing is waiting.")
+
+
+def _state(status: Status) -> str:
+    progress = "finished" if status.is_finished else "stuck" if status.is_stuck else "in progress"
+    return "open" if status.outcome == "open" else f"{status.outcome}, {progress}"
+
+
+def _time(timestamp: float) -> str:
+    return f"{datetime.datetime.fromtimestamp(timestamp, datetime.UTC):%Y-%m-%d %H:%M:%S} UTC"

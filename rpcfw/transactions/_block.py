@@ -1,0 +1,210 @@
+"""The caller's side of a transaction: the ``async with`` block, and the middleware that enlists its calls."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Iterator, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from rpcfw._core.call import Call, Handler, current_call
+from rpcfw.crash_points import crash_point
+from rpcfw.errors import Code, RpcError
+from rpcfw.transactions._context import (
+    MESSAGE_KEY,
+    STEP_KEY,
+    TRANSACTION_KEY,
+    Aborted,
+    AlreadyStarted,
+    OutcomeUnknown,
+    current,
+    current_block,
+    delivery_calls,
+    setting,
+)
+from rpcfw.transactions._log import SqlLog
+from rpcfw.transactions._markers import Step
+from rpcfw.transactions._methods import COMPLETE, UNDO
+from rpcfw.transactions._store import describe, new_id
+from rpcfw.transactions.coordinator import machine
+from rpcfw.transactions.coordinator.active import ActiveTransactions
+from rpcfw.transactions.coordinator.machine import Decide, Enlist, Event, Message, Outcome, State
+
+_ABORT_S = 1.0
+
+
+class Scheme:
+    """The decisions for sagas and TCC. They differ only in which steps need an action after the commit."""
+
+    @staticmethod
+    def step(state: State, event: Event) -> State:
+        """Return the state after an event."""
+        after = machine.decide(state, event, commit=COMPLETE, abort=UNDO)
+        if (state.outcome, after.outcome) != ("open", "committed"):
+            return after
+        return replace(
+            after, branches=tuple(replace(one, is_pending=one.note != "step") for one in after.branches)
+        )
+
+    @staticmethod
+    def messages(state: State) -> Sequence[Message]:
+        """Return the next action. Steps are completed in call order, and undone in reverse order."""
+        pending = machine.pending(state)
+        return pending[-1:] if state.action == UNDO else pending[:1]
+
+
+class Block:
+    """An open transaction of this process.
+
+    Attributes:
+        owner: The `Transactions` object that started it.
+        is_closed: Whether it accepts no more calls.
+    """
+
+    def __init__(self, owner: object, active: ActiveTransactions, id: str) -> None:
+        self.owner, self.active, self.id = owner, active, id
+        self.is_closed = False
+        self._failure = ""
+        self._running = 0
+        self._idle = asyncio.Event()
+
+    @contextlib.contextmanager
+    def part(self) -> Iterator[None]:
+        """Run a call or an inner block. The commit waits for it, and is prevented if it raises."""
+        self._running += 1
+        self._idle.clear()
+        try:
+            yield
+        except BaseException as error:
+            self._failure = self._failure or describe(error)
+            raise
+        finally:
+            self._running -= 1
+            if not self._running:
+                self._idle.set()
+
+    async def finish(self) -> None:
+        """Wait for the calls in progress. Raises Aborted if any call has failed."""
+        await asyncio.sleep(0)  # let tasks start that were created just before the end of the block
+        while self._running:
+            await self._idle.wait()
+        if self._failure:
+            raise Aborted(self.id, self._failure)
+
+
+@contextlib.asynccontextmanager
+async def run_block(
+    owner: object, active: ActiveTransactions, log: SqlLog, id: str | None, timeout_s: float
+) -> AsyncIterator[str]:
+    """Run a transaction. See `Transactions.saga`."""
+    outer: Block | None = current_block.get()
+    if outer is not None and not outer.is_closed:
+        with outer.part():
+            if id not in (None, outer.id) or outer.owner is not owner:
+                raise ValueError(
+                    f"an inner block joins {outer.id!r}, so it cannot have another ID or application"
+                )
+            yield outer.id
+        return
+    if (remote := _callers_transaction()) is not None:
+        raise RuntimeError(
+            f"this call is part of the transaction {remote!r}, so it cannot start another one, which would survive "
+            "an abort; call all steps from the outer block"
+        )
+    state = State(id or new_id(), timeout_s, owner=new_id())
+    if id is not None:
+        await _claim(active, log, state)
+    log.new.add(state.gid)
+    active.post(state.gid, state)  # it is written together with the first step
+    block, timeout = Block(owner, active, state.gid), asyncio.timeout(timeout_s)
+    try:
+        with setting(current_block, block):
+            async with timeout:
+                yield block.id
+                await block.finish()
+    except BaseException as error:
+        block.is_closed = True
+        await asyncio.wait([active.post(block.id, Decide(False))], timeout=_ABORT_S)
+        if isinstance(error, TimeoutError) and timeout.expired():
+            raise Aborted(block.id, f"it was open for longer than {timeout_s:g} s") from error
+        if isinstance(error, RpcError):
+            raise Aborted(block.id, describe(error)) from error
+        raise
+    block.is_closed = True
+    crash_point("transaction is to commit")
+    if await _commit(active, log, state) != "committed":
+        raise Aborted(block.id, "it timed out, or the database was unavailable")
+
+
+async def _claim(active: ActiveTransactions, log: SqlLog, state: State) -> None:
+    try:
+        if await log.claim(state):
+            return
+    except BaseException:
+        active.reload()  # if the row was written, it must time out
+        raise
+    found = await log.read(state.gid)
+    raise AlreadyStarted(state.gid, "open" if found is None else found.outcome)
+
+
+async def _commit(active: ActiveTransactions, log: SqlLog, state: State) -> Outcome:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(state.timeout_s):
+            while True:
+                with contextlib.suppress(Exception):  # the coordinator logs the database's errors
+                    if active.has_stopped:  # the instance that adopts the transaction decides it
+                        found = await log.read(state.gid)
+                    else:
+                        found = await active.post(state.gid, Decide(True))
+                    if found is not None and found.outcome != "open":
+                        return found.outcome
+                await asyncio.sleep(0.1)
+    raise OutcomeUnknown(state.gid)
+
+
+def _callers_transaction() -> str | bytes | None:
+    try:
+        call = current_call()
+    except LookupError:
+        return None
+    return None if call.is_over else call.metadata.get(TRANSACTION_KEY)
+
+
+def enlist(owner: object, handler: Handler) -> Handler:
+    """Wrap a client's handler so that it logs each step before calling it, and identifies outbox messages."""
+
+    async def enlisted(call: Call) -> Any:
+        block: Block | None = current_block.get()
+        step, path = call.method.marker(Step), call.method.path
+        if step is None or step.kind == "inbox":
+            id = block.id if block is not None and not block.is_closed else _callers_transaction()
+            return await handler(
+                _identified(call if id is None else call.with_metadata({TRANSACTION_KEY: id}))
+            )
+        if block is None or block.is_closed or block.owner is not owner:
+            problem = (
+                f"{path} must be called inside `async with transactions.saga()`, and not by another step"
+            )
+            raise RpcError(Code.FAILED_PRECONDITION, problem, executed=False)
+        with block.part():
+            branch = new_id()
+            state = await block.active.post(block.id, Enlist(branch, path, step.kind))
+            if state.outcome != "open":
+                raise RpcError(Code.ABORTED, f"the transaction {block.id!r} has been aborted", executed=False)
+            return await handler(
+                call.with_metadata({TRANSACTION_KEY: block.id, STEP_KEY: f"{step.kind} {branch}"})
+            )
+
+    return enlisted
+
+
+def _identified(call: Call) -> Call:
+    """Add the ID of the message that is being delivered. A second call of the same method gets a suffix."""
+    if (calls := delivery_calls.get()) is None:
+        return call
+    if call.method.oneway:
+        raise TypeError(f"{call.method.path} is one-way, so it cannot acknowledge a message")
+    count = calls[call.method.path] = calls.get(call.method.path, 0) + 1
+    return call.with_metadata({MESSAGE_KEY: current().id if count == 1 else f"{current().id}-{count}"})

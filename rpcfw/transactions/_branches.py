@@ -1,0 +1,54 @@
+"""The service through which a coordinator completes or undoes the steps of another service."""
+
+from __future__ import annotations
+
+import functools
+import logging
+from typing import Annotated
+
+import msgspec
+
+from rpcfw._core.call import current_call
+from rpcfw._core.interface import method, service
+from rpcfw.errors import Code, RpcError
+from rpcfw.transactions._participant import Participant
+from rpcfw.transactions._store import describe
+
+_logger = logging.getLogger("rpcfw.transactions")
+
+
+class Branches:
+    """Completes or undoes steps. Only coordinators should call this service."""
+
+    def __init__(self, participant: Participant, role: str | None) -> None:
+        self._participant, self._role = participant, role
+
+    @method(idempotent=True)
+    async def act(
+        self,
+        id: str,
+        branch: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")],
+        step: str,
+        action: Annotated[str, msgspec.Meta(pattern="^(complete|undo)$")],
+    ) -> str:
+        """Run a step's follow-up. Return "" on success, or the reason why it can never succeed."""
+        call = current_call()
+        if self._role is not None and self._role not in call.principal.roles:
+            raise RpcError(
+                Code.PERMISSION_DENIED,
+                f"{call.method.path} requires the role {self._role!r}, which {call.principal.name!r} does not have",
+            )
+        try:
+            return await self._participant.act(call, id, branch, step, action)
+        except Exception as error:
+            _logger.warning(
+                "%r: %s of %r failed", id, action, step, exc_info=not isinstance(error, TimeoutError)
+            )
+            # This code does not trip the coordinator's circuit breaker, which would also delay other transactions.
+            raise RpcError(Code.ABORTED, describe(error)) from None
+
+
+@functools.cache
+def branches_of(name: str) -> type[Branches]:
+    """Return the class for a service. Each has its own name, so that a registry finds the right servers."""
+    return service(f"{name}.Transactions")(type("Branches", (Branches,), {"__doc__": Branches.__doc__}))

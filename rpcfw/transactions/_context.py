@@ -1,0 +1,92 @@
+"""The state of the running block, step or delivery, and the errors of a transaction."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import Iterator
+from contextvars import ContextVar
+from typing import Any, TypeVar
+
+from rpcfw._core.metadata import Metadata
+from rpcfw.errors import Code, ServiceError
+
+T = TypeVar("T")
+
+TRANSACTION_KEY, STEP_KEY, MESSAGE_KEY = "transaction-id", "transaction-step", "message-id"
+
+
+class Aborted(ServiceError, code=Code.ABORTED):
+    """The transaction did not commit. Its steps are being undone."""
+
+    id: str
+    cause: str
+
+
+class OutcomeUnknown(ServiceError):
+    """The database failed during the commit. Call `Transactions.wait` with the ID to learn the outcome."""
+
+    id: str
+
+
+class AlreadyStarted(ServiceError, code=Code.ALREADY_EXISTS):
+    """A transaction with this ID exists, so the block did not run. `outcome` is "open", "committed" or "aborted"."""
+
+    id: str
+    outcome: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Context:
+    """Describes the running step, follow-up or message delivery.
+
+    Attributes:
+        id: The ID of the transaction or message.
+        key: An idempotency key, which is the same for each attempt of this action.
+        step_key: In a follow-up, the `key` of its step.
+        metadata: The step's metadata that `Transactions(keep_metadata=...)` names.
+        message_key: In a sink, the key that orders the message.
+    """
+
+    id: str
+    key: str
+    step_key: str = ""
+    metadata: Metadata = dataclasses.field(default_factory=dict)
+    message_key: str = ""
+
+
+current_block: ContextVar[Any] = ContextVar("rpcfw_transaction_block", default=None)
+current_context: ContextVar[Context | None] = ContextVar("rpcfw_transaction_context", default=None)
+current_connection: ContextVar[Any] = ContextVar("rpcfw_transaction_connection", default=None)
+delivery_calls: ContextVar[dict[str, int] | None] = ContextVar("rpcfw_delivery_calls", default=None)
+"""The number of calls of each method during the current delivery of a message."""
+
+
+def current() -> Context:
+    """Return the context of the running step, follow-up or delivery. Raises LookupError elsewhere."""
+    if (context := current_context.get()) is None:
+        raise LookupError("current() is only available in a step, its follow-up, an inbox method or a sink")
+    return context
+
+
+async def session() -> Any:
+    """Provide the session of a step, follow-up or inbox method. Pass this function to `rpcfw.Depends`.
+
+    The session commits when the method returns, together with the record that the method has run.
+    """
+    if (connection := current_connection.get()) is None:
+        raise LookupError(
+            "this session is only available in a step, its follow-up or an inbox method; elsewhere, use "
+            "`async with transactions.begin() as session`"
+        )
+    return connection.session
+
+
+@contextlib.contextmanager
+def setting(variable: ContextVar[T], value: T) -> Iterator[None]:
+    """Set a context variable until the block ends."""
+    token = variable.set(value)
+    try:
+        yield
+    finally:
+        variable.reset(token)

@@ -1,0 +1,144 @@
+"""The background work of one process: its coordinator, its lease, adoption and statistics."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable
+
+from rpcfw.transactions._block import Scheme
+from rpcfw.transactions._log import SqlLog
+from rpcfw.transactions._outbox import Outbox
+from rpcfw.transactions._store import Store, describe, fetch, now_ms
+from rpcfw.transactions.coordinator.active import ActiveTransactions, Superseded
+from rpcfw.transactions.coordinator.delivery import deliver
+from rpcfw.transactions.coordinator.machine import Decide, Message
+
+_logger = logging.getLogger("rpcfw.transactions")
+_FIRST_TIMEOUT_S = 30.0
+
+
+class Instance:
+    """Runs a coordinator, and starts a new one if it loses its lease.
+
+    Attributes:
+        gauges: The name, unit, description and latest value of each metric.
+    """
+
+    active: ActiveTransactions
+    log: SqlLog
+
+    def __init__(
+        self,
+        store: Store,
+        name: str,
+        send: Callable[[Message, float], Awaitable[str]],
+        *,
+        retry_s: float,
+        keep_s: float,
+        lease_s: float,
+    ) -> None:
+        self.outbox = Outbox(store, name)
+        self.gauges: list[tuple[str, str, str, float]] = []
+        self._store, self._name, self._send = store, name, send
+        self._retry_s, self._keep_s, self._lease_s = retry_s, keep_s, lease_s
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Run the background work until the block ends."""
+        await self._start()
+        interval_s = min(self._lease_s / 5, 1.0)
+        jobs = [(self._renew, interval_s), (self._adopt, interval_s), (self._measure, 5 * interval_s)]
+        tasks = [
+            asyncio.create_task(each) for each in (self.outbox.relay(), *(self._repeat(*job) for job in jobs))
+        ]
+        try:
+            yield
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            await self.active.__aexit__(None, None, None)
+            with contextlib.suppress(Exception):  # the lease will expire
+                await asyncio.wait_for(self.log.release(), 2.0)
+
+    async def _start(self) -> None:
+        log = SqlLog(self._store, self._name, self._lease_s, self._keep_s, bool(self.outbox.routes))
+        active = ActiveTransactions(log, lambda _: Scheme, functools.partial(self._tell, log), self._keep_s)
+        self.active, self.log = await active.__aenter__(), log
+
+    async def _tell(self, log: SqlLog, message: Message, active: ActiveTransactions) -> None:
+        async def report(error: str) -> None:
+            with contextlib.suppress(Exception):  # it is also in the log
+                await log.report(message.gid, error)
+
+        send = functools.partial(self._send, message)
+        await deliver(message, active, send, timeout_s=_FIRST_TIMEOUT_S, retry_s=self._retry_s, report=report)
+
+    async def _repeat(self, job: Callable[[], Awaitable[None]], interval_s: float) -> None:
+        logged = ""
+        while True:
+            try:
+                await job()
+                logged = ""
+            except Superseded:
+                pass  # `_renew` starts a new coordinator
+            except Exception as error:
+                if describe(error) != logged:
+                    _logger.error(
+                        "the database of %r is unavailable: %s", self._name, logged := describe(error)
+                    )
+            await asyncio.sleep(interval_s)
+
+    async def _renew(self) -> None:
+        if self.active.has_stopped:
+            await self._start()
+        try:
+            self.outbox.is_relay = await self.log.renew()
+        except Superseded:
+            self.outbox.is_relay = False
+            self.active.give_up()
+
+    async def _adopt(self) -> None:
+        active, log = self.active, self.log
+        for orphan in [] if active.has_stopped else await log.orphans():
+            try:
+                adopted = await log.adopt(orphan)
+            finally:
+                active.reload()
+            for id in adopted:  # the block of an open transaction can no longer commit it
+                active.post(id, Decide(False))
+        for id, event in [] if active.has_stopped else await log.take_requests():
+            await active.post(id, event)
+
+    async def _measure(self) -> None:
+        own = "WHERE application = :name"
+        [(unfinished, failing, started_at)] = await fetch(
+            self._store,
+            f"SELECT COUNT(*), COUNT(NULLIF(error, '')), MIN(started_at) FROM rpcfw_transactions {own} "
+            "AND delete_at IS NULL",
+            name=self._name,
+        )
+        [(waiting, sent_at)] = await fetch(
+            self._store, f"SELECT COUNT(*), MIN(sent_at) FROM rpcfw_outbox {own}", name=self._name
+        )
+        now = now_ms()
+        self.gauges = [
+            ("transactions.unfinished", "", "Transactions that have not finished.", unfinished),
+            ("transactions.failing", "", "Unfinished transactions with an error.", failing),
+            (
+                "transactions.oldest_age",
+                "s",
+                "Age of the oldest unfinished one.",
+                (now - (started_at or now)) / 1000,
+            ),
+            ("outbox.messages", "", "Messages that have not been delivered.", waiting),
+            (
+                "outbox.oldest_age",
+                "s",
+                "Age of the oldest undelivered message.",
+                (now - (sent_at or now)) / 1000,
+            ),
+        ]

@@ -1,0 +1,238 @@
+"""The coordinator's log in a database that several instances share.
+
+Each transaction belongs to one instance, which holds a lease. Every write renews that lease, so it fails once another
+instance has deleted the expired lease and adopted the transactions. Clocks only affect when that happens.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from rpcfw.transactions._store import (
+    FORMAT,
+    Connection,
+    Store,
+    check_format,
+    execute,
+    fetch,
+    insert,
+    new_id,
+    now_ms,
+    transact,
+)
+from rpcfw.transactions.coordinator.active import Superseded
+from rpcfw.transactions.coordinator.machine import Abandon, Branch, Event, Outcome, Resume, State
+
+_PRUNED_AT_ONCE = 1000
+_KEY = "id, application"
+_MINE = "FROM rpcfw_transactions WHERE delete_at IS NULL AND instance = :instance"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Status:
+    """The status of a transaction.
+
+    Attributes:
+        application: The name of the application that started it.
+        outcome: "open", "committed" or "aborted". The last two are final.
+        is_finished: Whether all follow-ups have run, or the transaction was abandoned.
+        is_stuck: Whether a follow-up is no longer retried, and needs `rpcfw transactions resume` or `abandon`.
+        error: The latest error of a follow-up that has not succeeded.
+        started_at: A Unix timestamp.
+        steps: The steps in call order.
+    """
+
+    id: str
+    application: str
+    outcome: Outcome
+    is_finished: bool
+    is_stuck: bool
+    error: str
+    started_at: float
+    steps: tuple[Branch, ...]
+
+
+async def statuses(store: Store, condition: str, **values: Any) -> list[Status]:
+    """Return up to 1,000 transactions that match a constant SQL condition. Those with errors come first."""
+    query = f"""SELECT format, state, application, error, started_at FROM rpcfw_transactions WHERE {condition}
+        ORDER BY error = '', started_at LIMIT 1000"""
+    found = []
+    for version, text, application, error, started_at in await fetch(store, query, **values):
+        state = _decode(version, text)
+        is_stuck = any(step.is_pending and step.trouble for step in state.branches)
+        facts = state.outcome, state.is_over, is_stuck, error, started_at / 1000, state.branches
+        found.append(Status(state.gid, application, *facts))
+    return found
+
+
+async def request(store: Store, status: Status, event: Resume | Abandon) -> None:
+    """Ask the instance that owns a transaction, now or later, to apply an operator's event."""
+    update = "UPDATE rpcfw_transactions SET request = :request WHERE id = :id AND application = :application"
+    text = msgspec.json.encode(event).decode()
+    await execute(store, update, request=text, id=status.id, application=status.application)
+
+
+class SqlLog:
+    """The log of one instance, from its start until it loses its lease.
+
+    Attributes:
+        new: The IDs of transactions that are about to be written for the first time, and need not be read.
+    """
+
+    def __init__(
+        self, store: Store, application: str, lease_s: float, keep_s: float, has_routes: bool
+    ) -> None:
+        self.new: set[str] = set()
+        self._store, self._lease_s, self._keep_s = store, lease_s, keep_s
+        # The instance with the lowest ID relays the outbox.
+        self._own = {"application": application, "instance": f"{int(not has_routes)}-{new_id()}"}
+        self._is_registered = False
+
+    async def start(self) -> tuple[None, list[State]]:
+        """Take the lease on first use, and return this instance's unfinished transactions."""
+        if not self._is_registered:
+            row = {
+                "id": self._own["instance"],
+                "application": self._own["application"],
+                "expires_at": self._expiry(),
+            }
+            await execute(self._store, insert(self._store, "rpcfw_instances", row), **row)
+            self._is_registered = True
+
+        async def read(connection: Connection) -> list[State]:
+            await self._renew(connection)  # this also waits for an earlier write whose outcome is unknown
+            return [
+                _decode(*row) for row in await connection.fetch(f"SELECT format, state {_MINE}", self._own)
+            ]
+
+        return None, await transact(self._store, read)
+
+    async def write(self, changes: Sequence[tuple[State, Event | None]]) -> None:
+        """Store the latest state of each transaction. Raises Superseded if the lease is lost."""
+        latest = {state.gid: state for state, _ in changes}
+        self.new -= latest.keys()
+        rows = [self._row(state) for state in latest.values()]
+        upsert = insert(
+            self._store, "rpcfw_transactions", rows[0], key=_KEY, update=("state", "error", "delete_at")
+        )
+
+        async def write(connection: Connection) -> None:
+            await self._renew(connection)
+            await connection.execute(upsert, rows[0] if len(rows) == 1 else [*rows])
+
+        await transact(self._store, write)
+
+    async def claim(self, state: State) -> bool:
+        """Store a transaction whose ID the caller chose. Return False if the ID is in use."""
+        row = self._row(state)
+        if await execute(self._store, insert(self._store, "rpcfw_transactions", row, key=_KEY), **row):
+            return True
+        return await self.read(state.gid) == state  # an attempt may have succeeded without a reply
+
+    async def read(self, gid: str) -> State | None:
+        """Return the state of a transaction, or None."""
+        if gid in self.new:
+            self.new.remove(gid)
+            return None
+        query = "SELECT format, state FROM rpcfw_transactions WHERE id = :id AND application = :application"
+        return next((_decode(*row) for row in await fetch(self._store, query, id=gid, **self._own)), None)
+
+    async def report(self, id: str, error: str) -> None:
+        """Store the error of an action that will be retried."""
+        update = "UPDATE rpcfw_transactions SET error = :error WHERE id = :id AND instance = :instance"
+        await execute(self._store, f"{update} AND delete_at IS NULL", error=error, id=id, **self._own)
+
+    async def renew(self) -> bool:
+        """Renew the lease, and return whether this instance relays the outbox. Raises Superseded."""
+        await transact(self._store, self._renew)
+        query = "SELECT MIN(id) FROM rpcfw_instances WHERE application = :application AND expires_at > :now"
+        return bool(
+            (await fetch(self._store, query, now=now_ms(), **self._own))[0][0] == self._own["instance"]
+        )
+
+    async def release(self) -> None:
+        """Give up the lease, so that another instance can take over immediately."""
+        await execute(self._store, "DELETE FROM rpcfw_instances WHERE id = :instance", **self._own)
+
+    async def orphans(self) -> list[str]:
+        """Delete the expired leases, and return the instances that have unfinished transactions but no lease."""
+        expired = (
+            "FROM rpcfw_instances WHERE application = :application AND expires_at < :now AND id <> :instance"
+        )
+        for (id,) in await fetch(self._store, f"SELECT id {expired}", now=now_ms(), **self._own):
+            await execute(self._store, f"DELETE {expired} AND id = :id", id=id, now=now_ms(), **self._own)
+        query = """SELECT DISTINCT instance FROM rpcfw_transactions WHERE delete_at IS NULL
+            AND application = :application AND instance NOT IN (SELECT id FROM rpcfw_instances)"""
+        return [instance for (instance,) in await fetch(self._store, query, **self._own)]
+
+    async def adopt(self, orphan: str) -> list[str]:
+        """Take over the unfinished transactions of an instance without a lease, and return their IDs."""
+
+        async def adopt(connection: Connection) -> list[str]:
+            await self._renew(connection)
+            update = (
+                "UPDATE rpcfw_transactions SET instance = :instance WHERE id = :id AND instance = :orphan"
+            )
+            ids = [
+                id for (id,) in await connection.fetch(f"SELECT id {_MINE} ORDER BY id", {"instance": orphan})
+            ]
+            return [
+                id
+                for id in ids
+                if await connection.execute(update, {"id": id, "orphan": orphan, **self._own})
+            ]
+
+        return await transact(self._store, adopt)
+
+    async def take_requests(self) -> list[tuple[str, Event]]:
+        """Return and clear the requests of operators."""
+        requests = await fetch(
+            self._store, f"SELECT id, request {_MINE} AND request IS NOT NULL", **self._own
+        )
+        for id, text in requests:
+            clear = "UPDATE rpcfw_transactions SET request = NULL WHERE id = :id AND instance = :instance"
+            await execute(self._store, f"{clear} AND request = :request", id=id, request=text, **self._own)
+        return [(id, msgspec.json.decode(text, type=Resume | Abandon)) for id, text in requests]
+
+    async def prune(self, keep_s: float) -> bool:
+        """Delete a batch of expired rows from each table, and return whether more may remain."""
+
+        async def prune(connection: Connection, table: str) -> int:
+            old, now = f"FROM {table} WHERE delete_at < :now", {"now": now_ms()}
+            rows = await connection.fetch(f"SELECT id {old} ORDER BY delete_at LIMIT {_PRUNED_AT_ONCE}", now)
+            if rows:
+                await connection.execute(f"DELETE {old} AND id = :id", [{"id": id, **now} for (id,) in rows])
+            return len(rows)
+
+        tables = "rpcfw_transactions", "rpcfw_steps", "rpcfw_outbox_keys"
+        counts = [await transact(self._store, functools.partial(prune, table=table)) for table in tables]
+        return _PRUNED_AT_ONCE in counts
+
+    async def _renew(self, connection: Connection) -> None:
+        update = "UPDATE rpcfw_instances SET expires_at = :expires_at WHERE id = :instance"
+        if not await connection.execute(update, {"expires_at": self._expiry(), **self._own}):
+            raise Superseded
+
+    def _expiry(self) -> int:
+        return now_ms(self._lease_s)
+
+    def _row(self, state: State) -> dict[str, Any]:
+        return {
+            "id": state.gid,
+            **self._own,
+            "format": FORMAT,
+            "state": msgspec.json.encode(state).decode(),
+            "error": "; ".join(f"{step.method}: {step.trouble}" for step in state.branches if step.trouble),
+            "started_at": now_ms(),
+            "delete_at": now_ms(self._keep_s) if state.is_over else None,
+        }
+
+
+def _decode(version: int, text: str) -> State:
+    check_format(version)
+    return msgspec.json.decode(text, type=State)

@@ -1,0 +1,162 @@
+"""The decorators that declare steps and their follow-up actions."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Literal, TypeVar, cast
+
+from rpcfw._core.checks.arguments import check_number
+from rpcfw._core.hints import signature_of
+from rpcfw._core.interface import Marker, local
+from rpcfw._core.interface.dependencies import dependencies_of
+from rpcfw.errors import InterfaceError
+from rpcfw.transactions._context import current_block
+
+F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
+Kind = Literal["step", "reservation", "after_commit", "inbox"]
+
+FOLLOWS = "__rpcfw_follows__"
+"""The attribute of a follow-up that holds its decorator's name and the attribute name of its step."""
+FOLLOW_UPS: dict[str, tuple[str, ...]] = {"step": ("compensate",), "reservation": ("confirm", "cancel")}
+_KIND = "__rpcfw_step__"
+
+
+class Step(Marker, middleware="transactions.serve(...)"):
+    """Marks a method that takes part in transactions."""
+
+    kind: Kind
+    external: bool = False
+    timeout_s: float = 0.0
+    formerly: tuple[str, ...] = ()
+
+    def __repr__(self) -> str:
+        return f"@{self.kind}()"
+
+
+def step(
+    *, external: bool = False, timeout_s: float = 30.0, formerly: Sequence[str] = ()
+) -> Callable[[F], F]:
+    """Declare a saga step. It takes effect immediately, and needs a method with `@compensate` to undo it.
+
+    Args:
+        external: Whether the step has effects outside the store, such as a payment. It is recorded before it runs, and
+            compensated even if it fails. Otherwise, it must make all its changes through `session`.
+        timeout_s: The time limit of an external step. If the step is interrupted, its compensation waits this long.
+        formerly: The method's earlier names, which unfinished transactions may still refer to.
+
+    Example:
+        ```python
+        @tx.step()
+        async def take(self, sku: str, db: AsyncSession = rpcfw.Depends(tx.session)) -> None: ...
+        ```
+    """
+    return _declare("step", external, timeout_s, formerly)
+
+
+def reservation(
+    *, external: bool = False, timeout_s: float = 30.0, formerly: Sequence[str] = ()
+) -> Callable[[F], F]:
+    """Declare the try phase of TCC. It needs methods with `@confirm` and `@cancel`. See `step` for the options."""
+    return _declare("reservation", external, timeout_s, formerly)
+
+
+def after_commit(*, formerly: Sequence[str] = ()) -> Callable[[F], F]:
+    """Declare a step that runs only after the transaction has committed, and is retried if it fails.
+
+    Calling it stores the arguments and returns None.
+    """
+    return _declare("after_commit", False, 1.0, formerly)
+
+
+def inbox() -> Callable[[F], F]:
+    """Declare a method that receives outbox messages. Its changes through `session` apply once for each message."""
+    return _declare("inbox", False, 1.0, ())
+
+
+def compensate(step: Callable[..., Any]) -> Callable[[F], F]:
+    """Declare the method that undoes a step. It is not part of the service's interface.
+
+    It receives the step's arguments that it names, and the step's result if it has a parameter named `result`.
+
+    Example:
+        ```python
+        @tx.compensate(take)
+        async def give_back(self, sku: str, db: AsyncSession = rpcfw.Depends(tx.session)) -> None: ...
+        ```
+    """
+    return _follow("compensate", step)
+
+
+def confirm(reservation: Callable[..., Any]) -> Callable[[F], F]:
+    """Declare the method that makes a reservation final. See `compensate` for its parameters."""
+    return _follow("confirm", reservation)
+
+
+def cancel(reservation: Callable[..., Any]) -> Callable[[F], F]:
+    """Declare the method that releases a reservation. See `compensate` for its parameters."""
+    return _follow("cancel", reservation)
+
+
+def _declare(kind: Kind, external: bool, timeout_s: float, formerly: Sequence[str]) -> Callable[[F], F]:
+    check_number(timeout_s, "timeout_s")
+    marker = Step(kind, external, timeout_s, (formerly,) if isinstance(formerly, str) else tuple(formerly))
+
+    def declare(function: F) -> F:
+        check_async(function)
+
+        @functools.wraps(function)
+        async def guarded(*arguments: Any, **keywords: Any) -> Any:
+            if current_block.get() is not None:
+                raise RuntimeError(
+                    f"{function.__qualname__} was called directly, so it would not be part of the transaction; call "
+                    "it through transactions.stub(...)"
+                )
+            return await function(*arguments, **keywords)
+
+        setattr(guarded, _KIND, kind)
+        return marker(cast(F, guarded))
+
+    return declare
+
+
+def _follow(name: str, step: Callable[..., Any]) -> Callable[[F], F]:
+    if name not in FOLLOW_UPS.get(getattr(step, _KIND, ""), ()):
+        kind = next(kind for kind, names in FOLLOW_UPS.items() if name in names)
+        raise InterfaceError(
+            f"@{name}(...) expects a method with @{kind}(), got {getattr(step, '__qualname__', step)!r}"
+        )
+
+    def follow(function: F) -> F:
+        check_async(function)
+        names = [*signature_of(step).parameters][1:]
+        provided = dependencies_of(step, names)
+        received_by(function, [each for each in names if each not in provided])
+        setattr(function, FOLLOWS, (*getattr(function, FOLLOWS, ()), (name, step.__name__)))
+        return local(function)
+
+    return follow
+
+
+def check_async(function: Callable[..., Any]) -> None:
+    """Raise InterfaceError unless a step or follow-up is a coroutine function."""
+    if not inspect.iscoroutinefunction(function):
+        raise InterfaceError(
+            f"{function.__qualname__} must be defined with `async def` and cannot be a stream; use asyncio.to_thread "
+            "for blocking calls"
+        )
+
+
+def received_by(function: Callable[..., Any], sent: Sequence[str]) -> list[str]:
+    """Return the names of the values that a follow-up receives. Raises InterfaceError if its step lacks one."""
+    provided, available = dependencies_of(function, sent), [*sent, "result"]
+    parameters = [*signature_of(getattr(function, "__func__", function)).parameters.values()][1:]
+    for each in parameters:
+        by_name = each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)
+        if each.name not in provided and not (by_name and each.name in available):
+            raise InterfaceError(
+                f"{function.__qualname__}: the parameter {each.name!r} has no value; it can take these by name: "
+                f"{', '.join(available)}"
+            )
+    return [each.name for each in parameters if each.name not in provided]

@@ -1,0 +1,90 @@
+"""Finds the steps of a service and their follow-ups, and checks them at startup."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any
+
+from rpcfw._core.call import Handler
+from rpcfw._core.interface import CallKind, MethodSpec, Parameter
+from rpcfw._core.interface.dependencies import dependencies_of
+from rpcfw._core.interface.spec import REQUIRED
+from rpcfw._core.method_codec import codec_of
+from rpcfw._server.dependencies import dependency_handler
+from rpcfw._server.offload import Executors
+from rpcfw.errors import InterfaceError
+from rpcfw.transactions._context import session
+from rpcfw.transactions._markers import FOLLOW_UPS, FOLLOWS, Step, check_async, received_by
+
+COMPLETE, UNDO = "complete", "undo"
+"""The actions that the coordinator sends after a commit and after an abort."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class FollowUp:
+    """A method that runs when the coordinator has decided. `spec` lists the values that it receives."""
+
+    spec: MethodSpec
+    handler: Handler
+    uses_session: bool
+
+
+def follow_ups_of(
+    service: object, method: MethodSpec, step: Step, executors: Executors
+) -> dict[str, FollowUp]:
+    """Return a step's follow-ups by action. Raises InterfaceError if the step could not be completed or undone."""
+    _check_step(service, method, step)
+    specs = {COMPLETE: method} if step.kind == "after_commit" else {}
+    for name in FOLLOW_UPS.get(step.kind, ()):
+        attribute = _find(type(service), name, method)
+        check_async(getattr(service, attribute))
+        names = received_by(getattr(service, attribute), [each.name for each in method.parameters])
+        parameters = tuple(Parameter(each, Any, REQUIRED, False, True) for each in names)
+        spec = dataclasses.replace(method, attribute=attribute, parameters=parameters)
+        specs[COMPLETE if name == "confirm" else UNDO] = spec
+    follow_ups = {}
+    for action, spec in specs.items():
+        function = getattr(service, spec.attribute)
+        dependencies = dependencies_of(function, [each.name for each in spec.parameters])
+        handler = dependency_handler(service, spec, dependencies, executors, in_thread=False)
+        follow_ups[action] = FollowUp(spec, handler, _uses_session(function))
+    return follow_ups
+
+
+def _check_step(service: object, method: MethodSpec, step: Step) -> None:
+    function, problem = getattr(service, method.attribute), ""
+    check_async(function)
+    if method.kind is not CallKind.UNARY or method.oneway or codec_of(method).has_references:
+        problem = "cannot have a stream or a reference, or be one-way"
+    elif step.kind == "after_commit":
+        problem = "" if method.result is type(None) else "runs later, so it must return None"
+    elif step.external and _uses_session(function):
+        problem = "is external, so it has no session; move the database changes to a separate step"
+    elif not step.external and not _uses_session(function):
+        problem = "must make its changes through `session: AsyncSession = rpcfw.Depends(tx.session)`"
+        problem += "" if step.kind == "inbox" else "; if they are outside the store, pass external=True"
+    if problem:
+        raise InterfaceError(f"{method.path} has {step!r} and {problem}")
+
+
+def _find(service: type, name: str, method: MethodSpec) -> str:
+    """Return the attribute name of a follow-up. A subclass can replace the follow-up of its base class."""
+    for cls in service.__mro__:
+        found = [
+            key for key, value in vars(cls).items() if (name, method.attribute) in getattr(value, FOLLOWS, ())
+        ]
+        if len(found) > 1:
+            raise InterfaceError(
+                f"{' and '.join(found)} both have @{name}({method.attribute}); keep only one"
+            )
+        if found:
+            return found[0]
+    raise InterfaceError(
+        f"{method.path} needs a method with @{name}({method.attribute}) in {service.__qualname__}"
+    )
+
+
+def _uses_session(function: Callable[..., Any]) -> bool:
+    providers = [dependency.provider for dependency in dependencies_of(function, ()).values()]
+    return session in providers or any(map(_uses_session, providers))

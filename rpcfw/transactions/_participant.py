@@ -1,0 +1,290 @@
+"""Runs steps and their follow-ups, each guarded by a row in `rpcfw_steps`.
+
+A step inserts its row in the same transaction as its changes, so a duplicate finds the row and returns the stored
+result. An undo that arrives first inserts a closed row, which rejects the late step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import functools
+import hashlib
+import logging
+import re
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.codec import Encoded, plan_of
+from rpcfw._core.interface import MethodSpec
+from rpcfw._core.metadata import pack_metadata
+from rpcfw._core.method_codec import codec_of
+from rpcfw._server.offload import Executors
+from rpcfw.crash_points import crash_point
+from rpcfw.errors import Code, RpcError
+from rpcfw.transactions._context import (
+    MESSAGE_KEY,
+    STEP_KEY,
+    TRANSACTION_KEY,
+    Context,
+    current_connection,
+    current_context,
+    setting,
+)
+from rpcfw.transactions._markers import Step
+from rpcfw.transactions._methods import COMPLETE, UNDO, FollowUp, follow_ups_of
+from rpcfw.transactions._store import (
+    FORMAT,
+    MAX_NAME_CHARS,
+    Connection,
+    Store,
+    check_format,
+    execute,
+    insert,
+    now_ms,
+    transact,
+)
+
+_logger = logging.getLogger("rpcfw.transactions")
+_FINAL = {COMPLETE: "completed", UNDO: "undone"}
+_FINISH = "UPDATE rpcfw_steps SET state = :state, delete_at = :delete_at WHERE id = :id"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Row:
+    """A stored step. Its state is running, done, completed, undoing or undone."""
+
+    format: int
+    state: str
+    busy_until: int
+    arguments: bytes | None
+    result: bytes | None
+    metadata: bytes | None
+
+
+class Participant:
+    """The steps of a server's services."""
+
+    def __init__(self, store: Store, keep_s: float, keep_metadata: Sequence[str]) -> None:
+        self.executors = Executors(8, 1)  # for the sync dependencies of follow-ups
+        self._store, self._keep_s, self._keep_metadata = store, keep_s, keep_metadata
+        self._steps: dict[str, tuple[MethodSpec, dict[str, FollowUp]]] = {}
+
+    def add(self, service: object, method: MethodSpec, step: Step) -> None:
+        """Check and register a step. Raises InterfaceError."""
+        follow_ups = follow_ups_of(service, method, step, self.executors)
+        for name in (method.name, *step.formerly):
+            self._steps[f"{method.service}/{name}"] = method, follow_ups
+
+    async def call(self, call: Call, step: Step, handler: Handler) -> Any:
+        """Handle the call of a step or inbox method."""
+        context, method = self._context_of(call, step), call.method
+        row = self._new_row(context, "running" if step.external else "done")
+        if step.kind != "inbox":
+            row["arguments"] = codec_of(method).encode_arguments(call.arguments)
+            row["metadata"] = msgspec.msgpack.encode(context.metadata) if context.metadata else None
+        if step.kind in ("reservation", "after_commit"):
+            row["delete_at"] = None
+
+        async def run(connection: Connection) -> Any:
+            if (found := await self._claim(connection, row)) is not None:
+                return _stored_result(method, context, found)
+            if step.kind == "after_commit":
+                return None
+            with setting(current_connection, connection):
+                result = await handler(call)
+            if (encoded := _encode_result(method, result)) is not None:
+                update = "UPDATE rpcfw_steps SET result = :result WHERE id = :id"
+                await connection.execute(update, {"result": encoded, "id": context.key})
+            crash_point("step is to commit")
+            return result
+
+        with setting(current_context, context):
+            if step.external:
+                return await self._call_external(call, step, handler, context, row)
+            result = await transact(self._store, run)
+        crash_point("step has committed")
+        return result
+
+    async def claim_message(self, connection: Connection, consumer: str, id: str) -> bool:
+        """Record that a message is being processed. Return False if that has already happened."""
+        return await self._claim(connection, self._new_row(_message_context(consumer, id), "done")) is None
+
+    async def act(self, call: Call, id: str, branch: str, path: str, action: str) -> str:
+        """Complete or undo a step. Return "" on success, or the reason why that is impossible."""
+        if path not in self._steps:  # raised, because another instance may be newer
+            raise LookupError(f"{path} is not a step; if you renamed it, add formerly=[...] to its decorator")
+        method, follow_ups = self._steps[path]
+        follow_up = follow_ups.get(action)
+        final = {"id": branch, "state": _FINAL[action], "delete_at": now_ms(self._keep_s)}
+
+        async def run(row: _Row) -> None:
+            assert follow_up is not None
+            names = [each.name for each in method.parameters]
+            values = dict(zip(names, codec_of(method).arguments.decode(row.arguments or b""), strict=True))
+            if "result" not in values and any(each.name == "result" for each in follow_up.spec.parameters):
+                values["result"] = _decode_result(method, row)
+            metadata = msgspec.msgpack.decode(row.metadata) if row.metadata else {}
+            arguments = tuple(values[each.name] for each in follow_up.spec.parameters)
+            own = msgspec.structs.replace(
+                call, method=follow_up.spec, arguments=arguments, metadata_bytes=pack_metadata(metadata)
+            )
+            with setting(current_context, Context(id, f"{branch}-{action}", branch, metadata)):
+                await follow_up.handler(own)
+            crash_point("follow-up has run")
+
+        async def begin(connection: Connection) -> str | _Row:
+            if action == COMPLETE or self._age_s(branch) > 0.9 * self._keep_s:
+                if (row := await self._read(connection, branch)) is None:
+                    return "the step has no record; it may have been pruned, so check its effects manually"
+            elif (row := await self._claim(connection, self._new_row(Context(id, branch), "undone"))) is None:
+                return ""
+            if row.state in _FINAL.values():
+                return "" if row.state == _FINAL[action] else f"the step is already {row.state}"
+            if row.busy_until > now_ms():
+                raise TimeoutError("the step was interrupted, and its timeout_s has not passed yet")
+            if follow_up is not None and not follow_up.uses_session:
+                if action == UNDO:
+                    await connection.execute(_FINISH, {"id": branch, "state": "undoing", "delete_at": None})
+                return row
+            if follow_up is not None:
+                with setting(current_connection, connection):
+                    await run(row)
+            await connection.execute(_FINISH, final)
+            return ""
+
+        if isinstance(pending := await transact(self._store, begin), str):
+            return pending
+        await run(pending)
+        await execute(self._store, _FINISH, **final)
+        return ""
+
+    async def _call_external(
+        self, call: Call, step: Step, handler: Handler, context: Context, row: dict[str, Any]
+    ) -> Any:
+        deadline = asyncio.get_running_loop().time() + step.timeout_s
+        row["busy_until"] = now_ms(step.timeout_s)
+
+        async def record_intent(connection: Connection) -> _Row | None:
+            found = await self._claim(connection, row)
+            if found is None or found.state != "running":
+                return found
+            if found.busy_until > now_ms() and found.busy_until != row["busy_until"]:
+                raise RpcError(
+                    Code.UNAVAILABLE, f"an earlier attempt of {call.method.path} may still be running"
+                )
+            await connection.execute("UPDATE rpcfw_steps SET busy_until = :busy_until WHERE id = :id", row)
+            return None
+
+        if (found := await transact(self._store, record_intent)) is not None:
+            return _stored_result(call.method, context, found)
+        end = functools.partial(
+            execute,
+            self._store,
+            "UPDATE rpcfw_steps SET state = :state, result = :result, busy_until = 0 "
+            "WHERE id = :id AND state IN ('running', 'done')",
+            id=context.key,
+        )
+        crash_point("external step is to run")
+        try:
+            async with asyncio.timeout_at(deadline):
+                await asyncio.sleep(0)  # the deadline may have passed already
+                result = await handler(call)
+        except call.method.raises:  # after any other error, a request may still be on its way
+            await end(state="running", result=None)
+            raise
+        crash_point("external step has run")
+        if not await end(state="done", result=_encode_result(call.method, result)):
+            _logger.error(
+                "%r: %s finished after it was undone; check its effects", context.id, call.method.path
+            )
+            raise _too_late(call.method, context)
+        return result
+
+    def _context_of(self, call: Call, step: Step) -> Context:
+        metadata, path = call.metadata, call.method.path
+        if step.kind == "inbox":
+            if isinstance(id := metadata.get(MESSAGE_KEY), str):
+                return _message_context(path, id)
+            problem = f"receives outbox messages; route a topic to it, or send the metadata {MESSAGE_KEY!r}"
+        else:
+            id, sent = metadata.get(TRANSACTION_KEY), metadata.get(STEP_KEY)
+            match = re.fullmatch(r"(\w+) ([0-9a-f]{32})", sent) if isinstance(sent, str) else None
+            if match is None or not isinstance(id, str):
+                problem = "must be called in `async with transactions.saga()`, through transactions.stub(...)"
+            elif match[1] != step.kind:
+                problem = f"has {step!r} on the server, but @{match[1]:.20}() in the caller's interface"
+            elif abs(self._age_s(match[2])) > self._keep_s / 20 + 60:
+                problem = "arrived too late to detect a duplicate; check that the clocks of the servers agree"
+            else:
+                kept = {key: metadata[key] for key in self._keep_metadata if key in metadata}
+                return Context(id, match[2], metadata=kept)
+        raise RpcError(Code.FAILED_PRECONDITION, f"{path} {problem}", executed=False)
+
+    @staticmethod
+    def _age_s(branch: str) -> float:
+        return (now_ms() - int(branch[:12], 16)) / 1000
+
+    def _new_row(self, context: Context, state: str) -> dict[str, Any]:
+        return {
+            "id": context.key,
+            "format": FORMAT,
+            "transaction_id": context.id[:MAX_NAME_CHARS],
+            "state": state,
+            "busy_until": 0,
+            "delete_at": now_ms(self._keep_s * 1.05),
+        }
+
+    async def _claim(self, connection: Connection, row: dict[str, Any]) -> _Row | None:
+        """Insert a row and return None, or lock and return the existing row."""
+        if await connection.execute(insert(self._store, "rpcfw_steps", row), row):
+            return None
+        if (found := await self._read(connection, row["id"])) is None:
+            raise RpcError(Code.ABORTED, "the record of the step was pruned while it was being read")
+        return found
+
+    async def _read(self, connection: Connection, id: str) -> _Row | None:
+        # An update locks the row in every database, and fails if it has changed since a snapshot was taken.
+        await connection.execute("UPDATE rpcfw_steps SET format = format WHERE id = :id", {"id": id})
+        query = (
+            "SELECT format, state, busy_until, arguments, result, metadata FROM rpcfw_steps WHERE id = :id"
+        )
+        for values in await connection.fetch(query, {"id": id}):
+            check_format(values[0])
+            return _Row(*values)
+        return None
+
+
+def _message_context(consumer: str, id: str) -> Context:
+    return Context(id, hashlib.sha256(msgspec.msgpack.encode((consumer, id))).hexdigest())
+
+
+def joined(encoded: Encoded) -> bytes:
+    """Return an encoded value as one buffer."""
+    return encoded if isinstance(encoded, bytes) else b"".join(encoded)
+
+
+def _encode_result(method: MethodSpec, result: Any) -> bytes | None:
+    """Encode a result, and check that a follow-up can decode it."""
+    if method.result is type(None):
+        return None
+    plan = plan_of(method.result, reveal=True)
+    plan.decode(encoded := joined(plan.encode(result)))
+    return encoded
+
+
+def _decode_result(method: MethodSpec, row: _Row) -> Any:
+    return None if row.result is None else plan_of(method.result).decode(row.result)
+
+
+def _stored_result(method: MethodSpec, context: Context, row: _Row) -> Any:
+    if row.state not in ("done", "completed"):
+        raise _too_late(method, context)
+    return _decode_result(method, row)
+
+
+def _too_late(method: MethodSpec, context: Context) -> RpcError:
+    return RpcError(Code.ABORTED, f"{method.path}: the transaction {context.id!r} has been aborted")

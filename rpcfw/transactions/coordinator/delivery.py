@@ -1,0 +1,70 @@
+"""Retries a coordinator's message until the branch replies."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable
+
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw.crash_points import crash_point
+from rpcfw.errors import Code, RpcError
+from rpcfw.transactions.coordinator.active import ActiveTransactions
+from rpcfw.transactions.coordinator.machine import Answer, Message
+
+RETRY_S = 86_400.0
+"""The default time for which a failing action is retried before its branch is marked as stuck."""
+FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.05, 5.0
+_MAX_TIMEOUT_S = 3600.0
+_logger = logging.getLogger("rpcfw.transactions")
+
+
+async def deliver(
+    message: Message,
+    active: ActiveTransactions,
+    send: Callable[[float], Awaitable[str]],
+    *,
+    timeout_s: float,
+    retry_s: float,
+    report: Callable[[str], Awaitable[None]] | None = None,
+) -> None:
+    """Send a message until the branch's reply has been logged or the message is obsolete.
+
+    Args:
+        message: The message.
+        active: The coordinator's transactions.
+        send: Makes one attempt with the given timeout. It returns "" on success, returns the reason for a permanent
+            failure, or raises RpcError.
+        timeout_s: The timeout of the first attempt. It doubles whenever it expires, so a slow action can finish.
+        retry_s: How long to retry.
+        report: Called with the error of each failed attempt.
+    """
+    now, rng = asyncio.get_running_loop().time, new_rng()
+    start, pause_s, logged = now(), FIRST_PAUSE_S, ""
+    while True:
+        reason: str | None
+        try:
+            error = reason = await send(timeout_s)
+        except RpcError as failure:
+            error = failure.message
+            reason = error if now() - start >= retry_s else None
+            if failure.code is Code.DEADLINE_EXCEEDED:
+                timeout_s = min(2 * timeout_s, _MAX_TIMEOUT_S)
+        if reason or error not in ("", logged):
+            level, outlook = (logging.ERROR, "is stuck") if reason else (logging.WARNING, "will be retried")
+            _logger.log(
+                level, "%r: %s of %s %s: %r", message.gid, message.action, message.method, outlook, error
+            )
+            logged = error
+        if reason is not None:
+            crash_point("branch has answered")
+            with contextlib.suppress(RpcError):  # resend if the reply could not be logged
+                await active.post(message.gid, Answer(message.branch, message.action, reason))
+                return
+        elif report is not None:
+            await report(f"{message.method}: {error}")
+        await asyncio.sleep(pause_s * rng.uniform(0.5, 1.5))
+        pause_s = min(2 * pause_s, max(LONGEST_PAUSE_S, (now() - start) / 20), 60.0)
+        if not active.is_pending(message):
+            return
