@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import rpcfw
-from examples.transactions.catalog import queries
+from examples.transactions.catalog import QUERIES
 from examples.transactions.database import CommitUnknown, Database, ServerDatabase, Tables, database_at
 from examples.transactions.database.placeholders import with_percents
 from tests.examples.transactions.database_servers import SERVERS, DatabaseServer
@@ -120,15 +120,13 @@ async def test_a_database_tells_of_keys_and_of_what_changes_further_rows(url: st
     database = database_at(url, [shops, staff])
 
     def ask(tables: Tables) -> Any:
-        return [
-            [row[-1] if which else row for row in tables.rows(query, "shops")]
-            for which, query in enumerate(queries(tables))
-        ]
+        queries = QUERIES[getattr(tables, "dialect", "sqlite")]
+        return [tables.rows(query, *["shops"] * query.count("?")) for query in queries]
 
-    columns, cascades, unique = await database.transact(ask)
-    assert columns == [("town", 0), ("no", 1), ("street", 0)]
-    assert len(cascades) == ("://" in url)  # SQLite has none unless it is told to
-    assert unique == ["town", "street"]
+    columns, cascades, constraints = await database.transact(ask)
+    assert [(row[1].lower(), row[2]) for row in columns] == [("town", 0), ("no", 1), ("street", 0)]
+    assert len(cascades) == 1
+    assert [row[3].lower() for row in constraints if not row[1]] == ["town", "street"]
     await database.close()
 
 
