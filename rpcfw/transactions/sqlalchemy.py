@@ -92,8 +92,8 @@ _DRIVERS = {
     "sqlite": "sqlite+aiosqlite",
     "postgres": "postgresql+psycopg",
     "postgresql": "postgresql+psycopg",
-    "mysql": "mysql+aiomysql",
-    "mariadb": "mysql+aiomysql",
+    "mysql": "mysql+asyncmy",
+    "mariadb": "mysql+asyncmy",
 }
 _DIALECTS: dict[str, Literal["sqlite", "postgresql", "mysql"]] = {
     "sqlite": "sqlite", "postgresql": "postgresql", "mysql": "mysql", "mariadb": "mysql"
