@@ -73,7 +73,8 @@ class Transactions:
         keys = [keep_metadata] if isinstance(keep_metadata, str) else keep_metadata
         self._participant = Participant(store, keep_s, [key.lower() for key in keys])
         self._instance = Instance(store, name, self._act, retry_s=retry_s, keep_s=keep_s, lease_s=lease_s)
-        self._clients: dict[str, tuple[Client, asyncio.Semaphore]] = {}
+        self._clients: dict[str, Client] = {}
+        self._limits: dict[str, asyncio.Semaphore] = {}
         self._running: contextlib.AsyncExitStack | None = None
 
     def stub(self, interface: Callable[..., T], *servers: Any, **options: Any) -> T:
@@ -86,7 +87,7 @@ class Transactions:
             raise ValueError(f"there is already a stub for {name}; use that one")
         middleware = [functools.partial(enlist, self), *(options.pop("middleware", None) or ())]
         client = connect(*servers, middleware=middleware, **options)
-        self._clients[name] = client, asyncio.Semaphore(_MAX_CONCURRENT_ACTIONS)
+        self._clients[name] = client
         return client.stub(interface)
 
     def serve(self, *services: Any, **options: Any) -> Server:
@@ -161,7 +162,10 @@ class Transactions:
     async def begin(self) -> AsyncIterator[Any]:
         """Yield a session for a local transaction, which commits when the block ends."""
         async with self._store.transaction() as connection:
+            if self._store.dialect == "sqlite":  # the driver only begins a transaction before a plain write
+                await connection.execute("DELETE FROM rpcfw_outbox_keys WHERE 0", {})
             yield connection.session
+            await connection.fetch("SELECT 1", {})  # PostgreSQL would silently roll back after a caught error
 
     async def send(self, session: Any, topic: Topic[T], message: T, *, key: str | None = None) -> str:
         """Add a message to the outbox, and return its ID. It is delivered if the session commits.
@@ -205,7 +209,7 @@ class Transactions:
             await running.aclose()
 
     async def _close_clients(self) -> None:
-        for client, _ in self._clients.values():
+        for client in self._clients.values():
             await client.close()
 
     async def _act(self, message: Message, timeout_s: float) -> str:
@@ -214,8 +218,8 @@ class Transactions:
             raise RpcError(
                 Code.FAILED_PRECONDITION, f"{name} is unknown; call transactions.stub(...) for it at startup"
             )
-        client, limit = self._clients[name]
-        branches = with_options(client.stub(branches_of(name)), timeout_s=timeout_s)
+        limit = self._limits.setdefault(message.method, asyncio.Semaphore(_MAX_CONCURRENT_ACTIONS))
+        branches = with_options(self._clients[name].stub(branches_of(name)), timeout_s=timeout_s)
         async with limit:
             return await branches.act(message.gid, message.branch, message.method, message.action)
 

@@ -180,9 +180,11 @@ def enlist(owner: object, handler: Handler) -> Handler:
         step, path = call.method.marker(Step), call.method.path
         if step is None or step.kind == "inbox":
             id = block.id if block is not None and not block.is_closed else _callers_transaction()
-            return await handler(
-                _identified(call if id is None else call.with_metadata({TRANSACTION_KEY: id}))
+            call, acknowledged = (
+                call if id is None else call.with_metadata({TRANSACTION_KEY: id}),
+                delivery_calls.get(),
             )
+            return await (handler(call) if acknowledged is None else _deliver(call, handler, acknowledged))
         if block is None or block.is_closed or block.owner is not owner:
             problem = (
                 f"{path} must be called inside `async with transactions.saga()`, and not by another step"
@@ -200,11 +202,20 @@ def enlist(owner: object, handler: Handler) -> Handler:
     return enlisted
 
 
-def _identified(call: Call) -> Call:
-    """Add the ID of the message that is being delivered. A second call of the same method gets a suffix."""
-    if (calls := delivery_calls.get()) is None:
-        return call
+async def _deliver(call: Call, handler: Handler, acknowledged: set[str]) -> Any:
+    """Make a call from a sink, with the ID of the message."""
+    path = call.method.path
     if call.method.oneway:
-        raise TypeError(f"{call.method.path} is one-way, so it cannot acknowledge a message")
-    count = calls[call.method.path] = calls.get(call.method.path, 0) + 1
-    return call.with_metadata({MESSAGE_KEY: current().id if count == 1 else f"{current().id}-{count}"})
+        raise TypeError(f"{path} is one-way, so it cannot acknowledge a message")
+    if MESSAGE_KEY in call.metadata:
+        return await handler(call)
+    if path in acknowledged and call.method.marker(Step) is not None:
+        raise RuntimeError(
+            f"{path} would skip a second call for a message; give each call its own {MESSAGE_KEY!r}"
+        )
+    acknowledged.add(path)
+    try:
+        return await handler(call.with_metadata({MESSAGE_KEY: current().id}))
+    except BaseException:
+        acknowledged.discard(path)
+        raise

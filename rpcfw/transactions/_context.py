@@ -58,8 +58,8 @@ class Context:
 current_block: ContextVar[Any] = ContextVar("rpcfw_transaction_block", default=None)
 current_context: ContextVar[Context | None] = ContextVar("rpcfw_transaction_context", default=None)
 current_connection: ContextVar[Any] = ContextVar("rpcfw_transaction_connection", default=None)
-delivery_calls: ContextVar[dict[str, int] | None] = ContextVar("rpcfw_delivery_calls", default=None)
-"""The number of calls of each method during the current delivery of a message."""
+delivery_calls: ContextVar[set[str] | None] = ContextVar("rpcfw_delivery_calls", default=None)
+"""The methods that have been called during the current delivery of a message."""
 
 
 def current() -> Context:

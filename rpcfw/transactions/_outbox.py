@@ -160,7 +160,10 @@ class Outbox:
             number, id, key, topic, version, body, sent_at = self._sending[row[2]] = row
             try:
                 check_format(version)
-                with setting(current_context, Context(id, id, message_key=key)), setting(delivery_calls, {}):
+                with (
+                    setting(current_context, Context(id, id, message_key=key)),
+                    setting(delivery_calls, set()),
+                ):
                     async with asyncio.timeout(_TIMEOUT_S):
                         await self._call_sinks(topic, body)
             except Exception as error:

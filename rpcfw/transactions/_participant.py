@@ -83,22 +83,28 @@ class Participant:
         """Handle the call of a step or inbox method."""
         context, method = self._context_of(call, step), call.method
         row = self._new_row(context, "running" if step.external else "done")
+        arguments = codec_of(method).encode_arguments(call.arguments)
+        decode = codec_of(method).arguments.decode  # an attempt may change its arguments
+        row["arguments"] = hashlib.sha256(arguments).digest() if step.kind == "inbox" else arguments
         if step.kind != "inbox":
-            row["arguments"] = codec_of(method).encode_arguments(call.arguments)
             row["metadata"] = msgspec.msgpack.encode(context.metadata) if context.metadata else None
         if step.kind in ("reservation", "after_commit"):
             row["delete_at"] = None
 
         async def run(connection: Connection) -> Any:
             if (found := await self._claim(connection, row)) is not None:
+                if step.kind == "inbox" and found.arguments != row["arguments"]:
+                    _logger.warning(
+                        "%s skipped the repeated message %r, whose arguments differ", method.path, context.id
+                    )
                 return _stored_result(method, context, found)
             if step.kind == "after_commit":
                 return None
             with setting(current_connection, connection):
-                result = await handler(call)
-            if (encoded := _encode_result(method, result)) is not None:
-                update = "UPDATE rpcfw_steps SET result = :result WHERE id = :id"
-                await connection.execute(update, {"result": encoded, "id": context.key})
+                result = await handler(msgspec.structs.replace(call, arguments=decode(arguments)))
+            await _seal(
+                connection, "result = :result", context.key, "done", result=_encode_result(method, result)
+            )
             crash_point("step is to commit")
             return result
 
@@ -111,7 +117,8 @@ class Participant:
 
     async def claim_message(self, connection: Connection, consumer: str, id: str) -> bool:
         """Record that a message is being processed. Return False if that has already happened."""
-        return await self._claim(connection, self._new_row(_message_context(consumer, id), "done")) is None
+        row = self._new_row(_message_context(consumer, id), "done")
+        return bool(await connection.execute(insert(self._store, "rpcfw_steps", row), row))
 
     async def act(self, call: Call, id: str, branch: str, path: str, action: str) -> str:
         """Complete or undo a step. Return "" on success, or the reason why that is impossible."""
@@ -150,10 +157,11 @@ class Participant:
                 if action == UNDO:
                     await connection.execute(_FINISH, {"id": branch, "state": "undoing", "delete_at": None})
                 return row
+            await connection.execute(_FINISH, final)
             if follow_up is not None:
                 with setting(current_connection, connection):
                     await run(row)
-            await connection.execute(_FINISH, final)
+                await _seal(connection, "format = format", branch, _FINAL[action])
             return ""
 
         if isinstance(pending := await transact(self._store, begin), str):
@@ -256,6 +264,13 @@ class Participant:
             check_format(values[0])
             return _Row(*values)
         return None
+
+
+async def _seal(connection: Connection, change: str, id: str, state: str, **values: Any) -> None:
+    """Update a row after the user's code, to detect a rollback by the database whose error that code has caught."""
+    update = f"UPDATE rpcfw_steps SET {change} WHERE id = :id AND state = :state"
+    if not await connection.execute(update, {"id": id, "state": state, **values}):
+        raise RuntimeError("the database rolled back, but the method did not raise; let the error propagate")
 
 
 def _message_context(consumer: str, id: str) -> Context:

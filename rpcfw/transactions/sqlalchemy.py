@@ -31,6 +31,7 @@ from sqlalchemy.ext.asyncio import (
     async_sessionmaker,
     create_async_engine,
 )
+from sqlalchemy.orm import Session
 
 from rpcfw.transactions._store import MAX_NAME_CHARS, Connection, Values
 
@@ -136,18 +137,20 @@ class SqlAlchemyStore:
             )
         if engine.dialect.name not in _DIALECTS:
             raise ValueError(f"{engine.dialect.name} is not supported; use SQLite, PostgreSQL or MariaDB")
-        self.engine, self.dialect = engine, _DIALECTS[engine.dialect.name]
+        self.engine = engine
+        self.dialect: Literal["sqlite", "postgresql", "mysql"] = _DIALECTS[engine.dialect.name]
         if self.dialect == "sqlite" and (not engine.url.database or ":memory:" in engine.url.database):
             raise ValueError(
                 "an in-memory database cannot be recovered; use a file, such as sqlite:///shop.db"
             )
-        self._sessions = (
-            source
-            if isinstance(source, async_sessionmaker)
-            else async_sessionmaker(engine, expire_on_commit=False)
-        )
-        if self._sessions.kw.get("binds"):
-            raise ValueError("a step can only use one database; pass an async_sessionmaker without `binds`")
+        self._sessions = source if isinstance(source, async_sessionmaker) else async_sessionmaker(engine)
+        if (
+            self._sessions.kw.get("binds")
+            or type(self._sessions().sync_session).get_bind is not Session.get_bind
+        ):
+            raise ValueError(
+                "a step can only use one connection; pass sessions without `binds` or `get_bind`"
+            )
         # SQLite has one writer, and its busy handler is not fair.
         self._turn = asyncio.Lock() if self.dialect == "sqlite" else None
 
@@ -158,7 +161,8 @@ class SqlAlchemyStore:
             current = _Connection(connection, self._sessions)
             try:
                 yield current
-                await current.flush()
+                if transaction.is_active:
+                    await current.commit()
                 if not transaction.is_active:
                     raise RuntimeError(
                         "the session was rolled back, but the method did not raise; let the error propagate, or use "
@@ -238,7 +242,9 @@ class _Connection:
     @property
     def session(self) -> AsyncSession:
         if self._session is None:  # its `commit` only flushes
-            self._session = self._sessions(bind=self._connection, join_transaction_mode="rollback_only")
+            self._session = self._sessions(
+                bind=self._connection, join_transaction_mode="rollback_only", expire_on_commit=False
+            )
         assert self._session is not None
         return self._session
 
@@ -252,6 +258,10 @@ class _Connection:
     async def flush(self) -> None:
         if self._session is not None:
             await self._session.flush()
+
+    async def commit(self) -> None:
+        if self._session is not None:  # this releases its savepoints and runs its event handlers
+            await self._session.commit()
 
     async def close(self) -> None:
         if self._session is not None:

@@ -6,6 +6,7 @@ import contextlib
 import pytest
 from redis.asyncio import Redis
 
+import rpcfw
 from rpcfw import transactions as tx
 from rpcfw.transactions.redis import redis_stream
 from tests.registry.servers import Redis as RedisServer
@@ -74,11 +75,11 @@ async def test_unknown_topic_waits_and_the_inbox_applies_it_once(url, tmp_path):
         if failures:
             raise failures.pop()
 
-    for sink in (app.stub.deposit, app.stub.deposit, fail_once):
+    for sink in (app.stub.deposit, fail_once):
         app.transactions.route(NUMBERS, sink)
     async with app:
         await drained(app)
-        assert await app.value() == 110
+        assert await app.value() == 105
 
 
 async def test_is_new_commits_with_the_session(url, tmp_path):
@@ -107,3 +108,22 @@ async def test_redis_stream(tmp_path):
                 await drained(app)
             [(_, fields)] = await redis.xrange("orders")
     assert fields == {"id": id, "topic": "orders", "key": "ada", "body": '{"cents":3}'}
+
+
+@pytest.mark.parametrize("has_ids", [False, True])
+async def test_second_call_of_an_inbox_method_needs_its_own_id(tmp_path, has_ids):
+    app = App(f"sqlite:///{tmp_path}/test.db", tmp_path)
+
+    async def sink(cents):
+        for part in "ab":
+            metadata = {"message-id": tx.current().id + part} if has_ids else {}
+            await rpcfw.with_options(app.stub, metadata=metadata).deposit(cents)
+
+    app.transactions.route(NUMBERS, sink)
+    async with app:
+        await send(app, 5)
+        if has_ids:
+            await drained(app)
+        else:
+            assert "second call" in await eventually(lambda: app.value("SELECT error FROM rpcfw_outbox"))
+        assert await app.value() == (110 if has_ids else 105)
