@@ -41,6 +41,8 @@ faults-consensus: env-test ## kill, stop and partition a replicated store (ROUND
 	@$(RUN) tests.faults.consensus --rounds $(or $(ROUNDS),50) $(if $(HISTORY),--history $(HISTORY)) $(ARGS)
 faults-transactions: env-test ## kill the shop's servers at each crash point (ROUNDS=3)
 	@$(RUN) tests.faults.transactions --rounds $(or $(ROUNDS),3) $(ARGS)
+faults-sagas: servers env-test ## kill the services of a saga shop (KILLS=50) and PostgreSQL under load, then audit the data
+	@$(RUN) tests.faults.sagas --kills $(KILLS) $(ARGS)
 faults-coordinators: env-test ## kill or stop the leader of three transaction coordinators (FAILOVERS=100)
 	@$(RUN) tests.faults.coordinators --failovers $(FAILOVERS) $(ARGS)
 elections: env-test ## kill a Raft leader (KILLS=50) and measure the time until the next write
@@ -57,6 +59,8 @@ bench: bench-programs env-test env-bench ## compare rpcfw with other frameworks 
 	@$(RUN) benchmarks --json $(RESULTS) $(if $(QUICK),--quick) $(if $(COMPARE),--compare $(COMPARE)) $(ARGS)
 bench-consensus: env-test env-bench ## replicated writes per second with rpcfw.raft and with PySyncObj
 	@$(RUN) benchmarks.consensus $(ARGS)
+bench-sagas: env-test env-bench ## sagas per second on PostgreSQL with rpcfw and with DBOS (ARGS='--growth 100000' shows memory and table sizes)
+	@$(RUN) benchmarks.sagas $(ARGS)
 bench-transactions: env-test ## the cost of each transaction scheme
 	@$(RUN) examples.transactions.demo --bench --seconds 5 $(ARGS)
 bench-programs: # optional: the report names the missing programs
