@@ -165,7 +165,7 @@ class SqlAlchemyStore:
                     await current.commit()
                 if not transaction.is_active:
                     raise RuntimeError(
-                        "the session was rolled back, but the method did not raise; let the error propagate, or use "
+                        "the method rolled back its session or committed its connection; raise an error instead, or use "
                         "`async with session.begin_nested()` for statements that may fail"
                     )
             finally:
