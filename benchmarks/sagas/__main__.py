@@ -1,6 +1,6 @@
 """Compare three-step sagas per second in rpcfw and DBOS, on a private PostgreSQL server.
 
-    python -m benchmarks.sagas [--rounds 5] [--seconds 3] [--in-flight 16] [--fsync off]
+    python -m benchmarks.sagas [--rounds 7] [--seconds 3] [--in-flight 16] [--fsync off]
     python -m benchmarks.sagas --growth 100000
 
 The configurations alternate, and ratios are computed within a round. The exit status is 1 if any configuration of DBOS
@@ -94,7 +94,7 @@ def report(samples: dict[str, list[Sample]], note: str) -> bool:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line and return the exit status."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--seconds", type=float, default=3.0, help="the duration of each sample")
     parser.add_argument("--in-flight", type=int, default=16, help="the number of concurrent sagas")
     parser.add_argument("--fsync", choices=["on", "off"], default="on", help="PostgreSQL's setting")

@@ -72,7 +72,7 @@ def running(**settings: object) -> Iterator[Postgresql]:
         raise SubjectFailed("PostgreSQL is not installed; run `make servers`")
     with tempfile.TemporaryDirectory(prefix="rpcfw-sagas-") as name, Path(name, "log").open("w") as log:
         folder = Path(name)
-        options: dict[str, Any] = {"cwd": folder, "stdout": log, "stderr": log, "start_new_session": True}
+        options: dict[str, Any] = {"cwd": folder, "stdout": log, "stderr": log}
         if os.getuid() == 0:  # PostgreSQL does not run as root
             shutil.chown(folder, "nobody", "nogroup")
             options |= {"user": "nobody", "group": "nogroup", "extra_groups": []}
