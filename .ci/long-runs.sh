@@ -12,4 +12,6 @@ make faults-transactions ROUNDS=1
 make faults-coordinators FAILOVERS=4
 make elections KILLS=3 ARGS="--p50 1 --p99 2" # higher limits, because the machine may be busy
 make demo-consensus ARGS="--rest 0.5"
-make faults-registries ROUNDS=1 # last, because it needs etcd and Redis
+# These come last, because they need PostgreSQL, etcd and Redis.
+make faults-sagas KILLS=10
+make faults-registries ROUNDS=1
