@@ -5,13 +5,14 @@ Only the most recently started coordinator may write. Each write checks the epoc
 
 from __future__ import annotations
 
-import random
+import functools
 import time
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
 import msgspec
 
+from examples.transactions.context import new_id
 from examples.transactions.contract import Epoch, HistoryEntry
 from examples.transactions.database import Database, Tables
 from examples.transactions.machine import Event, State
@@ -60,9 +61,8 @@ class DatabaseLog:
 
     async def start(self) -> tuple[Epoch, list[State]]:
         """See `Log.start`."""
-        id, self._epoch, unfinished = await self._database.transact(
-            lambda tables: _start(tables, self._epoch)
-        )
+        start = functools.partial(_start, new_id(), self._epoch)
+        id, self._epoch, unfinished = await self._database.transact(start)
         return Epoch(id, self._epoch), [_state(row) for row in unfinished]
 
     async def write(self, changes: Sequence[tuple[State, Event | None]]) -> None:
@@ -118,9 +118,9 @@ class DatabaseLog:
         return await self._database.transact(prune)
 
 
-def _start(tables: Tables, epoch: int) -> tuple[str, int, list[tuple[str]]]:
-    """Start the next epoch. `epoch` is the caller's current epoch, or 0 if it has none."""
-    tables.add("logs", name="coordinator", id=random.randbytes(8).hex(), epoch=0, writes=0)
+def _start(id: str, epoch: int, tables: Tables) -> tuple[str, int, list[tuple[str]]]:
+    """Start the next epoch. `id` names a new log. `epoch` is the caller's current epoch, or 0 if it has none."""
+    tables.add("logs", name="coordinator", id=id, epoch=0, writes=0)
     if epoch:
         _write_as(tables, epoch)
     tables.run("UPDATE logs SET epoch = epoch + 1")

@@ -15,7 +15,6 @@ from examples.transactions.contract import Branches, EpochOver, Refused
 from examples.transactions.machine import Message
 from rpcfw.transactions.coordinator import delivery
 
-PATIENCE = 5
 FIRST_PAUSE_S, LONGEST_PAUSE_S = delivery.FIRST_PAUSE_S, delivery.LONGEST_PAUSE_S
 MOST_MESSAGES = 64
 """Maximum number of concurrent messages per service. Other messages wait, and their deadlines start when sent."""

@@ -13,6 +13,7 @@ import contextlib
 import dataclasses
 import functools
 import inspect
+import types
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, TypeVar
@@ -135,6 +136,9 @@ def _step(database: BranchDatabase, service: Any, method: rpcfw.MethodSpec, sche
 
     @functools.wraps(body)
     async def step(*args: Any, **kwargs: Any) -> Any:
+        return await bound(*args, **kwargs)
+
+    async def guarded(database: BranchDatabase, /, *args: Any, **kwargs: Any) -> Any:
         action = None if _running.get() else _called()
         if action is None:
             return await body(*args, **kwargs)
@@ -158,6 +162,8 @@ def _step(database: BranchDatabase, service: Any, method: rpcfw.MethodSpec, sche
         finally:
             _running.reset(token)
 
+    # `rpcfw.serve` searches a wrapper's variables for markers, but not the object of a bound method.
+    bound = types.MethodType(guarded, database)
     return step
 
 

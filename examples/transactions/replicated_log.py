@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import random
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -17,6 +16,7 @@ from typing import Any
 import msgspec
 
 import rpcfw
+from examples.transactions.context import new_id
 from examples.transactions.contract import Epoch, HistoryEntry
 from examples.transactions.log import MOST_ENTRIES, PRUNED_AT_ONCE, Superseded
 from examples.transactions.machine import Event, State
@@ -195,7 +195,7 @@ class ReplicatedLog:
 
     async def start(self) -> tuple[Epoch, list[State]]:
         """See `Log.start`."""
-        number, id = await self._propose(_Start(random.randbytes(8).hex(), self._epoch))
+        number, id = await self._propose(_Start(new_id(), self._epoch))
         if not number:
             raise Superseded
         self._epoch, self._written = number, 0

@@ -1,6 +1,6 @@
 """`make faults-coordinators`: three coordinators of the shop, whose leader is killed or stopped 100 times under load.
 
-    python -m tests.faults.coordinators [--failovers 100] [--scheme saga]
+    python -m tests.faults.coordinators [--failovers 100] [--scheme xa]
 
 Customers buy meanwhile. In the end the databases have to fit together and to what the customers were told, and no
 participant may have obeyed a coordinator after a later one.
@@ -25,7 +25,7 @@ from rpcfw.storage import FileStorage
 from tests.faults import transactions
 from tests.faults.transactions import free_urls
 
-SCHEMES = [scheme.scheme for scheme in servers.SCHEMES]
+SCHEMES = [*servers.COORDINATED]
 STOPPED_S = 1.5
 """Long enough for another one to be elected."""
 OBEYED = "CREATE TABLE IF NOT EXISTS obeyed (number INTEGER PRIMARY KEY, epoch INTEGER NOT NULL)"

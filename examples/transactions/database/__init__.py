@@ -7,6 +7,7 @@
 | `server` | connection pooling and reconnection for database servers |
 | `postgresql`, `mariadb` | a single connection to each kind of server |
 | `placeholders` | conversion of `?` placeholders, and detection of statements that write |
+| `store` | the adapter for `rpcfw.transactions` |
 """
 
 from __future__ import annotations

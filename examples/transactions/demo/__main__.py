@@ -28,7 +28,7 @@ from examples.transactions.demo.load import measure
 from examples.transactions.demo.processes import ShopProcesses
 from examples.transactions.demo.scenes import SCENES, Scenes, playing
 from examples.transactions.demo.screen import Screen, comparison
-from examples.transactions.shop.servers import SCHEMES, SHOPS, TABLES
+from examples.transactions.shop.servers import COORDINATED, SHOPS, TABLES
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -125,7 +125,7 @@ def main() -> int:
         help="number of coordinators; more than one uses Raft",
     )
     options = parser.parse_args()
-    known = SHOPS if options.coordinators == 1 else [scheme.scheme for scheme in SCHEMES]
+    known = SHOPS if options.coordinators == 1 else COORDINATED
     schemes = options.scheme or [*known]
     if not {*schemes} <= {*known}:
         parser.error(f"--coordinators {options.coordinators}: supported only for {', '.join(known)}")

@@ -21,7 +21,7 @@ from examples.transactions.database import Database, database_at
 from examples.transactions.demo.recorder import Kind, ProcessRecorder, RecordedEvent
 from examples.transactions.demo.server import CENTS, PIECES, CrashControl
 from examples.transactions.messages.contract import Broker
-from examples.transactions.shop.audit import audit
+from examples.transactions.shop.audit import UNFINISHED, audit
 from examples.transactions.shop.customers import Told
 from examples.transactions.shop.servers import PARTICIPANTS, connect_to
 
@@ -139,7 +139,9 @@ class ShopProcesses:
         while True:
             unfinished = {status.gid for status in await self.coordinator.unfinished()} - {besides}
             undelivered = self.broker is not None and await self.broker.undelivered()
-            if not (unfinished or undelivered or await self.read("orders", UNDECIDED)):
+            undecided = await self.read("orders", f"{UNDECIDED} UNION SELECT id FROM {UNFINISHED}")
+            unsent = [await self.read(name, "SELECT id FROM rpcfw_outbox") for name in PARTICIPANTS]
+            if not (unfinished or undelivered or undecided or any(unsent)):
                 return
             await asyncio.sleep(0.01)
 

@@ -16,7 +16,7 @@ from typing import IO, Any, Literal, TypeVar
 import msgspec
 
 import rpcfw
-from examples.transactions.contract import Branches
+from examples.transactions.context import ID
 from examples.transactions.database import Database, Held, Tables
 from examples.transactions.messages.contract import Envelope
 from examples.transactions.scheme import GID
@@ -29,7 +29,6 @@ LOOKS = {
     "orders": "SELECT number, is_confirmed, 0 FROM orders",
 }
 """The query that returns the externally visible state of each server's database."""
-_ACT = rpcfw.spec_of(Branches).methods["act"].path
 _RANDOM = re.compile(r"[0-9a-f]{8,16}")
 _LONGEST = 120
 
@@ -118,15 +117,19 @@ class ProcessRecorder:
             name = known[urls[0]]
             if name == self._who == "coordinator":
                 return rpcfw.connect(*urls, **options)
-            return rpcfw.connect(*urls, observers=[_Calls(self, urls[0], name)], **options)
+            return rpcfw.connect(*urls, observers=self.observers(urls[0], name), **options)
 
         return connect
+
+    def observers(self, url: str, name: str) -> list[rpcfw.Observer]:
+        """Return observers that record the calls to a server."""
+        return [_Calls(self, url, name)]
 
     def call(self, call: rpcfw.Call, to: str) -> str:
         """Record a call that is about to be sent, and return its ID."""
         name = next(self._calls)
         what, text = _described(call)
-        is_framework = call.method.service.startswith("transactions.")
+        is_framework = "transactions" in call.method.service.lower().split(".")
         self.note("call", what, to=to, text=text, call=name, gid=_gid_of(call), is_framework=is_framework)
         return name
 
@@ -174,14 +177,15 @@ class _Calls(rpcfw.Observer):
 
 def _described(call: rpcfw.Call) -> tuple[str, str]:
     """Return a call's name and a summary of its arguments, without generated IDs."""
-    if call.method.path == _ACT:
-        said = dict(zip((each.name for each in call.method.parameters), call.arguments, strict=False))
-        return said["action"], said["method"]
+    if call.method.name == "act":  # the examples and the library use the same order of arguments
+        return call.arguments[3], call.arguments[2]
     first = next(iter(call.arguments), None)
     if isinstance(first, list) and first:
         first = first[0]
     if isinstance(first, Envelope):
         return first.topic, call.method.name
+    if isinstance(first, msgspec.Struct) and hasattr(first, "order"):
+        return type(first).__name__, call.method.name
     gid = _gid_of(call)
     arguments = [
         f"{parameter.name}={value}" if isinstance(value, bool | float) else str(value)
@@ -204,7 +208,7 @@ def _gid() -> str:
 
 
 def _gid_of(call: rpcfw.Call) -> str:
-    gid = call.metadata.get(GID) or next(iter(call.arguments), "")
+    gid = call.metadata.get(GID) or call.metadata.get(ID) or next(iter(call.arguments), "")
     return gid if isinstance(gid, str) else ""
 
 

@@ -10,7 +10,7 @@ import rpcfw
 from examples.transactions.context import new_gid
 from examples.transactions.demo.processes import ShopProcesses
 from examples.transactions.scheme import BRANCH, GID, Scheme
-from examples.transactions.shop.servers import SCHEMES
+from examples.transactions.shop.servers import COORDINATED
 
 PAUSE_S = 0.01
 LIMIT_S = 120.0
@@ -19,7 +19,7 @@ LIMIT_S = 120.0
 class Rival:
     """Takes a product out of stock in a separate transaction.
 
-    If the shop has no coordinator, it updates the product in a plain local transaction instead.
+    If the shop does not use the example coordinator, it updates the product in a plain local transaction instead.
 
     Attributes:
         gid: the ID of the competing transaction.
@@ -31,7 +31,7 @@ class Rival:
         self._sku = sku
         self._take: Callable[[], Awaitable[object]] = self._change
         self._method: rpcfw.MethodSpec | None = None
-        for kind in (each.Stock for known, each in SCHEMES.items() if known.scheme == scheme):
+        for kind in (each.Stock for name, each in COORDINATED.items() if name == scheme):
             methods = rpcfw.spec_of(kind).methods.values()
             self._method = method = next(each for each in methods if each.marker(Scheme) is not None)
             stub = rpcfw.with_options(stock.stub(kind), metadata={GID: self.gid, BRANCH: "rival"})

@@ -19,7 +19,7 @@ from examples.transactions.demo.processes import ShopProcesses
 from examples.transactions.demo.recorder import Kind, RecordedEvent
 from examples.transactions.demo.rival import Rival
 from examples.transactions.shop.customers import order
-from examples.transactions.shop.servers import SHOPS, connect_to
+from examples.transactions.shop.servers import LIBRARY, SHOPS, connect_to
 
 OUTAGE_S = 6.0
 """How long the coordinator stays down if that blocks other transactions. Its restart takes additional time."""
@@ -166,15 +166,16 @@ class Scenes:
 
     async def _lose_coordinator(self) -> Scene:
         """Kill the coordinator after it decides, before it notifies the first participant."""
-        wanted, said = ORDER, self._whats("success", "coordinator", "call")
+        who = "orders" if self._scheme in LIBRARY else "coordinator"  # the library runs inside the service
+        wanted, said = ORDER, self._whats("success", who, "call")
         if not said:  # in this scheme the coordinator only sends messages if an order fails
-            wanted, said = NO_MONEY, self._whats("no money", "coordinator", "call")
+            wanted, said = NO_MONEY, self._whats("no money", who, "call")
         rival = Rival(self._shop, self._scheme, self._stock, ORDER[1])
         await rival.begin()
-        await self._shop.die_at("coordinator", "call", said[-1])
+        await self._shop.die_at(who, "call", said[-1])
 
         async def start_again() -> None:
-            name = await self._shop.ended("coordinator")
+            name = await self._shop.ended(who)
             taking = asyncio.create_task(rival.take())
             await asyncio.wait({taking}, timeout=OUTAGE_S)
             await self._shop.start(name)
@@ -183,6 +184,8 @@ class Scenes:
         scene = await self._place(wanted, then=start_again, besides=rival.gid)
         scene.events = [event for event in scene.events if event.gid != rival.gid]
         await rival.give_back()
+        if who == "orders":  # reconnect, so that the next scene loses a reply instead of the handshake
+            await self._orders.stub(SHOPS[self._scheme].Orders).outcome(rival.gid)
         return scene
 
     def _whats(self, scene: str, who: str, kind: Kind) -> list[str]:

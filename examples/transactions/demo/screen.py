@@ -59,7 +59,7 @@ class Screen:
         if self._live is None:
             waited = f"reply after {_duration(scene.told_s)}, finished after"
             self._console.print(
-                f"{scheme:9} {name:19} {scene.told}; {waited} {_duration(scene.over_s)}", soft_wrap=True
+                f"{scheme:11} {name:19} {scene.told}; {waited} {_duration(scene.over_s)}", soft_wrap=True
             )
         self._redraw()
 

@@ -67,7 +67,13 @@ async def serve(options: argparse.Namespace) -> None:
                 # SQLite only: on a server, these queries would take locks.
                 database = SeenDatabase(database, recorder, LOOKS[name])
                 await database.transact(lambda _: None)
-            await stack.enter_async_context(serving(name, urls, database, connect=connect))
+
+            def observers(other: str) -> list[rpcfw.Observer]:
+                return [] if recorder is None else recorder.observers(urls[other], other)
+
+            await stack.enter_async_context(
+                serving(name, urls, database, connect=connect, observers=observers)
+            )
         if recorder is not None:
             recorder.note("started")
         print("ready", flush=True)

@@ -115,6 +115,7 @@ def _scene(name: str, scene: Scene) -> dict[str, Any]:
 
 def about(scheme: str) -> str:
     """Return the first paragraph of the scheme's module docstring."""
-    module = next((known.__module__ for known in SCHEMES if known.scheme == scheme), SHOPS[scheme].__name__)
+    shop = SHOPS[scheme]
+    module = next((known.__module__ for known in SCHEMES if SCHEMES[known] is shop), shop.__name__)
     paragraph, _, _ = (inspect.getdoc(sys.modules[module]) or "").partition("\n\n")
     return " ".join(paragraph.split()).replace("`", "")

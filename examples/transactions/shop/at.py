@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import rpcfw
-from examples.transactions.database import Database, Tables
 from examples.transactions.schemes.at import at
 from examples.transactions.shop import tables
 from examples.transactions.shop.contract import FAILURES, Cents, Key, NotEnoughMoney, Quantity, SoldOut
-from examples.transactions.shop.orders import TransactionalOrders
+from examples.transactions.shop.orders import Service, TransactionalOrders
 
 
 @rpcfw.service("at.Stock")
-class Stock:
+class Stock(Service):
     """Products."""
-
-    def __init__(self, database: Database) -> None:
-        self._database = database
 
     @at
     @rpcfw.method(idempotent=True, raises=[SoldOut])
@@ -25,11 +21,8 @@ class Stock:
 
 
 @rpcfw.service("at.Accounts")
-class Accounts:
+class Accounts(Service):
     """Money of the customers."""
-
-    def __init__(self, database: Database) -> None:
-        self._database = database
 
     @at
     @rpcfw.method(idempotent=True, raises=[NotEnoughMoney])
@@ -55,9 +48,5 @@ class Orders(TransactionalOrders[Stock, Accounts]):
     @rpcfw.idempotent
     async def write(self, number: Key, user: Key, sku: Key, quantity: Quantity, cents: Cents) -> None:
         """Write an order that is paid."""
-
-        def write(rows: Tables) -> None:
-            tables.write_order(rows, number, user, sku, quantity, cents)
-            tables.confirm_order(rows, number)
-
-        await self._database.transact(write)
+        order = number, user, sku, quantity, cents
+        await self._database.transact(lambda rows: tables.write_paid_order(rows, *order))

@@ -8,8 +8,9 @@ from typing import Any
 Read = Callable[[str, str], list[tuple[Any, ...]]]
 """A function that runs a query on a server's database: ``read("stock", "SELECT ...")``."""
 
-LEFT = {"undo_records": "gid", "redo_records": "gid", "outbox": "id"}
-"""Tables that must be empty when no transaction is in progress, and their key columns."""
+UNFINISHED = "rpcfw_transactions WHERE delete_at IS NULL"
+LEFT = {"undo_records": "gid", "redo_records": "gid", "outbox": "id", "rpcfw_outbox": "id", UNFINISHED: "id"}
+"""Rows that must not exist when no transaction is in progress, and their key columns."""
 
 
 def audit(read: Read, pieces: int, cents: int) -> list[str]:

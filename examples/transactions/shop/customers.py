@@ -25,8 +25,8 @@ class Told:
     async def ask(self, coordinator: rpcfw.Client, orders: rpcfw.Client) -> None:
         """Query the outcome of each unknown order. Call this after all faults are repaired."""
         for number in sorted(self.unknown):
-            shop = SHOPS[number.partition("-")[0]]
-            # Only shops without a coordinator have this method.
+            shop = SHOPS[number.rpartition("-")[0]]
+            # Only shops without the example coordinator have this method.
             has_outcomes = hasattr(shop.Orders, "outcome")
             asked = orders.stub(shop.Orders) if has_outcomes else coordinator.stub(Coordinator)
             if await asked.outcome(number) == "committed":

@@ -1,4 +1,4 @@
-"""The shop built on messages without a coordinator. Each service does its part and notifies the next one.
+"""The shop on the example broker, without a coordinator. Each service does its part and notifies the next one.
 
     OrderPlaced -> stock -> ProductsTaken -> accounts -> OrderPaid -> orders
                    stock <- PaymentRefused <- accounts
@@ -82,42 +82,44 @@ SUBSCRIBERS = {
 """The subscribers of each topic."""
 
 
+def take(rows: Tables, message: OrderPlaced) -> ProductsTaken | OrderRefused:
+    """Take the products out of the stock, and return the next message."""
+    order = message.order
+    try:
+        price_cents = tables.change_stock(rows, order.sku, available=-order.quantity)
+    except SoldOut:
+        return OrderRefused(order, SoldOut.__name__)
+    return ProductsTaken(msgspec.structs.replace(order, cents=order.quantity * price_cents))
+
+
+def take_back(rows: Tables, message: PaymentRefused) -> OrderRefused:
+    """Restock the products, and return the next message."""
+    tables.change_stock(rows, message.order.sku, available=message.order.quantity)
+    return OrderRefused(message.order, NotEnoughMoney.__name__)
+
+
+def pay(rows: Tables, message: ProductsTaken) -> OrderPaid | PaymentRefused:
+    """Charge the customer, and return the next message."""
+    try:
+        tables.change_account(rows, message.order.user, available=-message.order.cents)
+    except NotEnoughMoney:
+        return PaymentRefused(message.order)
+    return OrderPaid(message.order)
+
+
 class Stock:
     """Products."""
 
     def __init__(self, mailbox: Mailbox) -> None:
-        mailbox.receive(OrderPlaced, self._take)
-        mailbox.receive(PaymentRefused, self._take_back)
-
-    def _take(self, rows: Tables, message: OrderPlaced) -> None:
-        order = message.order
-        try:
-            price_cents = tables.change_stock(rows, order.sku, available=-order.quantity)
-        except SoldOut:
-            send(rows, OrderRefused(order, SoldOut.__name__))
-        else:
-            cents = order.quantity * price_cents
-            send(rows, ProductsTaken(msgspec.structs.replace(order, cents=cents)))
-
-    def _take_back(self, rows: Tables, message: PaymentRefused) -> None:
-        tables.change_stock(rows, message.order.sku, available=message.order.quantity)
-        send(rows, OrderRefused(message.order, NotEnoughMoney.__name__))
+        mailbox.receive(OrderPlaced, lambda rows, message: send(rows, take(rows, message)))
+        mailbox.receive(PaymentRefused, lambda rows, message: send(rows, take_back(rows, message)))
 
 
 class Accounts:
     """Money of the customers."""
 
     def __init__(self, mailbox: Mailbox) -> None:
-        mailbox.receive(ProductsTaken, self._pay)
-
-    def _pay(self, rows: Tables, message: ProductsTaken) -> None:
-        order = message.order
-        try:
-            tables.change_account(rows, order.user, available=-order.cents)
-        except NotEnoughMoney:
-            send(rows, PaymentRefused(order))
-        else:
-            send(rows, OrderPaid(order))
+        mailbox.receive(ProductsTaken, lambda rows, message: send(rows, pay(rows, message)))
 
 
 class Book:
@@ -126,8 +128,8 @@ class Book:
     def __init__(self, mailbox: Mailbox) -> None:
         self.mailbox = mailbox
         self._waiting: weakref.WeakValueDictionary[str, asyncio.Event] = weakref.WeakValueDictionary()
-        mailbox.receive(OrderPaid, self._confirm, self._tell)
-        mailbox.receive(OrderRefused, self._remove, self._tell)
+        mailbox.receive(OrderPaid, self.confirm, self.notify)
+        mailbox.receive(OrderRefused, self.remove, self.notify)
 
     def write(self, rows: Tables, order: Order) -> bool:
         """Write a new order in a local transaction. Return False if it already exists.
@@ -158,14 +160,14 @@ class Book:
             raise Aborted(order.number, failure)
         return order.number
 
+    def close(self, rows: Tables, number: str) -> None:
+        """Abort an order unless it has been placed."""
+        if not rows.rows("SELECT number FROM orders WHERE number = ?", number):
+            rows.add("order_outcomes", number=number, failure="it was aborted before it arrived", cents=0)
+
     async def outcome(self, number: str) -> Outcome:
         """Wait for the outcome of an order. If it has not been placed yet, it is aborted."""
-
-        def close(rows: Tables) -> None:
-            if not rows.rows("SELECT number FROM orders WHERE number = ?", number):
-                rows.add("order_outcomes", number=number, failure="it was aborted before it arrived", cents=0)
-
-        await self.mailbox.transact(close)
+        await self.mailbox.transact(lambda rows: self.close(rows, number))
         failure, _ = await self._decided(number)
         return "aborted" if failure else "committed"
 
@@ -178,18 +180,21 @@ class Book:
                 return rows[0][0], rows[0][1]
             await decided.wait()
 
-    def _confirm(self, rows: Tables, message: OrderPaid) -> None:
+    def confirm(self, rows: Tables, message: OrderPaid) -> None:
+        """Confirm a paid order."""
         order = message.order
         rows.run("UPDATE orders SET cents = ? WHERE number = ?", order.cents, order.number)
         tables.confirm_order(rows, order.number)
         rows.add("order_outcomes", number=order.number, failure="", cents=order.cents)
 
-    def _remove(self, rows: Tables, message: OrderRefused) -> None:
+    def remove(self, rows: Tables, message: OrderRefused) -> None:
+        """Remove a rejected order."""
         order = message.order
         tables.remove_order(rows, order.number)
         rows.add("order_outcomes", number=order.number, failure=message.failure, cents=order.cents)
 
-    def _tell(self, message: OrderPaid | OrderRefused) -> None:
+    def notify(self, message: OrderPaid | OrderRefused) -> None:
+        """Make the waiting customer poll the outcome."""
         decided = self._waiting.get(message.order.number)
         if decided is not None:
             decided.set()

@@ -1,15 +1,56 @@
-"""The base class of the order service in all schemes that use a coordinator."""
+"""The base classes of the shop's services, for the library and for the example coordinator."""
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import AsyncIterator
 from typing import Generic, Self, TypeVar
 
-from examples.transactions.context import Transactions
+import rpcfw
+from examples.transactions.context import Transactions, wanted_gid
+from examples.transactions.contract import Aborted, OutcomeUnknown
 from examples.transactions.database import Database
-from examples.transactions.shop.contract import Shop
+from examples.transactions.machine import Outcome
+from examples.transactions.shop.contract import Key, Shop
+from rpcfw import transactions as tx
 
 Stock = TypeVar("Stock")
 Accounts = TypeVar("Accounts")
+
+
+class Service:
+    """A service that has only a database."""
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+
+
+class LibraryOrders(Shop, Generic[Stock, Accounts]):
+    """An order service that uses `rpcfw.transactions`. It takes a stub for itself and for each other service."""
+
+    def __init__(self, transactions: tx.Transactions, orders: Self, stock: Stock, accounts: Accounts) -> None:
+        self._transactions, self._orders, self._stock, self._accounts = transactions, orders, stock, accounts
+
+    @contextlib.asynccontextmanager
+    async def _order(self, scheme: str) -> AsyncIterator[str]:
+        """Run a transaction whose ID is the order number, and raise the errors of the shop's contract."""
+        number = wanted_gid(scheme)
+        try:
+            with rpcfw.detached():  # the library would mistake the customer's `ID` for an outer transaction
+                async with self._transactions.saga(id=number, timeout_s=5.0):
+                    yield number
+        except tx.Aborted as error:
+            raise Aborted(number, error.cause) from error
+        except (tx.AlreadyStarted, tx.OutcomeUnknown) as error:
+            raise OutcomeUnknown(number) from error
+
+    @rpcfw.idempotent
+    async def outcome(self, number: Key) -> Outcome:
+        """Wait for the outcome of an order. If it has not been placed yet, it is aborted."""
+        with contextlib.suppress(tx.Aborted, tx.AlreadyStarted):
+            async with self._transactions.saga(id=number):
+                raise tx.Aborted(number, "it was aborted before it arrived")
+        return (await self._transactions.wait(number)).outcome
 
 
 class TransactionalOrders(Shop, Generic[Stock, Accounts]):

@@ -1,73 +1,64 @@
-"""The shop in the `saga` scheme. Stock and money are taken immediately and returned if the order fails."""
+"""A saga with `rpcfw.transactions`. Stock and money are taken immediately and returned if the order fails."""
 
 from __future__ import annotations
 
 import rpcfw
-from examples.transactions.database import Database, Tables
-from examples.transactions.schemes.saga import saga
+from examples.transactions.database import Held
 from examples.transactions.shop import tables
 from examples.transactions.shop.contract import FAILURES, Cents, Key, NotEnoughMoney, Quantity, SoldOut
-from examples.transactions.shop.orders import TransactionalOrders
+from examples.transactions.shop.orders import LibraryOrders
+from rpcfw import transactions as tx
+
+SESSION = rpcfw.Depends(tx.session)
 
 
-@rpcfw.service("saga.Stock")
+@rpcfw.service("shop.saga.Stock")
 class Stock:
     """Products."""
 
-    def __init__(self, database: Database) -> None:
-        self._database = database
-
-    @saga(compensate="give_back")
+    @tx.step()
     @rpcfw.method(idempotent=True, raises=[SoldOut])
-    async def take(self, sku: Key, quantity: Quantity) -> int:
-        """Take products out of the stock. Returns the price of one in cents."""
-        return await self._database.transact(lambda rows: tables.change_stock(rows, sku, available=-quantity))
+    async def take(self, sku: Key, quantity: Quantity, db: Held = SESSION) -> int:
+        """Take products out of the stock, and return the unit price in cents."""
+        return await db.run(lambda rows: tables.change_stock(rows, sku, available=-quantity))
 
-    @rpcfw.local
-    async def give_back(self, sku: str, quantity: int) -> None:
-        """Return products to the stock."""
-        await self._database.transact(lambda rows: tables.change_stock(rows, sku, available=quantity))
+    @tx.compensate(take)
+    async def give_back(self, sku: str, quantity: int, db: Held = SESSION) -> None:
+        await db.run(lambda rows: tables.change_stock(rows, sku, available=quantity))
 
 
-@rpcfw.service("saga.Accounts")
+@rpcfw.service("shop.saga.Accounts")
 class Accounts:
     """Money of the customers."""
 
-    def __init__(self, database: Database) -> None:
-        self._database = database
-
-    @saga(compensate="refund")
+    @tx.step()
     @rpcfw.method(idempotent=True, raises=[NotEnoughMoney])
-    async def pay(self, user: Key, cents: Cents) -> None:
+    async def pay(self, user: Key, cents: Cents, db: Held = SESSION) -> None:
         """Take money from an account."""
-        await self._database.transact(lambda rows: tables.change_account(rows, user, available=-cents))
+        await db.run(lambda rows: tables.change_account(rows, user, available=-cents))
 
-    @rpcfw.local
-    async def refund(self, user: str, cents: int) -> None:
-        """Return money to an account."""
-        await self._database.transact(lambda rows: tables.change_account(rows, user, available=cents))
+    @tx.compensate(pay)
+    async def refund(self, user: str, cents: int, db: Held = SESSION) -> None:
+        await db.run(lambda rows: tables.change_account(rows, user, available=cents))
 
 
-@rpcfw.service("saga.Orders")
-class Orders(TransactionalOrders[Stock, Accounts]):
+@rpcfw.service("shop.saga.Orders")
+class Orders(LibraryOrders[Stock, Accounts]):
     """Orders of the customers."""
 
     @rpcfw.method(raises=FAILURES)
     async def place_order(self, user: Key, sku: Key, quantity: Quantity) -> str:
         """See `Shop`."""
-        async with self._transaction("saga") as number:
+        async with self._order("saga") as number:
             cents = quantity * await self._stock.take(sku, quantity)
             await self._accounts.pay(user, cents)
             await self._orders.write(number, user, sku, quantity, cents)
         return number
 
-    @saga(retriable=True)
+    @tx.after_commit()
     @rpcfw.idempotent
-    async def write(self, number: Key, user: Key, sku: Key, quantity: Quantity, cents: Cents) -> None:
+    async def write(
+        self, number: Key, user: Key, sku: Key, quantity: Quantity, cents: Cents, db: Held = SESSION
+    ) -> None:
         """Write an order that is paid."""
-
-        def write(rows: Tables) -> None:
-            tables.write_order(rows, number, user, sku, quantity, cents)
-            tables.confirm_order(rows, number)
-
-        await self._database.transact(write)
+        await db.run(lambda rows: tables.write_paid_order(rows, number, user, sku, quantity, cents))

@@ -23,6 +23,7 @@ from examples.transactions.contract import Branches
 from examples.transactions.contract import Coordinator as CoordinatorService
 from examples.transactions.coordinator import Coordinator
 from examples.transactions.database import Connect, Database, SqliteDatabase, database_at, seed
+from examples.transactions.database.store import DatabaseStore, schema
 from examples.transactions.messages import broker, mailbox
 from examples.transactions.messages.broker import Broker
 from examples.transactions.messages.contract import Broker as BrokerService
@@ -43,7 +44,10 @@ from examples.transactions.shop import (
     at,
     half_messages,
     lcn,
+    legacy_saga,
+    legacy_tcc,
     messages,
+    outbox,
     saga,
     tables,
     tcc,
@@ -52,23 +56,27 @@ from examples.transactions.shop import (
     xa,
 )
 from examples.transactions.termination import Termination
+from rpcfw import transactions as tx
 from rpcfw.router import ToLeader
 
+Observers = Callable[[str], list[rpcfw.Observer]]
+
 SCHEMES: dict[type[Scheme], Any] = {
-    Tcc: tcc,
-    Saga: saga,
+    Tcc: legacy_tcc,
+    Saga: legacy_saga,
     TwoPhase: two_phase,
     ThreePhase: three_phase,
     Lcn: lcn,
     At: at,
     Xa: xa,
 }
-"""Maps each scheme to its shop module."""
-SHOPS = {scheme.scheme: shop for scheme, shop in SCHEMES.items()} | {
-    "messages": messages,
-    "half": half_messages,
-}
-"""All shops, including those without a coordinator. Their order numbers start with these names."""
+"""Maps each scheme of the example coordinator to its shop module."""
+LIBRARY: dict[str, Any] = {"saga": saga, "tcc": tcc, "outbox": outbox}
+"""The shops that use `rpcfw.transactions`, and do not need the ``coordinator`` server."""
+COORDINATED = {each.scheme + "-legacy" * (each.scheme in LIBRARY): shop for each, shop in SCHEMES.items()}
+"""The shops that use the example coordinator."""
+SHOPS = LIBRARY | COORDINATED | {"messages": messages, "half": half_messages}
+"""All shops. Their order numbers start with these names."""
 TABLES = {
     "coordinator": (*log.TABLES, *broker.TABLES),
     "orders": (*tables.ORDERS, *mailbox.TABLES, messages.OUTCOMES),
@@ -93,7 +101,9 @@ async def open_database(
         cents: the initial balance of each account.
         connect: a custom function to open the file, for example on a simulated disk.
     """
-    database = SqliteDatabase(path, TABLES[name], connect) if connect else database_at(path, TABLES[name])
+    kind = str(path).partition("://")[0] if "://" in str(path) else ""
+    statements = [*TABLES[name], *(schema(kind) if name in PARTICIPANTS else ())]
+    database = SqliteDatabase(path, statements, connect) if connect else database_at(path, statements)
     if name == "stock":
         await seed(database, "SELECT 1 FROM stock LIMIT 1", lambda rows: tables.fill_stock(rows, pieces))
     elif name == "accounts":
@@ -127,14 +137,38 @@ def branches_of(clients: Mapping[str, rpcfw.Client]) -> dict[str, Branches]:
     }
 
 
+def _library(
+    name: str, urls: Mapping[str, str], database: Database, book: messages.Book | None, observers: Observers
+) -> tuple[tx.Transactions, list[object]]:
+    """Return a participant's `Transactions` object, and its services in the shops that use the library."""
+    transactions = tx.Transactions(name, DatabaseStore(database), lease_s=5.0)
+
+    def stubs(shop: Any) -> list[Any]:
+        kinds = {other: getattr(shop, other.capitalize()) for other in PARTICIPANTS}
+        return [
+            transactions.stub(kind, urls[other], options=QUICK, observers=observers(other))
+            for other, kind in kinds.items()
+        ]
+
+    outbox.route(transactions, *stubs(outbox))
+    if book is not None:
+        shops = [shop.Orders(transactions, *stubs(shop)) for shop in (saga, tcc)]
+        return transactions, [*shops, outbox.Orders(transactions, book)]
+    kind = name.capitalize()
+    return transactions, [getattr(saga, kind)(), getattr(tcc, kind)(), getattr(outbox, kind)(transactions)]
+
+
 @contextlib.asynccontextmanager
-async def serving(
+async def serving(  # noqa: PLR0913  # independent options
     name: str,
     urls: Mapping[str, str],
     database: Database,
     listen: str = "",
     middleware: Sequence[rpcfw.Middleware] = (),
     connect: Callable[..., rpcfw.Client] = rpcfw.connect,
+    *,
+    has_library: bool = True,
+    observers: Observers = lambda _: [],
 ) -> AsyncIterator[rpcfw.Server]:
     """Run one of the servers.
 
@@ -144,7 +178,9 @@ async def serving(
         database: the server's database, from `open_database`.
         listen: the address to listen on. Defaults to the server's URL.
         middleware: the server's middleware.
-        connect: the function that creates clients.
+        connect: the function that creates the clients of the example schemes.
+        has_library: whether to serve the shops that use the library, which polls the database.
+        observers: returns the observers for the library's calls to a server.
     """
     async with contextlib.AsyncExitStack() as stack:
 
@@ -164,8 +200,8 @@ async def serving(
             own = BranchDatabase(database, name, to_coordinator.stub(CoordinatorService))
             post = Mailbox(name, database, to_coordinator.stub(BrokerService))
             services: list[object] = [post]
-            if name == "orders":
-                book = messages.Book(post)
+            book = messages.Book(post) if name == "orders" else None
+            if book is not None:
                 services += [messages.Orders(book), half_messages.Orders(book)]
                 transaction = Transactions(to_coordinator.stub(CoordinatorService))
                 stubs_of = [await client(other, transaction.enlist) for other in PARTICIPANTS]
@@ -193,7 +229,13 @@ async def serving(
             has_broker = "," not in urls["coordinator"]
             repeats = to_coordinator.stub(BrokerService) if has_broker else None
             await stack.enter_async_context(Pruning(database, asked, repeats))
-            server = rpcfw.serve(*services, listen=listen or urls[name], middleware=middleware)
+            if has_library:
+                transactions, more = _library(name, urls, database, book, observers)
+                server = transactions.serve(
+                    *services, *more, listen=listen or urls[name], middleware=middleware
+                )
+            else:
+                server = rpcfw.serve(*services, listen=listen or urls[name], middleware=middleware)
         yield await stack.enter_async_context(server)
 
 

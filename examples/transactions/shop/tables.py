@@ -9,29 +9,21 @@ from examples.transactions import fence, guard, redo, undo
 from examples.transactions.database import Tables
 from examples.transactions.shop.contract import NotEnoughMoney, SoldOut
 
+_SCHEMES = guard.TABLE, fence.TABLE, redo.TABLE, undo.TABLE
 STOCK = (
-    guard.TABLE,
-    fence.TABLE,
-    redo.TABLE,
-    undo.TABLE,
+    *_SCHEMES,
     """CREATE TABLE IF NOT EXISTS stock (
         sku VARCHAR(100) PRIMARY KEY, available INTEGER NOT NULL, frozen INTEGER NOT NULL, price_cents INTEGER NOT NULL
     )""",
 )
 ACCOUNTS = (
-    guard.TABLE,
-    fence.TABLE,
-    redo.TABLE,
-    undo.TABLE,
+    *_SCHEMES,
     """CREATE TABLE IF NOT EXISTS accounts (
         owner VARCHAR(100) PRIMARY KEY, available BIGINT NOT NULL, frozen BIGINT NOT NULL
     )""",
 )
 ORDERS = (
-    guard.TABLE,
-    fence.TABLE,
-    redo.TABLE,
-    undo.TABLE,
+    *_SCHEMES,
     """CREATE TABLE IF NOT EXISTS orders (
         number VARCHAR(100) PRIMARY KEY, owner VARCHAR(100) NOT NULL, sku VARCHAR(100) NOT NULL,
         quantity INTEGER NOT NULL, cents BIGINT NOT NULL, is_confirmed INTEGER NOT NULL
@@ -83,6 +75,12 @@ def change_account(tables: Tables, owner: str, available: int = 0, frozen: int =
 def write_order(tables: Tables, number: str, owner: str, sku: str, quantity: int, cents: int) -> None:
     """Write an order that is yet to be confirmed."""
     tables.add("orders", number=number, owner=owner, sku=sku, quantity=quantity, cents=cents, is_confirmed=0)
+
+
+def write_paid_order(tables: Tables, number: str, owner: str, sku: str, quantity: int, cents: int) -> None:
+    """Write a confirmed order."""
+    write_order(tables, number, owner, sku, quantity, cents)
+    confirm_order(tables, number)
 
 
 def confirm_order(tables: Tables, number: str) -> None:

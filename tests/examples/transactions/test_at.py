@@ -278,6 +278,7 @@ def test_random_transactions_side_by_side_leave_what_the_committed_ones_did() ->
 def test_a_row_that_an_outsider_has_changed_waits_for_an_operator(ends_by: str) -> None:
     async def buy(simulation: Simulation) -> None:
         world = World(simulation)
+        await asyncio.sleep(1.0)  # the server locks its database at startup
         outsider = await world.database("stock")
         tea = "SELECT available FROM stock WHERE sku = 'tea'"
         async with rpcfw.connect(URLS["coordinator"]) as asked, rpcfw.connect(URLS["orders"]) as client:

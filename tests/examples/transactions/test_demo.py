@@ -17,7 +17,7 @@ import rpcfw
 from examples.transactions.demo.figures import overhead, user_lines
 from examples.transactions.demo.processes import commits
 from examples.transactions.demo.recorder import LOOKS, ProcessRecorder, RecordedEvent, SeenDatabase
-from examples.transactions.shop import half_messages, tcc, two_phase
+from examples.transactions.shop import half_messages, legacy_tcc, tcc, two_phase
 from examples.transactions.shop.servers import SCHEMES, serving
 from rpcfw.testing import Host, Simulation, simulate
 from tests.sim.transactions.shop import URLS, World
@@ -37,7 +37,7 @@ class RecordedWorld(World):
             database = SeenDatabase(database, recorder, LOOKS[host.name])
         connect = recorder.connect({url: name for name, url in URLS.items()})
         listen = "tcp://0.0.0.0:7000"
-        async with serving(host.name, URLS, database, listen, connect=connect) as server:
+        async with serving(host.name, URLS, database, listen, connect=connect, has_library=False) as server:
             await server.wait_closed()
 
 
@@ -63,7 +63,7 @@ def test_commits_in_the_log_of_sqlite_are_the_syncs_of_the_disk() -> None:
     async def buy(simulation: Simulation) -> None:
         world = World(simulation)
         async with rpcfw.connect(URLS["orders"]) as client:
-            orders = client.stub(tcc.Orders)
+            orders = client.stub(legacy_tcc.Orders)
             await orders.place_order("ada", "tea", 2)
             await world.settle()
             disk, synced = simulation.host("stock").disk, []

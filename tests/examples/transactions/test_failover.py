@@ -25,7 +25,8 @@ from examples.transactions.participant import BranchDatabase, Participant
 from examples.transactions.replica import Replica
 from examples.transactions.replicated_log import ReplicatedLog
 from examples.transactions.schemes.tcc import Tcc
-from examples.transactions.shop import tcc, two_phase
+from examples.transactions.shop import legacy_tcc as tcc
+from examples.transactions.shop import two_phase
 from examples.transactions.shop.servers import open_database
 from rpcfw.crash_points import HOST, crash_point
 from rpcfw.testing import Simulation, simulate
@@ -240,12 +241,14 @@ def test_no_participant_obeys_a_leader_that_stood_still_after_the_next_one(
     async def buy(simulation: Simulation) -> None:
         world = World(simulation, coordinators=["c1", "c2", "c3"])
 
-        async def stand_still(self: Messenger, message: Message, active: ActiveTransactions) -> str:
+        async def stand_still(
+            self: Messenger, message: Message, active: ActiveTransactions, timeout_s: float
+        ) -> str:
             if not stopped:
                 stopped.append(HOST.get().name)
                 simulation.pause(stopped[0])
                 await asyncio.sleep(0)
-            return await act(self, message, active)
+            return await act(self, message, active, timeout_s)
 
         monkeypatch.setattr(fence, "check", note)
         monkeypatch.setattr(Messenger, "_act", stand_still)

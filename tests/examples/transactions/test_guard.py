@@ -18,7 +18,9 @@ from examples.transactions.guard import Closed
 from examples.transactions.participant import BranchDatabase, Participant
 from examples.transactions.pruning import PAUSE_S, Pruning
 from examples.transactions.scheme import Action, Scheme
-from examples.transactions.shop import saga, tables, tcc
+from examples.transactions.shop import legacy_saga as saga
+from examples.transactions.shop import legacy_tcc as tcc
+from examples.transactions.shop import tables
 from rpcfw.testing import Simulation, simulate
 
 KEEP_S = 10 * PAUSE_S

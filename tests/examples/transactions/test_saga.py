@@ -22,8 +22,9 @@ from examples.transactions.machine import (
     advance,
 )
 from examples.transactions.schemes.saga import RETRIABLE, Saga, saga
-from examples.transactions.shop import saga as shop
+from examples.transactions.shop import legacy_saga as shop
 from rpcfw.testing import Simulation, simulate
+from rpcfw.transactions.coordinator import delivery
 from tests.sim.transactions.shop import URLS, World
 
 STEPS = (
@@ -70,6 +71,8 @@ def test_a_step_is_either_compensated_or_retried() -> None:
 
 @pytest.mark.parametrize("ends_by", ["resume", "abandon"])
 def test_a_poison_compensation_waits_for_an_operator(ends_by: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(delivery, "RETRY_S", 10.0)
+
     async def fail(*_: Any) -> None:
         raise ValueError("a mistake")
 

@@ -57,6 +57,8 @@ RECEIPT = Receipt(
 
 @rpcfw.service("Shop")
 class Shop:
+    is_down = False
+
     def __init__(self, database):
         self.database, self.effects = database, []
 
@@ -87,6 +89,8 @@ class Shop:
             raise TooPoor
 
     async def _refund(self, cents, *, how):
+        if how == "slow refund":
+            await asyncio.sleep(20)
         await self._add(cents)
 
     @saga(compensate="_void")
@@ -106,6 +110,8 @@ class Shop:
 
     @saga(retriable=True)
     async def mail(self, *, text: str) -> None:
+        if self.is_down:
+            raise ConnectionError("the mail server is down")
         self.effects.append(text)
         await self._add(1)
 
@@ -360,3 +366,39 @@ def test_guard_rows_are_pruned_soon_after_a_start(monkeypatch):
         async with Pruning(shop.database, shop.coordinator):
             await asyncio.sleep(1)
         assert await shop.database.transact(lambda tables: tables.rows("SELECT * FROM branch_actions")) == []
+
+
+def test_a_retriable_step_outlasts_an_outage_of_minutes():
+    @in_shop
+    async def _(shop):
+        shop.is_down = True
+        async with shop.transaction("saga") as gid:
+            await shop.stub.mail(text="hello")
+        await asyncio.sleep(300)
+        shop.is_down = False
+        await asyncio.sleep(60)
+        assert (await shop.coordinator.status(gid)).is_over
+        assert (shop.effects, await shop._cents()) == (["hello"], 101)
+
+
+def test_a_compensation_of_twenty_seconds_finishes():
+    @in_shop
+    async def _(shop):
+        with contextlib.suppress(KeyError):
+            async with shop.transaction("saga") as gid:
+                await shop.stub.pay(30, how="slow refund")
+                raise KeyError
+        await asyncio.sleep(120)
+        assert (await shop.coordinator.status(gid)).is_over
+        assert await shop._cents() == 100
+
+
+async def test_the_id_of_a_log_ignores_the_global_seed():
+    epochs, state = [], random.getstate()
+    for _ in range(2):
+        database = SqliteDatabase(":memory:", log.TABLES)
+        random.seed(1)
+        epochs.append((await log.DatabaseLog(database).start())[0])
+        await database.close()
+    random.setstate(state)
+    assert epochs[0] != epochs[1]

@@ -23,8 +23,11 @@ from examples.transactions.machine import Resume
 from examples.transactions.redo import Redo
 from examples.transactions.shop.contract import NotEnoughMoney, SoldOut
 from examples.transactions.shop.customers import buy
-from examples.transactions.shop.servers import SCHEMES, SHOPS
+from examples.transactions.shop.servers import LIBRARY, SCHEMES, SHOPS
+from rpcfw import transactions as tx
 from rpcfw.testing import Simulation, simulate
+from rpcfw.transactions.coordinator import delivery
+from tests.sim.transactions import payments
 from tests.sim.transactions.shop import (
     CENTS,
     CRASH_POINTS,
@@ -44,7 +47,7 @@ shops = pytest.mark.parametrize("shop", SHOPS.values(), ids=SHOPS)
 @shops
 def test_an_order_changes_all_three_databases_or_none(shop: Any) -> None:
     async def buy(simulation: Simulation) -> None:
-        world = World(simulation)
+        world = World(simulation, has_library=shop in LIBRARY.values())
         async with rpcfw.connect(URLS["orders"]) as client:
             orders = client.stub(shop.Orders)
             world.told.bought.add(await orders.place_order("ada", "tea", 2))
@@ -68,12 +71,14 @@ async def test_the_money_is_all_there_after_crashes_and_late_calls(simulation: S
 
 
 def test_servers_end_at_each_crash_point_that_the_code_names() -> None:
-    files = Path(transactions.__file__).parent.rglob("*.py")
+    files = [file for package in (transactions, tx) for file in Path(package.__file__).parent.rglob("*.py")]
     named = {name for file in files for name in re.findall(r'crash_point\("(.+?)"\)', file.read_text())}
     played = {
         name for of in (CRASH_POINTS, *CRASH_POINTS_OF.values()) for names in of.values() for name in names
     }
-    assert named == played | {*SELDOM} - {name for name in SELDOM if name.startswith("sqlite")}
+    assert named == played | {*payments.POINTS} | {*SELDOM} - {
+        name for name in SELDOM if name.startswith("sqlite")
+    }
 
 
 def every_time(self: Guard, action: str, work: Callable[[Tables], Any], arguments: str = "[]") -> Any:
@@ -92,12 +97,12 @@ def not_closing(self: Guard, action: str) -> str | None:
 @pytest.mark.parametrize(
     ("scheme", "owner", "name", "mutant"),
     [
-        ("tcc", Guard, "once", every_time),
-        ("tcc", Guard, "close", not_closing),
-        ("saga", Guard, "close", not_closing),
+        ("tcc-legacy", Guard, "once", every_time),
+        ("tcc-legacy", Guard, "close", not_closing),
+        ("saga-legacy", Guard, "close", not_closing),
         ("messages", Guard, "once", every_time),
         ("2pc", Redo, "prepare", lambda *_: True),
-        ("tcc", sqlite, "SETTINGS", ("journal_mode = WAL", "synchronous = OFF")),
+        ("tcc-legacy", sqlite, "SETTINGS", ("journal_mode = WAL", "synchronous = OFF")),
     ],
     ids=[
         "duplicates",
@@ -121,8 +126,8 @@ def test_without_a_guard_or_a_sync_it_is_not(
 def test_an_order_that_cannot_begin_is_unknown_as_the_same_call_may_come_again() -> None:
     async def order(simulation: Simulation) -> None:
         world = World(simulation)
-        async with rpcfw.connect(URLS["orders"], middleware=[identified("tcc")]) as client:
-            orders = client.stub(SHOPS["tcc"].Orders)
+        async with rpcfw.connect(URLS["orders"], middleware=[identified("tcc-legacy")]) as client:
+            orders = client.stub(SHOPS["tcc-legacy"].Orders)
             await simulation.crash("coordinator")
             with pytest.raises(OutcomeUnknown) as unknown:
                 await orders.place_order("ada", "tea", 2)
@@ -154,8 +159,8 @@ def test_a_commit_whose_answer_is_lost_is_no_failure(
 
     async def order(simulation: Simulation) -> None:
         world = World(simulation)
-        async with rpcfw.connect(URLS["orders"], middleware=[identified("tcc")]) as client:
-            await buy(client.stub(SHOPS["tcc"].Orders), simulation.rng, world.told)
+        async with rpcfw.connect(URLS["orders"], middleware=[identified("tcc-legacy")]) as client:
+            await buy(client.stub(SHOPS["tcc-legacy"].Orders), simulation.rng, world.told)
         await world.settle()
         world.check()
         assert len(world.told.unknown) == 1
@@ -171,7 +176,7 @@ def test_a_reservation_outside_of_a_transaction_is_refused() -> None:
     async def reserve(simulation: Simulation) -> None:
         World(simulation)
         async with rpcfw.connect(URLS["stock"]) as client:
-            await client.stub(SHOPS["tcc"].Stock).reserve("tea", 1)
+            await client.stub(SHOPS["tcc-legacy"].Stock).reserve("tea", 1)
 
     with pytest.raises(rpcfw.RpcError, match="for transactions only"):
         simulate(reserve)
@@ -183,7 +188,7 @@ def test_a_transaction_in_which_a_call_failed_is_not_committed() -> None:
         async with rpcfw.connect(URLS["coordinator"]) as asked:
             transaction = Transactions(asked.stub(Coordinator))
             async with rpcfw.connect(URLS["stock"], middleware=[transaction.enlist]) as client:
-                stock = client.stub(SHOPS["tcc"].Stock)
+                stock = client.stub(SHOPS["tcc-legacy"].Stock)
                 with pytest.raises(Aborted, match="SoldOut"):
                     async with transaction("tcc"):
                         await stock.reserve("tea", 1)
@@ -216,6 +221,8 @@ def test_a_coordinator_whose_log_was_taken_over_decides_nothing() -> None:
 
 
 def test_a_branch_that_fails_again_and_again_waits_for_an_operator(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(delivery, "RETRY_S", 10.0)
+
     async def fail(*_: Any) -> None:
         raise ValueError("a mistake")
 
@@ -224,8 +231,8 @@ def test_a_branch_that_fails_again_and_again_waits_for_an_operator(monkeypatch: 
         async with rpcfw.connect(URLS["orders"]) as client, rpcfw.connect(URLS["coordinator"]) as asked:
             coordinator = asked.stub(Coordinator)
             with monkeypatch.context() as patch:
-                patch.setattr(SHOPS["tcc"].Stock, "take", fail)
-                number = await client.stub(SHOPS["tcc"].Orders).place_order("ada", "tea", 2)
+                patch.setattr(SHOPS["tcc-legacy"].Stock, "take", fail)
+                number = await client.stub(SHOPS["tcc-legacy"].Orders).place_order("ada", "tea", 2)
                 world.told.bought.add(number)
                 await asyncio.sleep(60.0)
                 status = await coordinator.status(number)
@@ -244,12 +251,12 @@ def test_a_branch_that_fails_again_and_again_waits_for_an_operator(monkeypatch: 
 
 
 def test_a_caller_whose_deadline_has_passed_can_ask_for_the_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
-    shop = SHOPS["tcc"]
+    shop = SHOPS["tcc-legacy"]
 
     async def buy(simulation: Simulation) -> None:
         world = World(simulation)
         async with (
-            rpcfw.connect(URLS["orders"], middleware=[identified("tcc")], timeout_s=2.0) as client,
+            rpcfw.connect(URLS["orders"], middleware=[identified("tcc-legacy")], timeout_s=2.0) as client,
             rpcfw.connect(URLS["coordinator"]) as asked,
         ):
             orders, coordinator = client.stub(shop.Orders), asked.stub(Coordinator)
@@ -268,11 +275,11 @@ def test_a_caller_whose_deadline_has_passed_can_ask_for_the_outcome(monkeypatch:
             again = rpcfw.with_options(orders, metadata={ID: number})
             with pytest.raises(OutcomeUnknown):  # the same order, which is not placed twice
                 await again.place_order("ada", "tea", 2)
-            never = new_gid("tcc")
+            never = new_gid("tcc-legacy")
             assert await coordinator.outcome(never) == "aborted"
             with pytest.raises(OutcomeUnknown):  # it has come too late
                 await rpcfw.with_options(orders, metadata={ID: never}).place_order("ada", "tea", 2)
-            with pytest.raises(rpcfw.RpcError, match=r"does not begin .* call new_gid\('tcc'\)"):
+            with pytest.raises(rpcfw.RpcError, match=r"does not begin .* call new_gid\('tcc-legacy'\)"):
                 await rpcfw.with_options(orders, metadata={ID: "mine"}).place_order("ada", "tea", 2)
         world.told.bought.add(number)
         await world.settle()

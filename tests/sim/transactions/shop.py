@@ -16,10 +16,19 @@ from typing import Any
 import rpcfw
 from examples.transactions.contract import Coordinator
 from examples.transactions.database import Database
-from examples.transactions.shop.audit import audit
+from examples.transactions.shop.audit import UNFINISHED, audit
 from examples.transactions.shop.coordinators import serving as coordinating
 from examples.transactions.shop.customers import Told, buy, identifies
-from examples.transactions.shop.servers import SCHEMES, SHOPS, TABLES, connect_to, open_database, serving
+from examples.transactions.shop.servers import (
+    COORDINATED,
+    LIBRARY,
+    SHOPS,
+    TABLES,
+    connect_to,
+    open_database,
+    serving,
+)
+from examples.transactions.shop.simulated import simulate_wall_clock
 from examples.transactions.shop.tables import USERS
 from rpcfw.testing import Host, SimStorage, Simulation, random_schedule
 from rpcfw.testing.sqlite import Connection, connect
@@ -52,7 +61,21 @@ _VOTING = ["branch is to vote or end", "branch has voted or ended"]
 _WITH_VOTES = {
     name: points if name == "coordinator" else points + _VOTING for name, points in CRASH_POINTS.items()
 }
+_STEP = ["step is to commit", "step has committed"]
+_BY_LIBRARY = {
+    "orders": [
+        *CRASH_POINTS["coordinator"],
+        "transaction is to commit",
+        "step has committed",
+        "follow-up has run",
+    ],
+    "stock": _STEP,
+    "accounts": _STEP,
+}
 CRASH_POINTS_OF = {
+    "saga": _BY_LIBRARY,
+    "tcc": _BY_LIBRARY | {name: [*_STEP, "follow-up has run"] for name in ("stock", "accounts")},
+    "outbox": {name: [*_STEP, "message is delivered"] for name in ("orders", "stock", "accounts")},
     "messages": _BY_MESSAGES,
     "half": _BY_MESSAGES | _BY_HALF_MESSAGES,
     "2pc": _WITH_VOTES,
@@ -83,13 +106,23 @@ class World:
         simulation: where they run.
         late: the chance that a call to a participant arrives long after it was made, or again.
         coordinators: names of hosts that have the coordinator's log together, in place of the one server.
+        has_library: whether to serve the shops that use the library. Its polling slows down the simulation.
 
     Attributes:
         told: what customers were told.
         hosts: all servers.
     """
 
-    def __init__(self, simulation: Simulation, late: float = 0.0, coordinators: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        simulation: Simulation,
+        late: float = 0.0,
+        coordinators: Sequence[str] = (),
+        *,
+        has_library: bool = False,
+    ) -> None:
+        simulate_wall_clock(simulation)
+        self._has_library = has_library
         self.told = Told()
         self._simulation = simulation
         self._late = late
@@ -114,7 +147,9 @@ class World:
     async def _serve(self, host: Host) -> None:
         database = await self.database(host.name)
         late = [] if host.name == "coordinator" else [self._hear_late]
-        async with serving(host.name, self._urls, database, LISTEN, late) as server:
+        async with serving(
+            host.name, self._urls, database, LISTEN, late, has_library=self._has_library
+        ) as server:
             await server.wait_closed()
 
     async def _coordinate(self, host: Host) -> None:
@@ -164,9 +199,10 @@ class World:
 
     async def settle(self) -> None:
         """Wait until the coordinator has nothing left to do, no call is under way, and it adds up, if it ever does."""
+        undecided = f"{UNDECIDED} UNION SELECT id FROM {UNFINISHED}"
         async with self.coordinator() as client, rpcfw.connect(URLS["orders"]) as orders:
             for _ in range(600):
-                left = await client.stub(Coordinator).unfinished() or self.rows("orders", UNDECIDED)
+                left = await client.stub(Coordinator).unfinished() or self.rows("orders", undecided)
                 if not left:
                     break
                 await asyncio.sleep(1.0)
@@ -194,10 +230,15 @@ async def play(
     simulation: Simulation, shop: Any, coordinators: Sequence[str] = (), *, orders: int = 10
 ) -> Told:
     """Three customers buy while hosts fail. Returns what they were told, when all is over and adds up."""
-    world = World(simulation, 0.1, coordinators)
-    kinds = next(FAULTS_OF.get(name, FAULTS) for name, known in SHOPS.items() if known is shop)
-    faults = random_schedule(simulation.rng, world.hosts, 2.0 * orders, kinds=kinds, mean_gap_s=2.0)
-    served = [CRASH_POINTS, *CRASH_POINTS_OF.values()]
+    name = next(name for name, known in SHOPS.items() if known is shop)
+    world = World(simulation, 0.1, coordinators, has_library=name in LIBRARY)
+    kinds = FAULTS_OF.get(name, FAULTS)
+    if name in LIBRARY:
+        hosts, served = [*CRASH_POINTS_OF[name]], [CRASH_POINTS_OF[name], CRASH_POINTS_OF["tcc"]]
+    else:
+        hosts = world.hosts
+        served = [CRASH_POINTS, *(each for key, each in CRASH_POINTS_OF.items() if key not in LIBRARY)]
+    faults = random_schedule(simulation.rng, hosts, 2.0 * orders, kinds=kinds, mean_gap_s=2.0)
     points = sorted({point for names in served for points in names.values() for point in points})
     nemesis = simulation.inject(faults.at_points(simulation.rng, points + SELDOM))
     async with asyncio.TaskGroup() as customers:
@@ -211,10 +252,10 @@ async def play(
 
 async def scenario(simulation: Simulation) -> None:
     """One of the schemes, by the seed or as $SCHEME says, now and then with three coordinators."""
-    schemes = [os.environ["SCHEME"]] if os.environ.get("SCHEME") else [*SHOPS]
+    schemes = os.environ["SCHEME"].split(",") if os.environ.get("SCHEME") else [*SHOPS]
     turn, index = divmod(simulation.seed, len(schemes))
     scheme, shop = schemes[index], SHOPS[schemes[index]]
-    has_several = turn % 50 == 19 and scheme in {each.scheme for each in SCHEMES}
+    has_several = turn % 50 == 19 and scheme in COORDINATED
     try:  # many short runs find more in the same time than a few long ones
         await play(simulation, shop, ["c1", "c2", "c3"] if has_several else [], orders=3)
     except AssertionError as error:

@@ -1,0 +1,62 @@
+"""The `saga` shop on the example coordinator. It also finishes the sagas in the logs of release 0.2."""
+
+from __future__ import annotations
+
+import rpcfw
+from examples.transactions.schemes.saga import saga
+from examples.transactions.shop import tables
+from examples.transactions.shop.contract import FAILURES, Cents, Key, NotEnoughMoney, Quantity, SoldOut
+from examples.transactions.shop.orders import Service, TransactionalOrders
+
+
+@rpcfw.service("saga.Stock")
+class Stock(Service):
+    """Products."""
+
+    @saga(compensate="give_back")
+    @rpcfw.method(idempotent=True, raises=[SoldOut])
+    async def take(self, sku: Key, quantity: Quantity) -> int:
+        """Take products out of the stock. Returns the price of one in cents."""
+        return await self._database.transact(lambda rows: tables.change_stock(rows, sku, available=-quantity))
+
+    @rpcfw.local
+    async def give_back(self, sku: str, quantity: int) -> None:
+        """Return products to the stock."""
+        await self._database.transact(lambda rows: tables.change_stock(rows, sku, available=quantity))
+
+
+@rpcfw.service("saga.Accounts")
+class Accounts(Service):
+    """Money of the customers."""
+
+    @saga(compensate="refund")
+    @rpcfw.method(idempotent=True, raises=[NotEnoughMoney])
+    async def pay(self, user: Key, cents: Cents) -> None:
+        """Take money from an account."""
+        await self._database.transact(lambda rows: tables.change_account(rows, user, available=-cents))
+
+    @rpcfw.local
+    async def refund(self, user: str, cents: int) -> None:
+        """Return money to an account."""
+        await self._database.transact(lambda rows: tables.change_account(rows, user, available=cents))
+
+
+@rpcfw.service("saga.Orders")
+class Orders(TransactionalOrders[Stock, Accounts]):
+    """Orders of the customers."""
+
+    @rpcfw.method(raises=FAILURES)
+    async def place_order(self, user: Key, sku: Key, quantity: Quantity) -> str:
+        """See `Shop`."""
+        async with self._transaction("saga") as number:
+            cents = quantity * await self._stock.take(sku, quantity)
+            await self._accounts.pay(user, cents)
+            await self._orders.write(number, user, sku, quantity, cents)
+        return number
+
+    @saga(retriable=True)
+    @rpcfw.idempotent
+    async def write(self, number: Key, user: Key, sku: Key, quantity: Quantity, cents: Cents) -> None:
+        """Write an order that is paid."""
+        order = number, user, sku, quantity, cents
+        await self._database.transact(lambda rows: tables.write_paid_order(rows, *order))
