@@ -165,7 +165,7 @@ class SqlAlchemyStore:
                     await current.commit()
                 if not transaction.is_active:
                     raise RuntimeError(
-                        "the method rolled back its session or committed its connection; raise an error instead, or use "
+                        "the method ended its own transaction; raise an error instead of rolling back, or use "
                         "`async with session.begin_nested()` for statements that may fail"
                     )
             finally:
@@ -271,7 +271,9 @@ class _Connection:
 def _create_engine(url: str) -> AsyncEngine:
     parsed = make_url(url)
     parsed = parsed.set(drivername=_DRIVERS.get(parsed.drivername, parsed.drivername))
-    engine = create_async_engine(parsed, hide_parameters=True, pool_recycle=3600)
+    # SQLAlchemy's default also allows 15 connections, but keeps closing and reopening ten of them under load.
+    pool = {} if parsed.get_backend_name() == "sqlite" else {"pool_size": 15, "max_overflow": 0}
+    engine = create_async_engine(parsed, hide_parameters=True, pool_recycle=3600, **pool)
     if engine.dialect.name == "sqlite":
 
         @event.listens_for(engine.sync_engine, "connect")
