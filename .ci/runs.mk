@@ -30,6 +30,7 @@ sim-replication: env-test ## master-slave failover and active-active replication
 	@$(SIM) tests/sim/replication/master_slave.py:scenario --seeds $(SEEDS) && $(SIM) tests/sim/replication/active_active.py:scenario --seeds $(SEEDS)
 sim-transactions: env-test ## the shop with faults, with SEEDS seeds for each transaction scheme (SCHEME=tcc selects one)
 	@$(SIM) tests/sim/transactions/shop.py:scenario --seeds $$(( $(SEEDS) * $(SCHEME_COUNT) )) $(ARGS)
+	@$(SIM) tests/sim/transactions/payments.py:scenario --seeds $(SEEDS) $(ARGS)
 sim-day: env-test ## check that memory does not grow in 24 simulated hours of calls and faults
 	@$(RUN) tests.sim.day
 

@@ -13,7 +13,7 @@ from rpcfw.errors import Code, ServiceError
 
 T = TypeVar("T")
 
-TRANSACTION_KEY, STEP_KEY, MESSAGE_KEY = "transaction-id", "transaction-step", "message-id"
+TRANSACTION_KEY, STEP_KEY, MESSAGE_KEY = "saga-id", "saga-step", "message-id"
 
 
 class Aborted(ServiceError, code=Code.ABORTED):

@@ -98,8 +98,10 @@ def insert(store: Store, table: str, row: Values, *, key: str = "id", update: Se
 
 
 def now_ms(after_s: float = 0.0) -> int:
-    """Return a Unix timestamp in milliseconds."""
-    return int((wall_clock() + after_s) * 1000)
+    """Return a Unix timestamp in milliseconds. On a simulated loop, it follows the virtual time."""
+    loop = asyncio.get_running_loop()
+    is_virtual = hasattr(loop, "new_rng") and not hasattr(loop, "wall_clock")
+    return int(((1_800_000_000 + loop.time() if is_virtual else wall_clock()) + after_s) * 1000)
 
 
 def new_id() -> str:

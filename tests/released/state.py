@@ -229,7 +229,8 @@ async def record_transactions(work: Path, target: Path, *, is_replicated: bool) 
             for gid, method in TRANSACTIONS.items():
                 query(work / "stock.db", f"INSERT INTO stock VALUES ('{gid}', 10, 0, 100)")
                 await coordinator.begin(gid, 3600.0, "ada")
-                stock = to_stock.stub(servers.SHOPS[gid.partition("-")[0]].Stock)
+                scheme = gid.partition("-")[0]
+                stock = to_stock.stub(servers.SHOPS.get(f"{scheme}-legacy", servers.SHOPS[scheme]).Stock)
                 await getattr(rpcfw.with_options(stock, metadata={GID: gid}), method)(gid, 2)
                 if gid.endswith("decided"):
                     assert await coordinator.decide(gid, True) == "committed"

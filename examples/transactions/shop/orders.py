@@ -36,9 +36,8 @@ class LibraryOrders(Shop, Generic[Stock, Accounts]):
         """Run a transaction whose ID is the order number, and raise the errors of the shop's contract."""
         number = wanted_gid(scheme)
         try:
-            with rpcfw.detached():  # the library would mistake the customer's `ID` for an outer transaction
-                async with self._transactions.saga(id=number, timeout_s=5.0):
-                    yield number
+            async with self._transactions.saga(id=number, timeout_s=5.0):
+                yield number
         except tx.Aborted as error:
             raise Aborted(number, error.cause) from error
         except (tx.AlreadyStarted, tx.OutcomeUnknown) as error:

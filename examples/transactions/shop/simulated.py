@@ -14,16 +14,10 @@ URLS = {name: f"tcp://{name}:7000" for name in TABLES}
 """The server URLs. Each host is named after its server."""
 
 
-def simulate_wall_clock(simulation: Simulation) -> None:
-    """Make the library's leases and retry times follow virtual time."""
-    vars(simulation.loop)["wall_clock"] = lambda: 1_800_000_000 + simulation.elapsed_s
-
-
 class SimulatedShop:
     """The four servers, each with a database on a simulated disk that survives crashes."""
 
     def __init__(self, simulation: Simulation) -> None:
-        simulate_wall_clock(simulation)
         self._simulation = simulation
         self._connections: list[Connection] = []  # apsw warns about connections that a crash drops
         for name in TABLES:

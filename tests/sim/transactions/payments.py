@@ -11,7 +11,6 @@ import contextlib
 import rpcfw
 from examples.transactions.database import Held, SqliteDatabase
 from examples.transactions.database.store import DatabaseStore, schema
-from examples.transactions.shop.simulated import simulate_wall_clock
 from rpcfw import transactions as tx
 from rpcfw.testing import random_schedule
 from rpcfw.testing.sqlite import connect
@@ -70,7 +69,6 @@ class Orders:
 
 async def scenario(simulation):
     """Exactly the paid orders are charged, once each, and their events first arrive in commit order."""
-    simulate_wall_clock(simulation)
     rng, charges, events, connections, replies = simulation.rng, {}, [], [], {}
 
     async def receive(number):

@@ -28,7 +28,6 @@ from examples.transactions.shop.servers import (
     open_database,
     serving,
 )
-from examples.transactions.shop.simulated import simulate_wall_clock
 from examples.transactions.shop.tables import USERS
 from rpcfw.testing import Host, SimStorage, Simulation, random_schedule
 from rpcfw.testing.sqlite import Connection, connect
@@ -121,7 +120,6 @@ class World:
         *,
         has_library: bool = False,
     ) -> None:
-        simulate_wall_clock(simulation)
         self._has_library = has_library
         self.told = Told()
         self._simulation = simulation
