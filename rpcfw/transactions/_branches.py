@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import functools
-import logging
 from typing import Annotated
 
 import msgspec
 
 from rpcfw._core.call import current_call
 from rpcfw._core.interface import method, service
+from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
 from rpcfw.transactions._participant import Participant
 from rpcfw.transactions._store import describe
 
-_logger = logging.getLogger("rpcfw.transactions")
+_logger = get_logger("rpcfw.transactions")
 
 
 class Branches:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 
+from rpcfw._core.text.logs import get_logger
 from rpcfw.transactions._block import Scheme
 from rpcfw.transactions._log import SqlLog
 from rpcfw.transactions._outbox import Outbox
@@ -16,7 +16,7 @@ from rpcfw.transactions.coordinator.active import ActiveTransactions, Superseded
 from rpcfw.transactions.coordinator.delivery import deliver
 from rpcfw.transactions.coordinator.machine import Decide, Message
 
-_logger = logging.getLogger("rpcfw.transactions")
+_logger = get_logger("rpcfw.transactions")
 _FIRST_TIMEOUT_S = 30.0
 
 

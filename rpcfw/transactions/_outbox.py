@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
-import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Generic, TypeVar
 
 from rpcfw._core.codec import plan_of
+from rpcfw._core.text.logs import get_logger
 from rpcfw.crash_points import crash_point
 from rpcfw.transactions._context import Context, current_context, delivery_calls, setting
 from rpcfw.transactions._participant import joined
@@ -41,7 +41,7 @@ _DUE = f"""SELECT number, id, message_key, topic, format, body, sent_at FROM rpc
         SELECT 1 FROM rpcfw_outbox AS other
         WHERE other.message_key = own.message_key AND other.application = own.application AND other.due_at > :now
     ) ORDER BY number LIMIT {_BATCH}"""
-_logger = logging.getLogger("rpcfw.transactions")
+_logger = get_logger("rpcfw.transactions")
 
 
 class Topic(Generic[T]):

@@ -10,7 +10,6 @@ import asyncio
 import dataclasses
 import functools
 import hashlib
-import logging
 import re
 from collections.abc import Sequence
 from typing import Any
@@ -22,6 +21,7 @@ from rpcfw._core.codec import Encoded, plan_of
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.metadata import pack_metadata
 from rpcfw._core.method_codec import codec_of
+from rpcfw._core.text.logs import get_logger
 from rpcfw._server.offload import Executors
 from rpcfw.crash_points import crash_point
 from rpcfw.errors import Code, RpcError
@@ -48,7 +48,7 @@ from rpcfw.transactions._store import (
     transact,
 )
 
-_logger = logging.getLogger("rpcfw.transactions")
+_logger = get_logger("rpcfw.transactions")
 _FINAL = {COMPLETE: "completed", UNDO: "undone"}
 _FINISH = "UPDATE rpcfw_steps SET state = :state, delete_at = :delete_at WHERE id = :id"
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import Callable, Coroutine, Sequence
 from types import TracebackType
 from typing import Any, Protocol, Self
 
+from rpcfw._core.text.logs import get_logger
 from rpcfw.crash_points import crash_point
 from rpcfw.errors import Code, RpcError
 from rpcfw.transactions.coordinator.machine import Decisions, Event, Expire, Message, State, advance
@@ -22,7 +22,7 @@ PRUNING_S = 3600.0
 MOST_AT_ONCE = 1000
 """Maximum number of events per write."""
 _RECOVERY_S = 1.0
-_logger = logging.getLogger("rpcfw.transactions")
+_logger = get_logger("rpcfw.transactions")
 
 Posted = tuple[str, Event | State, asyncio.Future[State]]
 """A gid, an event (or the initial state of a new transaction) and a future that resolves once it is logged."""

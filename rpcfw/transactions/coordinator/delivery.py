@@ -8,6 +8,7 @@ import logging
 from collections.abc import Awaitable, Callable
 
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.text.logs import get_logger
 from rpcfw.crash_points import crash_point
 from rpcfw.errors import Code, RpcError
 from rpcfw.transactions.coordinator.active import ActiveTransactions
@@ -17,7 +18,7 @@ RETRY_S = 86_400.0
 """The default time for which a failing action is retried before its branch is marked as stuck."""
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.05, 5.0
 _MAX_TIMEOUT_S = 3600.0
-_logger = logging.getLogger("rpcfw.transactions")
+_logger = get_logger("rpcfw.transactions")
 
 
 async def deliver(
