@@ -1,7 +1,8 @@
-"""The service interfaces of the three roles. They use the same messages as the state machines."""
+"""The service interfaces of a server. The three roles use the same messages as the state machines."""
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Annotated, Protocol
 
 from pydantic import Field
@@ -13,6 +14,24 @@ Slot = Annotated[int, Field(ge=1)]
 WaitS = Annotated[float, Field(ge=0, le=60)]
 Value = Annotated[str, Field(max_length=16_384)]
 """A value that can be proposed. Its length is limited so that messages stay within the acceptors' size limits."""
+
+
+@dataclass(frozen=True, slots=True)
+class Identity:
+    """The ID of a server's journal, and the IDs of all journals in its cluster, or None until it has joined."""
+
+    journal: str
+    founders: list[str] | None
+
+
+@rpcfw.service("paxos.Admission")
+class AdmissionService(Protocol):
+    """Lets a server with a new journal find out whether the cluster is new too."""
+
+    @rpcfw.idempotent
+    async def identify(self) -> Identity:
+        """Return this server's identity."""
+        ...
 
 
 @rpcfw.service("paxos.Acceptor")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import secrets
 import zlib
 from collections.abc import Iterable
 
@@ -26,11 +27,15 @@ class Journal:
     """The journal in a directory.
 
     Attributes:
+        id: a random ID, assigned when the journal is created.
+        founders: the IDs of all journals in the cluster, or None if the server has not joined it yet.
         vows: the promises and accepted proposals that were read when it was opened.
         chosen: the chosen values that were read when it was opened.
     """
 
     def __init__(self, folder: Folder, name: str = "paxos.journal") -> None:
+        self.id = secrets.token_hex(16)
+        self.founders: list[str] | None = None
         self.vows: list[Vow] = []
         self.chosen: list[Chosen] = []
         self._failure: Exception | None = None
@@ -40,7 +45,7 @@ class Journal:
         self._file.truncate(self._size)
         self._synced = 0
         if not self._size:
-            self._append({"format": FORMAT})
+            self._append({"format": FORMAT, "id": self.id})
         self._file.fsync()
         folder.fsync_dir()
         self._synced = self._size
@@ -68,6 +73,12 @@ class Journal:
                     self._failure = error
                     self._check()
                 self._synced = size
+
+    async def save_founders(self, ids: Iterable[str]) -> None:
+        """Write the IDs of all journals in the cluster, and wait until they are synced."""
+        self.founders = sorted(ids)
+        self._append({"founders": self.founders})
+        await self.save([])
 
     def note(self, chosen: Chosen) -> None:
         """Write a chosen value without syncing. If it is lost, it can be learned again."""
@@ -120,8 +131,12 @@ class Journal:
                 self.vows.append(Proposal(slot, Ballot(number, proposer), value))
             case {"chosen": [int(slot), str() | None as value]}:
                 self.chosen.append(Chosen(slot, value))
+            case {"founders": list(ids)}:
+                self.founders = [str(each) for each in ids]
+            case {"format": int(number), "id": str(own)} if number <= FORMAT:
+                self.id = own
             case {"format": int(number)} if number <= FORMAT:
-                pass
+                self.founders = []  # a journal without an ID may vote, and admits no new journal
             case _:
                 raise JournalDamaged(f"{name} was written by a newer version: it has {json.dumps(record)}")
 

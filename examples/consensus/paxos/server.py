@@ -16,7 +16,13 @@ from pathlib import Path
 import rpcfw
 from examples.background import background
 from examples.consensus.paxos.acceptor_service import DurableAcceptor
-from examples.consensus.paxos.contract import AcceptorService, LearnerService, ProposerService
+from examples.consensus.paxos.admission import Admission
+from examples.consensus.paxos.contract import (
+    AcceptorService,
+    AdmissionService,
+    LearnerService,
+    ProposerService,
+)
 from examples.consensus.paxos.files import DiskFolder, Folder
 from examples.consensus.paxos.journal import Journal
 from examples.consensus.paxos.learner_service import FollowingLearner
@@ -35,7 +41,7 @@ OPTIONS = rpcfw.ConnectionOptions(
 async def serving(
     name: str, endpoints: Mapping[str, str], folder: Folder, rng: random.Random, listen: str | None = None
 ) -> AsyncIterator[rpcfw.Server]:
-    """Run one of the servers in `endpoints`. A fatal error, such as a disk failure, aborts the block.
+    """Run one of the servers in `endpoints`. A fatal error, such as a disk failure or a lost journal, aborts the block.
 
     Args:
         folder: a directory used only for the journal.
@@ -51,7 +57,8 @@ async def serving(
             if other != name
         }
         start = await stack.enter_async_context(background())
-        acceptor = DurableAcceptor(name, journal)
+        admission = Admission(journal)
+        acceptor = DurableAcceptor(name, journal, admission.granted)
         acceptors = {other: client.stub(AcceptorService) for other, client in clients.items()}
         learner = FollowingLearner(
             {other: client.stub(LearnerService) for other, client in clients.items()}, journal
@@ -61,8 +68,9 @@ async def serving(
             name, {name: acceptor, **acceptors}, acceptor, learner, proposers, start, rng
         )
         async with rpcfw.serve(
-            acceptor, learner, proposer, listen=listen or endpoints[name], grace_s=ANSWER_S
+            admission, acceptor, learner, proposer, listen=listen or endpoints[name], grace_s=ANSWER_S
         ) as server:
+            start(admission.join({other: client.stub(AdmissionService) for other, client in clients.items()}))
             for other in clients:
                 start(learner.follow(other))
             yield server

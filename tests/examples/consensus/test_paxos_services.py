@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import sys
+import zlib
 
 import pytest
 
@@ -88,6 +89,73 @@ def test_another_server_proposes_when_the_distinguished_one_is_gone(leave):
         leave(hosts["n1"])
         await asyncio.sleep(2.0)
         assert await propose("n3", "coffee") == 2
+
+    simulate(scenario)
+
+
+async def serve_from(disk: Disk, name: str, errors: list[str]) -> None:
+    """Serve from the given disk, and record the error if the server may not rejoin."""
+    endpoints = {name: f"tcp://{name}:7000" for name in NAMES}
+    try:
+        async with serving(name, endpoints, disk, random.Random(1), listen="tcp://0.0.0.0:7000") as server:
+            await server.wait_closed()
+    except* JournalDamaged as group:
+        errors.append(repr(group))
+
+
+def test_a_server_with_an_empty_folder_never_votes_and_cannot_rejoin():
+    async def scenario(simulation: Simulation) -> None:
+        disks, errors = {name: Disk(random.Random(1)) for name in NAMES}, []
+        hosts = {
+            name: simulation.host(name, lambda host: serve_from(disks[host.name], host.name, errors))
+            for name in NAMES
+        }
+        await asyncio.sleep(1.0)
+        hosts["n3"].crash()
+        assert await propose("n1", "tea") == 1
+        hosts["n1"].crash()
+        hosts["n2"].crash()
+        disks["n2"] = Disk(random.Random(2))
+        hosts["n2"].restart()
+        hosts["n3"].restart()
+        with pytest.raises(rpcfw.RpcError):  # n2 and n3 would choose it for slot 1
+            await propose("n3", "coffee")
+        assert len(errors) == 1
+        hosts["n2"].crash()
+        hosts["n2"].restart()  # the folder is no longer empty
+        hosts["n1"].restart()
+        await asyncio.sleep(2.0)
+        assert ["cannot rejoin with a new journal" in error for error in errors] == [True, True]
+        assert (await known_to("n3", await propose("n1", "milk")))[0] == "tea"
+
+    simulate(scenario)
+
+
+def test_a_new_cluster_waits_for_all_servers():
+    async def scenario(simulation: Simulation) -> None:
+        simulation.host("n1", serve)
+        simulation.host("n2", serve)
+        proposing = asyncio.create_task(propose("n1", "tea"))
+        await asyncio.sleep(5.0)
+        assert not proposing.done()
+        simulation.host("n3", serve)
+        assert await proposing == 1
+        assert await known_to("n3", 1) == ["tea"]
+
+    simulate(scenario)
+
+
+def test_journals_without_ids_keep_voting_and_admit_no_new_journal():
+    async def scenario(simulation: Simulation) -> None:
+        disks, errors = {name: Disk(random.Random(1)) for name in NAMES}, []
+        header = b'0 {"format": 1}'
+        for name in ("n1", "n2"):
+            disks[name].open("paxos.journal").append(b"%08x %s\n" % (zlib.crc32(header), header))
+        for name in NAMES:
+            simulation.host(name, lambda host: serve_from(disks[host.name], host.name, errors))
+        await asyncio.sleep(2.0)
+        assert await propose("n1", "tea") == 1
+        assert ["cannot rejoin with a new journal" in error for error in errors] == [True]
 
     simulate(scenario)
 
@@ -187,7 +255,9 @@ def test_a_journal_belongs_to_one_process(tmp_path):
 
 async def test_nobody_is_answered_after_the_disk_has_failed():
     disk = Disk(random.Random(1))
-    acceptor = DurableAcceptor("n1", Journal(disk))
+    admitted = asyncio.Event()
+    admitted.set()
+    acceptor = DurableAcceptor("n1", Journal(disk), admitted)
     assert (await acceptor.prepare(Prepare(Ballot(1, "n1")))).granted
     disk.powered = False
     with pytest.raises(JournalDamaged, match="the disk has failed"):
