@@ -1,9 +1,10 @@
-"""`make faults-consensus`: the replicated store under load, while its servers are killed, stopped and cut off.
+"""`make faults-consensus`: a replicated store under contention, while its servers are killed, paused and partitioned.
 
     python -m tests.faults.consensus [--rounds 50] [--history out.jsonl] [--seed N] [--json]
 
-After the last round all servers are killed at once and started again. Then every write that a client was told of must
-be there, and the history of all clients must be linearizable.
+After the last round, all servers are killed at once and restarted. No acknowledged write may be lost, and the history
+must be linearizable. The run also fails if it was too weak to show that: most operations must contend, some writes must
+have an unknown outcome, and a short second run must catch servers that answer with stale reads.
 """
 
 from __future__ import annotations
@@ -16,33 +17,57 @@ import random
 import sys
 import tempfile
 from collections import Counter
+from collections.abc import Sequence
 from pathlib import Path
 
 import uvloop
 
-from examples.consensus.demo.cluster import Cluster
-from examples.consensus.demo.load import Load, Verdict
+import rpcfw
+from examples.consensus.demo.cluster import Cluster, StoreProcess
 from examples.consensus.demo.status_monitor import StatusMonitor
+from examples.consensus.store.client import Store
+from tests.faults.contention import Contention, Report
 from tests.faults.report import show
 
-FAULTS = ("SIGKILL", "SIGSTOP", "partition")
+FAULTS = ("partition", "SIGSTOP", "SIGKILL")
 SERVERS = 3
-WRITERS = 12
-WRITES_PER_S = 400.0
+SHORTEST_OUTAGE_S = 0.5
+"""A leader that is unavailable for this long causes unknown outcomes."""
 LONGEST_S = 2.0
-"""Of a fault. Elections take a fraction of it, so that some faults end amid one."""
+"""The maximum duration of a fault. Some faults are short enough to end during an election."""
 
 
-async def do_round(cluster: Cluster, monitor: StatusMonitor, rng: random.Random) -> str:
-    """One fault for one server, every other time the leader; and sometimes another one before it is over."""
+class Process(StoreProcess):
+    """A server that runs `tests.faults.consensus_server` with additional flags."""
+
+    flags: Sequence[str] = ()
+
+    async def launch(self, command: Sequence[str], ready: str) -> None:
+        await super().launch(["-m", "tests.faults.consensus_server", *command[2:], *self.flags], ready)
+
+
+def connect_to_member(address: str) -> Store:
+    """Return a client that sends every call to one member."""
+    options = rpcfw.ConnectionOptions(first_backoff_s=0.05, max_backoff_s=0.2)
+    return Store(rpcfw.connect(address, timeout_s=2 * LONGEST_S, retry=None, options=options))
+
+
+async def do_round(cluster: Cluster, monitor: StatusMonitor, number: int, rng: random.Random) -> str:
+    """Inject one fault and return its name. The first rounds apply each kind to the leader, and the rest are random."""
     names = [*cluster.servers]
-    fault = rng.choice(FAULTS)
-    name = await monitor.leader() if rng.random() < 0.5 else rng.choice(names)
+    if number < len(FAULTS):
+        fault, name, lasts_s = (
+            FAULTS[number],
+            await monitor.leader(),
+            rng.uniform(SHORTEST_OUTAGE_S, LONGEST_S),
+        )
+    else:
+        fault, lasts_s = rng.choice(FAULTS), rng.uniform(0.1, LONGEST_S)
+        name = await monitor.leader() if rng.random() < 0.5 else rng.choice(names)
     server = cluster.servers[name]
-    lasts_s = rng.uniform(0.1, LONGEST_S)
     if fault == "SIGKILL":
         await cluster.kill(name)
-        await asyncio.sleep(lasts_s / 2)  # it takes a while to start, too
+        await asyncio.sleep(lasts_s / 2)  # starting takes time too
         await cluster.start(name)
     elif fault == "SIGSTOP":
         server.pause()
@@ -51,7 +76,7 @@ async def do_round(cluster: Cluster, monitor: StatusMonitor, rng: random.Random)
     else:
         cluster.isolate(name)
         await asyncio.sleep(lasts_s)
-        if rng.random() < 0.3:  # now no two servers reach each other, or one is dead beside
+        if rng.random() < 0.3:  # a second fault, which leaves no majority
             other = rng.choice([each for each in names if each != name])
             await cluster.kill(other)
             await cluster.start(other)
@@ -59,58 +84,67 @@ async def do_round(cluster: Cluster, monitor: StatusMonitor, rng: random.Random)
     return fault
 
 
-async def play(rounds: int, seed: int, history: Path | None) -> tuple[Verdict, Counter[str]]:
-    """All rounds, and what became of the writes."""
+async def play(
+    rounds: int, seed: int, flags: Sequence[str], history: Path | None = None
+) -> tuple[Report, Counter[str]]:
+    """Run all rounds, and return the report and the number of faults of each kind."""
     rng, faults = random.Random(seed), Counter[str]()
-    loop = asyncio.get_running_loop()
     with tempfile.TemporaryDirectory(prefix="rpcfw-faults-") as folder:
         cluster = Cluster(Path(folder), SERVERS)
+        for name, server in cluster.servers.items():
+            process = cluster.servers[name] = Process(name, server.port, Path(folder))
+            process.flags = flags
         monitor = StatusMonitor(cluster)
-        load = Load(cluster.addresses, WRITERS, WRITES_PER_S, rng)
+        load = Contention(cluster.addresses.split(","), Store.connect, connect_to_member, random.Random(seed))
         async with cluster.running():
             watching, writing = asyncio.create_task(monitor.watch()), asyncio.create_task(load.run())
             try:
-                await load.accepted_after(0.0)
-                for number in range(1, rounds + 1):
-                    faults[await do_round(cluster, monitor, rng)] += 1
-                    await load.accepted_after(loop.time())
-                    if number % 5 == 0 or number == rounds:
-                        show(f"round {number} of {rounds}, {load.writes:,} writes")
+                await load.progress()
+                for number in range(rounds):
+                    faults[await do_round(cluster, monitor, number, rng)] += 1
+                    await load.progress()
+                    if (number + 1) % 5 == 0:
+                        show(f"round {number + 1} of {rounds}, {len(load.history):,} calls")
                 load.stop()
                 await writing
                 await cluster.kill(*cluster.servers)
                 await cluster.start(*cluster.servers)
-                verdict = await load.judge()
+                report = await load.check()
             finally:
                 watching.cancel()
                 writing.cancel()
                 if history is not None:
                     load.history.save(history)
-    return verdict, faults
+    return report, faults
 
 
 def main() -> int:
-    """Play it; 0 when no write was lost and the history is linearizable."""
+    """Run the check, and return 0 if it passes."""
     parser = argparse.ArgumentParser(prog="python -m tests.faults.consensus")
-    parser.add_argument("--rounds", type=int, default=50, help="faults (default: %(default)s)")
+    parser.add_argument("--rounds", type=int, default=50, help="number of faults (default: %(default)s)")
     parser.add_argument(
-        "--history", type=Path, metavar="FILE", help="write all operations there, a line each"
+        "--history", type=Path, metavar="FILE", help="write all operations to this file, one per line"
     )
-    parser.add_argument("--seed", type=int, default=None, help="of what befalls whom")
+    parser.add_argument("--seed", type=int, default=None, help="seed for the choice of faults")
     parser.add_argument("--json", action="store_true", help="print the report as JSON")
     options = parser.parse_args()
     seed = options.seed if options.seed is not None else random.SystemRandom().randrange(1 << 32)
     show(f"seed {seed}")
-    verdict, faults = uvloop.run(play(options.rounds, seed, options.history))
+    report, faults = uvloop.run(play(options.rounds, seed, [], options.history))
+    planted, _ = uvloop.run(play(1, seed, ["--stale-reads"]))
+    is_caught = planted.violations > 0
     if options.json:
-        print(json.dumps({"seed": seed, "faults": faults, **dataclasses.asdict(verdict)}, indent=2))
+        summary = {"seed": seed, "faults": faults, "caught_stale_read": is_caught}
+        print(json.dumps(summary | dataclasses.asdict(report), indent=2))
     else:
-        told = ", ".join(f"{fault} {count}" for fault, count in sorted(faults.items()))
-        print(f"{told}; acknowledged writes {verdict.acknowledged:,}, unknown {verdict.unknown}, ", end="")
-        print(f"lost {len(verdict.lost)}, linearizable {'yes' if verdict.is_linearizable else 'NO'}")
-        if not verdict.is_good:
-            print(*verdict.lost[:10], verdict.reason, sep="\n")
-    return 0 if verdict.is_good else 1
+        print(", ".join(f"{fault} {count}" for fault, count in sorted(faults.items())))
+        print(
+            f"operations {report.operations:,}, contended {report.contended:,}, "
+            f"acknowledged writes {report.acknowledged:,}, unknown {report.unknown:,}, lost {report.lost:,}, "
+            f"keys that are not linearizable {report.violations:,}"
+        )
+        print(f"planted stale read {'caught' if is_caught else 'NOT CAUGHT'}", *report.problems, sep="\n")
+    return 0 if is_caught and not report.problems else 1
 
 
 if __name__ == "__main__":
