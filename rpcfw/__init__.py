@@ -63,6 +63,7 @@ if TYPE_CHECKING:
     from rpcfw import grpc as grpc
     from rpcfw import http as http
     from rpcfw import naming as naming
+    from rpcfw import raft as raft
     from rpcfw.naming import lookup as lookup
 
 __version__ = "0.3.0.dev0"
@@ -153,10 +154,10 @@ _aliases.install()
 
 
 def __getattr__(name: str) -> Any:
-    """Import `grpc`, `http`, `naming` and the module paths of earlier releases on first use."""
+    """Import `grpc`, `http`, `naming`, `raft` and the module paths of earlier releases on first use."""
     from importlib import import_module
 
-    if name in ("grpc", "http"):
+    if name in ("grpc", "http", "raft"):
         return import_module(f"rpcfw.{name}")
     if name in ("naming", "lookup"):
         naming = import_module("rpcfw.naming")

@@ -59,6 +59,7 @@ class Subject:
 SYNCED = Subject("rpcfw_raft", "ours", "tcp://", has_folder=True)
 UNSYNCED = Subject("rpcfw_raft, no fsync", "ours", "tcp://", ("--no-sync",), has_folder=True)
 TWO_TRIPS = Subject("rpcfw_raft, two trips", "ours", "tcp://", ("--two-trips",), has_folder=True)
+DECORATED = Subject("rpcfw_raft, decorated", "ours", "tcp://", ("--decorated",), has_folder=True)
 PEER = Subject("PySyncObj, no disk", "on_pysyncobj")
 TUNED_PEER = Subject("PySyncObj tuned, no disk", "on_pysyncobj", flags=("--tuned",))
 
@@ -86,7 +87,9 @@ def client_of(subject: Subject, folder: Path) -> Iterator[tuple[Process, list[in
             servers.append(start("serve", *own, *subject.flags, *places[index:], *places[:index]))
         for server in servers:
             server.answer(PATIENCE_S)
-        client = start("measure", *(flag for flag in subject.flags if flag == "--tuned"), *places)
+        client = start(
+            "measure", *(flag for flag in subject.flags if flag in ("--tuned", "--decorated")), *places
+        )
         client.answer(PATIENCE_S)
         yield client, [server.id for server in servers]
 
@@ -161,6 +164,8 @@ def aims(samples: Samples, disk_ms: float) -> list[tuple[str, float | None, floa
         ("1,000 in flight, without fsync: times PySyncObj", ratio(UNSYNCED, PEER, 1000), 1.5, True),
         ("64 in flight: with fsync, of the figure without", ratio(SYNCED, UNSYNCED, 64), 0.5, True),
         ("1,000 in flight: with fsync, of the figure without", ratio(SYNCED, UNSYNCED, 1000), 0.5, True),
+        ("64 in flight: decorated, of the hand-written figure", ratio(DECORATED, SYNCED, 64), 0.7, True),
+        ("1,000 in flight: decorated, of the hand-written figure", ratio(DECORATED, SYNCED, 1000), 0.7, True),
         ("a lone write, ms beside one fdatasync", None if lone is None else lone - disk_ms, LONE_MS, False),
     ]
 
@@ -196,7 +201,7 @@ def main() -> int:
     options = parser.parse_args()
     if options.lone:
         return lone(options.rounds, options.seconds)
-    subjects = [SYNCED, UNSYNCED]
+    subjects = [SYNCED, DECORATED, UNSYNCED]
     if importlib.util.find_spec("pysyncobj"):
         subjects += [PEER, TUNED_PEER]
     else:

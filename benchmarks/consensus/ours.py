@@ -1,7 +1,7 @@
 """A server, or the client, of a log that `rpcfw.raft` replicates.
 
-    python -m benchmarks.consensus.ours serve FOLDER [--no-sync | --two-trips] ADDRESS ADDRESS ADDRESS
-    python -m benchmarks.consensus.ours measure ADDRESS ADDRESS ADDRESS
+    python -m benchmarks.consensus.ours serve FOLDER [--no-sync | --two-trips | --decorated] ADDRESS ADDRESS ADDRESS
+    python -m benchmarks.consensus.ours measure [--decorated] ADDRESS ADDRESS ADDRESS
 
 A server uses the first address.
 """
@@ -73,6 +73,24 @@ class Log:
         return count
 
 
+@rpcfw.raft.replicated
+@rpcfw.service("bench.DecoratedLog")
+class DecoratedLog:
+    """The same service with the decorator, which also deduplicates retries."""
+
+    count: int
+
+    async def write(self, command: bytes) -> int:
+        self.count += 1
+        return self.count
+
+
+async def serve_decorated(storage: FileStorage, addresses: list[str]) -> None:
+    async with rpcfw.raft.serve(DecoratedLog, addresses[0], peers=addresses, data=storage):
+        say({"ready": True})
+        await input_ends()
+
+
 async def serve(storage: FileStorage, addresses: list[str]) -> None:
     member = Member(addresses[0], Counter(), storage, voters=addresses)
     async with rpcfw.serve(member.service, Log(member), lifespan=member, listen=addresses[0]):
@@ -80,11 +98,11 @@ async def serve(storage: FileStorage, addresses: list[str]) -> None:
         await input_ends()
 
 
-async def measure(addresses: list[str]) -> None:
+async def measure(addresses: list[str], *, is_decorated: bool) -> None:
     async with rpcfw.connect(
         *addresses, cluster=rpcfw.ClusterOptions(routers=[ToLeader()]), timeout_s=30.0
     ) as client:
-        log = client.stub(Log)
+        log = client.stub(DecoratedLog) if is_decorated else client.stub(Log)
 
         async def write() -> None:
             while True:
@@ -115,9 +133,10 @@ async def measure(addresses: list[str]) -> None:
 
 if __name__ == "__main__":
     role, *rest = sys.argv[1:]
+    words, is_decorated = [word for word in rest if not word.startswith("--")], "--decorated" in rest
     if role == "measure":
-        uvloop.run(measure(rest))
+        uvloop.run(measure(words, is_decorated=is_decorated))
     else:
-        folder, *addresses = (word for word in rest if not word.startswith("--"))
+        folder, *addresses = words
         kind = {"--no-sync": Unsynced, "--two-trips": TwoTrips}.get(rest[1], FileStorage)
-        uvloop.run(serve(kind(folder), addresses))
+        uvloop.run((serve_decorated if is_decorated else serve)(kind(folder), addresses))

@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 import rpcfw
-from rpcfw._cli.commands import bench, calls, projects, servers, sim, transactions
+from rpcfw._cli.commands import bench, calls, projects, raft, servers, sim, transactions
 from rpcfw._cli.help_page import Command, Group
 from rpcfw._cli.output import EXIT_CODES, EXIT_CODES_SHORT
 from rpcfw._core.speedups import FORM
@@ -58,6 +58,7 @@ _COMMANDS: dict[str, Callable[..., None]] = {
 }
 for _name, _command in _COMMANDS.items():
     app.command(_name, cls=Command, epilog=EXIT_CODES_SHORT)(_command)
+app.add_typer(raft.app, name="raft")
 app.add_typer(sim.app, name="sim")
 app.add_typer(transactions.app, name="transactions")
 

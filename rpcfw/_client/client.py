@@ -20,6 +20,7 @@ from rpcfw._client.cluster.cluster import Cluster
 from rpcfw._client.cluster.events import EventKind
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.options import ClusterOptions
+from rpcfw._client.replicated import ReplicatedCaller
 from rpcfw._client.waiting_channel import MAX_BACKOFF_S, WaitingChannel
 from rpcfw._core.call import Handler, Middleware, chain, check_timeout
 from rpcfw._core.checks.arguments import (
@@ -32,6 +33,7 @@ from rpcfw._core.checks.arguments import (
     shown,
 )
 from rpcfw._core.endpoint import SCHEMES, Endpoint, plain_url
+from rpcfw._core.idempotency_keys import REPLICATED
 from rpcfw._core.interface import spec_of
 from rpcfw._core.observers.client import ClientObservers
 from rpcfw._core.observers.observation import attached, check_observers
@@ -47,6 +49,7 @@ from rpcfw.crash_points import around_attempts
 from rpcfw.middleware.retry import Retry, retries_in_stack
 from rpcfw.registry import Registry, is_registry_url, open_registry
 from rpcfw.registry.opening import near_scheme, registry_schemes
+from rpcfw.router import ToLeader
 from rpcfw.transport import Transport, default_transports
 
 S = TypeVar("S")
@@ -222,7 +225,13 @@ class Client:
 
     def stub(self, interface: Callable[..., S]) -> S:
         """Return a stub for an interface. The stub is typed as the interface and needs no generated code."""
-        return make_stub(interface, self)
+        stub = make_stub(interface, self)
+        method = next(iter(type(stub).service.methods.values()))  # type: ignore[attr-defined]  # every stub has it
+        if not any(marker.schema_name == REPLICATED for marker in method.markers):
+            return stub
+        routers = () if self._cluster is None else self._cluster.options.routers
+        follows_leader = any(isinstance(router, ToLeader) for router in routers)
+        return make_stub(interface, ReplicatedCaller(self, follows_leader=follows_leader))
 
     def attach(self) -> asyncio.AbstractEventLoop:
         """Bind the client to the running event loop on first use, and return that loop.

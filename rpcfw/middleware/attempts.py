@@ -14,7 +14,7 @@ import msgspec
 from rpcfw._core.call import Call
 from rpcfw._core.call_route import CallRoute
 from rpcfw._core.endpoint import Endpoint
-from rpcfw._core.idempotency_keys import KEY, MEMORY, SPAN
+from rpcfw._core.idempotency_keys import AGE, KEY, MEMORY, REDIRECTS, REPLICATED, SPAN
 from rpcfw._core.interface import CallKind, MethodSpec
 from rpcfw._core.metadata import pack_metadata
 from rpcfw.errors import Code, Origin, Redirect, RpcError
@@ -78,8 +78,8 @@ class Attempts:
         source: The request stream, if the call has one.
     """
 
-    __slots__ = ("_began", "_call", "_last", "_loop", "_may_have_run", "_memory", "_number", "_paid",
-                 "_redirect_hint_s", "_route", "_rules", "_source", "_unreachable")  # fmt: skip
+    __slots__ = ("_began", "_call", "_first_began", "_is_replicated", "_last", "_loop", "_may_have_run", "_memory",
+                 "_number", "_paid", "_redirect_hint_s", "_route", "_rules", "_source", "_unreachable")  # fmt: skip
 
     def __init__(self, rules: RetryRules, call: Call, began: float, source: RepeatableSource | None) -> None:
         self._loop = asyncio.get_running_loop()
@@ -89,6 +89,10 @@ class Attempts:
         self._number = 1
         self._last = rules.attempts_at(call.method)
         self._began = began  # start time of the latest attempt
+        self._first_began = began
+        self._is_replicated = any(marker.schema_name == REPLICATED for marker in call.method.markers) and (
+            call.method.idempotent or KEY in call.metadata
+        )
         self._paid = False
         self._may_have_run = False
         self._memory = ""
@@ -143,6 +147,9 @@ class Attempts:
     def next_call(self) -> Call:
         """Record the start time of the next retry, and return the `Call` to send."""
         self._began = self._loop.time()
+        if self._is_replicated and self._number > 1:  # let any member forward the retry to the leader
+            age = f"{self._began - self._first_began + 0.001:.3f}" if self._may_have_run else None
+            return self._call.with_metadata({REDIRECTS: None, AGE: age})
         return self._call
 
     def _why_not(self, error: RpcError) -> str:
@@ -164,7 +171,7 @@ class Attempts:
             return "the client would reject the call again" if is_local and not _retry_after_s(error) else ""
         if error.code is not Code.UNAVAILABLE:
             return "the call ran on the server and failed"
-        if method.idempotent or self._is_deduplicated(error):
+        if method.idempotent or self._is_replicated or self._is_deduplicated(error):
             return ""
         if method.kind is not CallKind.UNARY or KEY not in self._call.metadata:
             why = (
@@ -184,10 +191,13 @@ class Attempts:
         """Return whether the call should be retried until its deadline, regardless of the attempt limit.
 
         This is the case if the call is not idempotent and may already have run, but the server can detect duplicates.
+        Calls of replicated services are retried in the same way, to outlast an election.
         """
         call = self._call
-        if self._last == 1 or call.deadline == math.inf or call.method.idempotent:
+        if self._last == 1 or call.deadline == math.inf:
             return False
+        if self._is_replicated or call.method.idempotent:
+            return self._is_replicated
         return bool(self._memory) or (error.code is Code.UNAVAILABLE and self._is_deduplicated(error))
 
     def _is_deduplicated(self, error: RpcError) -> bool:

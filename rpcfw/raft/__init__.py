@@ -1,17 +1,24 @@
 """Raft consensus: replicate a state machine across servers, and stay available while a majority of them is up.
 
-Applications use `Member`. The `core` package implements the protocol without I/O, and `journal` persists its state.
+Applications use `replicated`, or `Member` for a state machine of their own.
+ The `core` package implements the protocol without I/O, and `journal` persists its state.
 """
 
 from rpcfw.raft.backup import restore, salvage
 from rpcfw.raft.contract import Peer
-from rpcfw.raft.machine import StateMachine, UnknownCommand
+from rpcfw.raft.machine import Diverged, StateMachine, UnknownCommand
 from rpcfw.raft.member import Member, Status
 from rpcfw.raft.member_options import MemberOptions
 from rpcfw.raft.records import JournalDamaged
+from rpcfw.raft.services.admin import Admin
+from rpcfw.raft.services.declaration import reads, replicated
+from rpcfw.raft.services.server import serve
+from rpcfw.raft.services.state_machine import now, random
 from rpcfw.raft.sessions import Sessions
 
 __all__ = [
+    "Admin",
+    "Diverged",
     "JournalDamaged",
     "Member",
     "MemberOptions",
@@ -20,6 +27,11 @@ __all__ = [
     "StateMachine",
     "Status",
     "UnknownCommand",
+    "now",
+    "random",
+    "reads",
+    "replicated",
     "restore",
     "salvage",
+    "serve",
 ]

@@ -14,4 +14,4 @@ def test_the_aims_are_held_against_medians_of_the_rounds() -> None:
         (PEER.name, 64): [Sample(1000, 2.0)],
     }
     figures = [figure for _, figure, _, _ in aims(samples, disk_ms=0.5)]
-    assert figures == [16.0, None, 0.75, None, pytest.approx(1.0)]
+    assert figures == [16.0, None, 0.75, None, None, None, pytest.approx(1.0)]

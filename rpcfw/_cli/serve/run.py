@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 import rpcfw
 from rpcfw._cli.notation import DEFAULT_ENDPOINT
 from rpcfw._cli.output import CommandError, Exit, put, say
+from rpcfw._cli.replication import ReplicationOptions, check_not_replicated
 from rpcfw._cli.serve.app_loader import Opened, load_to_serve, origin_of
 from rpcfw._cli.serve.log import start_logging
 from rpcfw._cli.serve.metrics import observe, page, serve_metrics_to_supervisor
@@ -57,6 +58,7 @@ class RunOptions:
         reload: Restart when a source file changes.
         worker_timeout_s: Replace a worker whose event loop is blocked for this long. None disables the timeout.
         protocols: The additional protocols to serve.
+        replication: The options for a replicated service, or None.
     """
 
     target: str
@@ -70,6 +72,7 @@ class RunOptions:
     reload: bool = False
     worker_timeout_s: float | None = None
     protocols: ProtocolOptions = dataclasses.field(default_factory=ProtocolOptions)
+    replication: ReplicationOptions | None = None
 
 
 OnServing = Callable[[rpcfw.Server, str], None]
@@ -217,7 +220,11 @@ async def _server(
     served: rpcfw.Server | list[Any], options: RunOptions, claim: ClaimPorts | None
 ) -> rpcfw.Server:
     try:
+        if options.replication is not None:
+            advertised = options.registration.advertise if options.registration else ()
+            served = options.replication.server(served, [*advertised, *options.listen])
         if not isinstance(served, rpcfw.Server):
+            check_not_replicated(served)
             served = rpcfw.serve(*served, listen=[DEFAULT_ENDPOINT], grace_s=GRACE_S)
         if options.metrics:
             observe(served)

@@ -22,6 +22,7 @@ from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.cluster.peer import Peer, PeerResources
 from rpcfw._client.cluster.pool import Pool
+from rpcfw._client.cluster.raft_members import RaftMembers
 from rpcfw._client.cluster.redirect_targets import RedirectTargets
 from rpcfw._client.cluster.silence import CHECK_INTERVAL_S, SilenceWatch
 from rpcfw._core.call import Call, Recover, RetryableHandler
@@ -86,6 +87,7 @@ class Cluster(RetryableHandler):
         self._peer_resources = PeerResources(options, shared, transports)
         permits = options.redirect_to
         self._redirect_targets = RedirectTargets(permits, shared, transports) if permits is not None else None
+        self._members = RaftMembers(source) if isinstance(source, Sequence) else None
         self._pools: dict[str, Pool] = {}
         self._peers: dict[str, Peer] = {}
         self._silence = SilenceWatch(self._check_peers)
@@ -111,9 +113,24 @@ class Cluster(RetryableHandler):
         service, route = call.method.service, call.route
         pool = self._pools.get(service) or self._open(service)
         named = route.pinned if route is not None and route.redirects else None
-        if named is not None and self._redirect_targets is not None and named not in pool.nodes:
-            return self._redirect_targets.call(named, call, recover)
+        if named is not None and named not in pool.nodes:
+            if self._redirect_targets is not None:
+                return self._redirect_targets.call(named, call, recover)
+            if self._members is not None:
+                return self._call_new_member(self._members, named, call, recover)
         return pool.call_with_routing(call, recover)
+
+    async def _call_new_member(
+        self, members: RaftMembers, address: str, call: Call, recover: Recover | None
+    ) -> Any:
+        """Send a call that was redirected to an unknown server. It fails unless the server is a new Raft member."""
+        await members.learn(address, call, self._peers)
+        if self._source != members.endpoints:
+            self._source = members.endpoints
+            for service, pool in self._pools.items():
+                pool.update(Registration(service, endpoint, version="") for endpoint in members.endpoints)
+        service = call.method.service
+        return await (self._pools.get(service) or self._open(service)).call_with_routing(call, recover)
 
     def call_again(self, call: Call, recover: Recover | None, error: Unsent | Abandoned) -> Awaitable[Any]:
         """Select a node again and resend a call that was never sent, or whose node stopped responding."""

@@ -1,0 +1,200 @@
+"""`rpcfw raft`, which inspects and operates the cluster of a replicated service."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import tempfile
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, TypeVar
+
+import typer
+
+import rpcfw
+from rpcfw._cli.access import ServerOptions, asks_server
+from rpcfw._cli.help_page import Command, Group
+from rpcfw._cli.options import JsonOption, TimeoutOption
+from rpcfw._cli.output import EXIT_CODES_SHORT, CommandError, Exit, put, put_table, reporting, to_json
+from rpcfw._cli.replication import addresses_of
+
+if TYPE_CHECKING:
+    from rpcfw.raft import Admin, Status
+
+T = TypeVar("T")
+Address = Annotated[str, typer.Argument(metavar="ADDRESS", help="The member's address.")]
+File = Annotated[Path, typer.Argument(metavar="FILE", help="The backup file.")]
+_ATTEMPTS = 20
+
+app = typer.Typer(
+    cls=Group,
+    help="Inspect and operate a replicated service.",
+    no_args_is_help=True,
+    pretty_exceptions_enable=False,
+)
+
+
+@app.command(cls=Command, epilog=EXIT_CODES_SHORT)
+@asks_server()
+def status(*, server: ServerOptions, timeout: TimeoutOption = 2.0, as_json: JsonOption = False) -> None:
+    """Show the role and progress of every member."""
+
+    async def ask(address: str) -> Status | str:
+        try:
+            return await _at(server, address, timeout, lambda admin: admin.status())
+        except rpcfw.RpcError as error:
+            return error.message
+
+    async def ask_all() -> dict[str, Status | str]:
+        first = await _at(server, None, timeout, lambda admin: admin.status())
+        others = sorted({*first.voters, *first.learners} - {first.address})
+        return {
+            first.address: first,
+            **dict(zip(others, await asyncio.gather(*map(ask, others)), strict=True)),
+        }
+
+    with reporting(as_json=as_json):
+        found = dict(sorted(asyncio.run(ask_all()).items()))
+        if as_json:
+            put(
+                to_json(
+                    {key: {"error": each} if isinstance(each, str) else each for key, each in found.items()}
+                )
+            )
+            return
+        rows = [
+            [address, "unknown", "", "", "", each]
+            if isinstance(each, str)
+            else [address, each.role, str(each.term), str(each.commit), str(each.applied), ""]
+            for address, each in found.items()
+        ]
+        put_table(["Member", "Role", "Term", "Commit", "Applied", "Error"], rows)
+
+
+@app.command(cls=Command, epilog=EXIT_CODES_SHORT)
+@asks_server()
+def add(address: Address, *, server: ServerOptions, timeout: TimeoutOption = 60.0) -> None:
+    """Add a member that was started with `rpcfw run --join`."""
+    with reporting():
+        member = _address(address)
+        asyncio.run(_at_leader(server, timeout, lambda admin: admin.add(member)))
+        put(f"added {member}")
+
+
+@app.command(cls=Command, epilog=EXIT_CODES_SHORT)
+@asks_server()
+def remove(address: Address, *, server: ServerOptions, timeout: TimeoutOption = 60.0) -> None:
+    """Remove a member from the cluster."""
+    with reporting():
+        member = _address(address)
+        asyncio.run(_at_leader(server, timeout, lambda admin: admin.remove(member)))
+        put(f"removed {member}")
+
+
+@app.command(cls=Command, epilog=EXIT_CODES_SHORT)
+@asks_server()
+def transfer(address: Address, *, server: ServerOptions, timeout: TimeoutOption = 60.0) -> None:
+    """Transfer leadership to a member."""
+    with reporting():
+        member = _address(address)
+        asyncio.run(_at_leader(server, timeout, lambda admin: admin.transfer(member)))
+        put(f"{member} is the leader")
+
+
+@app.command(cls=Command, epilog=EXIT_CODES_SHORT)
+@asks_server()
+def backup(file: File, *, server: ServerOptions, timeout: TimeoutOption = 600.0) -> None:
+    """Save the state, including every acknowledged command, to a file."""
+
+    async def download(admin: Admin) -> bytes:
+        return b"".join([chunk async for chunk in admin.backup()])
+
+    with reporting():
+        state = asyncio.run(_at_leader(server, timeout, download))
+        try:
+            with tempfile.TemporaryDirectory(dir=file.parent) as folder:
+                partial = Path(folder, file.name)
+                partial.touch(0o600)
+                with partial.open("wb") as output:
+                    output.write(_header(state) + state)
+                    output.flush()
+                    os.fsync(output.fileno())
+                partial.replace(file)
+        except OSError as error:
+            raise CommandError(f"cannot write {file}: {error.strerror}") from None
+        put(f"saved {len(state):,} bytes to {file}")
+
+
+@app.command(cls=Command, epilog=EXIT_CODES_SHORT)
+def restore(
+    file: File,
+    data: Annotated[Path, typer.Option("--data", metavar="DIR", help="The member's empty directory.")],
+    peers: Annotated[
+        str, typer.Option("--peers", metavar="A,B,C", help="The addresses of all members of the new cluster.")
+    ],
+) -> None:
+    """Prepare one member of a new cluster from a backup. Run this for every member before you start it."""
+    from rpcfw import raft
+    from rpcfw.storage import FileStorage
+
+    async def write(state: bytes, voters: list[str]) -> None:
+        async with FileStorage(data) as storage:
+            await raft.restore(storage, state, voters)
+
+    with reporting():
+        if not (voters := addresses_of(peers)):
+            raise CommandError("--peers requires at least one address", Exit.USAGE)
+        try:
+            header, newline, state = file.read_bytes().partition(b"\n")
+            if header + newline != _header(state):
+                raise CommandError(f"{file} is damaged, or was not written by `rpcfw raft backup`")
+            asyncio.run(write(state, voters))
+        except OSError as error:
+            raise CommandError(str(error)) from None
+        put(f"restored {file} to {data}")
+
+
+def _header(state: bytes) -> bytes:
+    """Return the first line of a backup file, which has the format version and a checksum."""
+    import hashlib
+
+    return f"rpcfw raft backup 1 sha256:{hashlib.sha256(state).hexdigest()}\n".encode()
+
+
+def _address(text: str) -> str:
+    found = addresses_of(text)
+    if len(found) != 1:
+        raise CommandError(f"expected one address, got {text!r}", Exit.USAGE)
+    return found[0]
+
+
+async def _at(
+    server: ServerOptions, address: str | None, timeout_s: float, ask: Callable[[Admin], Awaitable[T]]
+) -> T:
+    """Call a member, or the server that the user specified if `address` is None."""
+    from rpcfw._cli.targets import transports_of
+    from rpcfw.raft import Admin
+
+    access = server.access()
+    url = access.url
+    if address is not None:  # keep the TLS settings, and never send credentials with another scheme
+        if address.partition(":")[0] != url.partition(":")[0]:
+            raise rpcfw.RpcError(
+                rpcfw.Code.FAILED_PRECONDITION, f"{address} has another scheme; use -e {address}"
+            )
+        url = address + "".join(url.partition("?")[1:])
+    async with rpcfw.connect(url, retry=None, transports=transports_of(*access.tls, url)) as client:
+        return await ask(
+            rpcfw.with_options(client.stub(Admin), timeout_s=timeout_s, metadata=access.metadata)
+        )
+
+
+async def _at_leader(server: ServerOptions, timeout_s: float, ask: Callable[[Admin], Awaitable[T]]) -> T:
+    address = None
+    for _ in range(_ATTEMPTS):
+        try:
+            return await _at(server, address, timeout_s, ask)
+        except rpcfw.Redirect as redirect:
+            address = redirect.to
+            await asyncio.sleep(0.05)
+    return await _at(server, address, timeout_s, ask)

@@ -1,0 +1,61 @@
+"""Creates the server for `rpcfw run --data`, which runs one member of a replicated service."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import rpcfw
+from rpcfw._cli.notation import DEFAULT_ENDPOINT
+from rpcfw._cli.output import CommandError, Exit
+from rpcfw._core.idempotency_keys import REPLICATED
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ReplicationOptions:
+    """The options of `rpcfw run` for replicated services."""
+
+    data: Path
+    peers: str = ""
+    join: bool = False
+    secret_file: Path | None = None
+
+    def server(self, served: rpcfw.Server | list[Any], addresses: Sequence[str]) -> rpcfw.Server:
+        """Return the server of the member whose address is the first of `addresses`."""
+        from rpcfw.raft import serve
+        from rpcfw.raft.services.declaration import is_replicated
+
+        if isinstance(served, rpcfw.Server) or len(served) != 1 or not is_replicated(type(served[0])):
+            raise CommandError(
+                "--data requires exactly one class that is decorated with @rpcfw.raft.replicated", Exit.USAGE
+            )
+        address = rpcfw.Endpoint.parse(addresses[0] if addresses else DEFAULT_ENDPOINT).address
+        peers = addresses_of(self.peers)
+        if peers and address not in peers:
+            raise CommandError(
+                f"--peers must include this member's address {address}; set it with --listen or --advertise",
+                Exit.USAGE,
+            )
+        try:
+            secret = self.secret_file.read_text().strip() if self.secret_file else None
+        except OSError as error:
+            raise CommandError(f"cannot read --peer-secret-file: {error}", Exit.USAGE) from None
+        return serve(type(served[0]), address, data=self.data, peers=peers, join=self.join, secret=secret)
+
+
+def check_not_replicated(services: Sequence[Any]) -> None:
+    """Raise CommandError if a replicated service is about to be served without --data."""
+    for spec in map(rpcfw.spec_of, services):
+        if any(marker.schema_name == REPLICATED for each in spec.methods.values() for marker in each.markers):
+            raise CommandError(f"{spec.name} is replicated; pass --data DIR to store its log", Exit.USAGE)
+
+
+def addresses_of(text: str) -> list[str]:
+    """Parse comma-separated addresses, whose scheme defaults to tcp. Raises CommandError if one is invalid."""
+    words = [word.strip() for word in text.split(",") if word.strip()]
+    try:
+        return [rpcfw.Endpoint.parse(word if "://" in word else f"tcp://{word}").address for word in words]
+    except ValueError as error:
+        raise CommandError(str(error), Exit.USAGE) from None

@@ -1,0 +1,50 @@
+"""Adds idempotency keys to the calls of replicated services, so that `Retry` can resend them to any member.
+
+Only the stubs of such services use this module, so other calls do no extra work.
+"""
+
+from __future__ import annotations
+
+from asyncio import AbstractEventLoop
+from collections.abc import Awaitable
+from typing import Any
+
+import msgspec
+
+from rpcfw._core.call import Call
+from rpcfw._core.idempotency_keys import REDIRECTS
+from rpcfw._core.metadata import add_metadata
+from rpcfw._protocols.calls.stub import Caller
+from rpcfw.middleware.idempotency.keys import IdempotencyKeys
+
+
+class ReplicatedCaller:
+    """Wraps a client for the stubs of replicated services.
+
+    Args:
+        client: the client that sends the calls.
+        follows_leader: whether followers should redirect calls instead of forwarding them.
+    """
+
+    def __init__(self, client: Caller, *, follows_leader: bool) -> None:
+        self._client = client
+        self._send = client.handler
+        self._keys = IdempotencyKeys()
+        self._follows_leader = follows_leader
+        self.timeout_s = client.timeout_s
+
+    def __repr__(self) -> str:
+        return repr(self._client)
+
+    def attach(self) -> AbstractEventLoop:
+        """Return the client's event loop."""
+        return self._client.attach()
+
+    def handler(self, call: Call, /) -> Awaitable[Any]:
+        """Send a call, with an idempotency key unless its method is idempotent."""
+        if not call.method.idempotent:
+            call = self._keys.with_key(call)
+        if self._follows_leader:
+            metadata = add_metadata(call.metadata_bytes, {REDIRECTS: "1"})
+            call = msgspec.structs.replace(call, metadata_bytes=metadata)
+        return self._send(call)

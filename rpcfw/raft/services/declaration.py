@@ -1,0 +1,152 @@
+"""The `replicated` and `reads` decorators, which validate a service and describe its state and commands."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import dis
+import functools
+import inspect
+import typing
+from collections.abc import Callable, Mapping
+from typing import Any, ClassVar, TypeVar
+
+import rpcfw
+from rpcfw._core.codec import plan_of
+from rpcfw._core.codec.foreign import nested_types
+from rpcfw._core.hints import class_hints
+from rpcfw._core.idempotency_keys import REPLICATED
+from rpcfw._core.interface import CallKind, Marker, MethodSpec
+from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE, schema_of_markers
+from rpcfw._core.method_codec import codec_of
+from rpcfw.errors import InterfaceError
+
+C = TypeVar("C", bound=type)
+F = TypeVar("F", bound=Callable[..., Any])
+
+_STATE = "__rpcfw_state__"
+_EMPTY = (dict, list, int, float, bool, str, bytes)
+
+
+class Replicated(Marker, schema_name=REPLICATED, middleware="rpcfw.raft.serve(...)"):
+    """Marks the methods of a replicated service, so that clients can retry them on any member."""
+
+
+class Reads(Marker):
+    """Marks a method that does not change the state."""
+
+
+def reads(function: F) -> F:
+    """Mark a method of a replicated service as a linearizable read. It must not change the state."""
+    return Reads()(rpcfw.idempotent(function))
+
+
+def replicated(cls: C) -> C:
+    """Replicate a service with Raft. Run it with `rpcfw.raft.serve`, or with `rpcfw run --data`.
+
+    The annotated attributes are the state. Each remote method is a command that runs on every member, unless it is
+    marked with `reads`. Commands must be deterministic and cannot use `await`.
+
+    Raises:
+        InterfaceError: if a command awaits, or the state cannot be serialized.
+
+    Example:
+        ```python
+        @rpcfw.raft.replicated
+        @rpcfw.service
+        class Counter:
+            value: int
+
+            async def add(self, amount: int) -> int:
+                self.value += amount
+                return self.value
+        ```
+    """
+    if not hasattr(cls, SERVICE_ATTRIBUTE):
+        raise InterfaceError(f"@rpcfw.raft.replicated must be placed above @rpcfw.service on {cls.__name__}")
+    spec = rpcfw.spec_of(cls)
+    state = {
+        name: declared
+        for name, declared in class_hints(cls).items()
+        if ClassVar not in (declared, typing.get_origin(declared))
+    }
+    for name, declared in state.items():
+        _check_state(f"{cls.__name__}.{name}", declared)
+    methods = {name: _marked(cls, method) for name, method in spec.methods.items()}
+    schema = {**spec.schema, "methods": {name: method.schema for name, method in methods.items()}}
+    setattr(cls, SERVICE_ATTRIBUTE, dataclasses.replace(spec, methods=methods, schema=schema))
+    setattr(cls, _STATE, state)
+    _initialize_state(cls, state)
+    return cls
+
+
+def is_replicated(cls: object) -> bool:
+    """Return whether an object is a class that is decorated with `replicated`."""
+    return isinstance(cls, type) and _STATE in vars(cls)
+
+
+def state_of(cls: type) -> Mapping[str, Any]:
+    """Return the declared type of each state attribute."""
+    if not is_replicated(cls):
+        raise InterfaceError(f"expected a class that is decorated with @rpcfw.raft.replicated, got {cls!r}")
+    state: Mapping[str, Any] = getattr(cls, _STATE)
+    return state
+
+
+def _check_state(name: str, declared: Any) -> None:
+    try:
+        plan_of(declared)
+    except TypeError as error:
+        raise InterfaceError(f"{name} cannot be stored in a snapshot: {error}") from None
+    _check_ordered(name, declared)
+
+
+def _check_ordered(name: str, declared: Any) -> None:
+    if any((typing.get_origin(part) or part) in (set, frozenset) for part in nested_types(declared)):
+        raise InterfaceError(
+            f"{name} contains a set, whose order differs between members; use a dict or a list instead"
+        )
+
+
+def _marked(cls: type, method: MethodSpec) -> MethodSpec:
+    """Validate a method, and return its description with the `Replicated` marker."""
+    name, function = f"{cls.__name__}.{method.attribute}", getattr(cls, method.attribute)
+    if method.kind is not CallKind.UNARY or not inspect.iscoroutinefunction(function):
+        raise InterfaceError(f"{name} must be an `async def` method without streams to be replicated")
+    if not method.marker(Reads):
+        if any(step.opname in ("GET_AWAITABLE", "GET_AITER") for step in _instructions(function)):
+            raise InterfaceError(
+                f"{name} is a replicated command, so it cannot use `await`, `async with` or `async for`; "
+                "do the I/O in the caller and pass the result as an argument"
+            )
+        for declared in (method.result, *method.raises, *(each.type for each in method.parameters)):
+            _check_ordered(f"the signature of {name}", declared)
+        has_dependencies = len(inspect.signature(function).parameters) != len(method.parameters) + 1
+        if has_dependencies or codec_of(method).has_references:
+            raise InterfaceError(
+                f"{name} is a replicated command, so it cannot use dependencies or references"
+            )
+    markers = (*(marker for marker in method.markers if not isinstance(marker, Replicated)), Replicated())
+    return dataclasses.replace(
+        method, markers=markers, schema={**method.schema, **schema_of_markers(markers)}
+    )
+
+
+def _instructions(function: Callable[..., Any]) -> list[dis.Instruction]:
+    return list(dis.get_instructions(inspect.unwrap(function)))
+
+
+def _initialize_state(cls: Any, state: Mapping[str, Any]) -> None:
+    """Wrap `__init__`, so that each instance starts with its own copy of the defaults."""
+    original = cls.__init__
+
+    @functools.wraps(original)
+    def initialize(self: Any, *args: Any, **kwargs: Any) -> None:
+        for name, declared in state.items():
+            if hasattr(cls, name):
+                setattr(self, name, copy.deepcopy(getattr(cls, name)))
+            elif (kind := typing.get_origin(declared) or declared) in _EMPTY:
+                setattr(self, name, kind())
+        original(self, *args, **kwargs)
+
+    cls.__init__ = initialize

@@ -1,0 +1,116 @@
+"""`serve`, which creates the server for one member of a replicated service."""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Any
+
+import rpcfw
+from rpcfw.auth import Login, StaticTokens, hash_token, requires
+from rpcfw.auth.rules import AccessRule
+from rpcfw.middleware import only_for
+from rpcfw.raft.member import Member
+from rpcfw.raft.member_options import MemberOptions
+from rpcfw.raft.services.admin import Admin
+from rpcfw.raft.services.declaration import Replicated
+from rpcfw.raft.services.replica import Replica
+from rpcfw.raft.services.state_machine import ServiceMachine
+from rpcfw.storage import FileStorage, Storage
+
+
+def serve(  # noqa: PLR0913  # independent options
+    service: type,
+    address: str,
+    *,
+    data: str | os.PathLike[str] | Storage,
+    peers: Iterable[str] = (),
+    join: bool = False,
+    secret: str | None = None,
+    connect: Callable[..., rpcfw.Client] = rpcfw.connect,
+    options: MemberOptions | None = None,
+    middleware: Sequence[rpcfw.Middleware] = (),
+    **settings: Any,
+) -> rpcfw.Server:
+    """Create the server for one member of a replicated service.
+
+    Args:
+        service: a class that is decorated with `replicated`.
+        address: the address at which other members and clients reach this server.
+        data: the member's directory or storage.
+        peers: the addresses of all members of a new cluster, including this one. Omit it for a single node.
+        join: whether to wait until `rpcfw raft add` adds this member to a running cluster.
+        secret: a secret that authenticates the members. Without `Login`, operators send it as a bearer token.
+        connect: the function that creates clients for other members, with their credentials.
+        options: size limits and protocol options.
+        middleware: the server's middleware. With `Login`, members require the role `member`, and operators require
+            the role `raft-admin`.
+        settings: further arguments for `rpcfw.serve`. `listen` defaults to `address`.
+
+    Example:
+        ```python
+        async with rpcfw.raft.serve(Seats, peers[0], peers=peers, data="seats0") as server:
+            await server.wait_closed()
+        ```
+    """
+    peers = [*peers]
+    if join and peers:
+        raise ValueError("join cannot be combined with peers; a new member learns its peers from the leader")
+    machine = ServiceMachine(service)
+    storage = FileStorage(data) if isinstance(data, str | os.PathLike) else data
+    voters = () if join else peers or [address]
+    member = Member(address, machine, storage, voters=voters, connect=connect, options=options, secret=secret)
+    replica, admin = Replica(member, machine, connect), Admin(member)
+    if any(AccessRule in getattr(each, "handles", ()) for each in middleware):
+        _restrict(member.service, "member", members=_for_clients(member.service.members))
+        _restrict(replica, "member")
+        _restrict(admin, "raft-admin")
+    elif secret is not None:
+        operators = Login(StaticTokens({hash_token(secret): rpcfw.Principal("operator")}))
+        middleware = [only_for(Admin, operators), *middleware]
+    server = rpcfw.serve(
+        _front(service, machine, replica),
+        member.service,
+        replica,
+        admin,
+        lifespan=replica.running(),
+        middleware=[*middleware, _AcceptsReplicated()],
+        **{"listen": address, **settings},
+    )
+    server.before_drain(member.hand_over)
+    return server
+
+
+class _AcceptsReplicated:
+    """Middleware that lets a server accept replicated methods. Other servers reject them at startup."""
+
+    handles = (Replicated,)
+
+    def __call__(self, handler: rpcfw.Handler) -> rpcfw.Handler:
+        return handler
+
+
+def _front(service: type, machine: ServiceMachine, replica: Replica) -> object:
+    """Return the object to serve: it has the service's methods and markers, but passes calls to `replica`."""
+    methods: dict[str, Any] = {}
+    for name, method in rpcfw.spec_of(service).methods.items():
+        codec = machine.commands.get(name)
+        handle = replica.command(codec) if codec else replica.read(method.attribute)
+        methods[method.attribute] = functools.wraps(getattr(service, method.attribute))(handle)
+    return object.__new__(type(service.__name__, (service,), methods))
+
+
+def _for_clients(list_members: Callable[[], Awaitable[list[str]]]) -> Callable[..., Any]:
+    """Return a `members` method for any authenticated caller, because clients use it to verify redirects."""
+
+    @requires()
+    async def members(_: object) -> list[str]:
+        return await list_members()
+
+    return members
+
+
+def _restrict(service: object, role: str, **methods: Any) -> None:
+    """Require a role for the methods of one service object, except for those that are replaced by `methods`."""
+    service.__class__ = requires(role)(type(type(service).__name__, (type(service),), methods))

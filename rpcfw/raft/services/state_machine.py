@@ -1,0 +1,237 @@
+"""The state machine of a replicated service: it runs commands, deduplicates retries and writes snapshots.
+
+Everything here must be deterministic. The clock and the random seed come from the log entry.
+"""
+
+from __future__ import annotations
+
+import bisect
+import datetime
+import struct
+from collections import OrderedDict
+from collections.abc import Callable
+from contextvars import ContextVar
+from random import Random
+from typing import Any
+
+import msgspec
+
+import rpcfw
+from rpcfw._core.codec import ArgumentsPlan, Encoded, plan_of_arguments
+from rpcfw._core.interface import REQUIRED
+from rpcfw._core.method_codec import MethodCodec, codec_of
+from rpcfw._core.text.logs import get_logger
+from rpcfw.errors import InterfaceError
+from rpcfw.raft.machine import UnknownCommand
+from rpcfw.raft.services.declaration import Reads, state_of
+
+logger = get_logger("rpcfw_raft")
+
+FORMAT = 1
+HEADER = struct.Struct(">BdQ")
+"""The start of a log entry: the format, the leader's Unix time and a random seed. A `Command` follows."""
+MAX_OUTCOME_BYTES = 16 * 1024 * 1024
+"""The memory limit for stored outcomes. Changing it requires a new format, because members must evict alike."""
+RESULT, RPC_ERROR = "", "."
+_OUTCOME_BYTES = 200
+_CLOCK_SKEW_S = 1.0
+_MAX_FAILURES = 1000
+
+Command = tuple[str, bytes, bytes, float]
+"""The method name, the arguments, the idempotency key, and the seconds since an earlier attempt or 0."""
+Outcome = tuple[str, bytes]
+"""`RESULT`, `RPC_ERROR` or the name of a declared error, and the encoded value."""
+_Stored = tuple[float, str, bytes]
+_Snapshot = tuple[int, bytes, int, float, float, dict[bytes, _Stored], int, list[int]]
+
+decode_command = msgspec.msgpack.Decoder(Command).decode
+_running: ContextVar[ServiceMachine] = ContextVar("rpcfw_raft_command")
+
+
+def now() -> datetime.datetime:
+    """Return the time of the current command, in UTC. It is the same on every member and never decreases."""
+    return datetime.datetime.fromtimestamp(_current("now").time, datetime.UTC)
+
+
+def random() -> Random:
+    """Return the current command's random number generator, which is seeded alike on every member.
+
+    Do not use it for secrets.
+    """
+    machine = _current("random")
+    if machine.rng is None:
+        machine.rng = Random(machine.seed)
+    return machine.rng
+
+
+def _current(function: str) -> ServiceMachine:
+    machine = _running.get(None)
+    if machine is None:
+        raise LookupError(f"rpcfw.raft.{function}() can only be called in a command of a replicated service")
+    return machine
+
+
+class ServiceMachine:
+    """Applies log entries to an instance of a replicated service.
+
+    Attributes:
+        instance: the service object that holds the state.
+        commands: the codec of each command, by method name.
+        applied: the number of commands in the log so far.
+        unconfirmed: the number of the last command that raised an undeclared exception, or 0 once a majority of the
+            members has confirmed that it failed there too.
+        on_failure: called when `unconfirmed` is set.
+    """
+
+    def __init__(self, cls: type) -> None:
+        self._cls, self._state = cls, state_of(cls)
+        self.instance: Any = cls()
+        if different := sorted(vars(self.instance).keys() ^ self._state.keys()):
+            raise InterfaceError(
+                f"{cls.__name__}.{different[0]} requires both a type annotation in the class and an initial value"
+            )
+        methods = rpcfw.spec_of(cls).methods
+        self.commands = {name: codec_of(each) for name, each in methods.items() if not each.marker(Reads)}
+        self.applied = self.unconfirmed = self.seed = 0
+        self.on_failure: Callable[[], None] = lambda: None
+        self.time = 0.0
+        self.rng: Random | None = None
+        self._outcomes: OrderedDict[bytes, _Stored] = OrderedDict()
+        self._outcome_bytes = 0
+        self._evicted_until = 0.0
+        self._failures: list[int] = []
+        self._earlier_failures = 0
+        self._plan = self._state_plan()
+
+    def apply(self, command: bytes) -> Outcome:
+        """Run a command and return its outcome, or return the stored outcome of a retried command."""
+        if command[:1] != b"\1":
+            raise UnknownCommand("the log was not written by this version of rpcfw.raft.replicated")
+        _, time, self.seed = HEADER.unpack_from(command)
+        name, arguments, key, age_s = decode_command(command[HEADER.size :])
+        codec = self.commands.get(name)
+        if codec is None:
+            raise UnknownCommand(f"{self._cls.__name__} has no command {name!r}; upgrade this member")
+        self.applied += 1
+        self.time, self.rng = max(self.time, time), None
+        if stored := self._outcomes.get(key):
+            return stored[1:]
+        if age_s and time - age_s - _CLOCK_SKEW_S <= self._evicted_until:
+            message = "the retry is too late to be deduplicated; the command may or may not have been applied"
+            return _rpc_error(rpcfw.Code.FAILED_PRECONDITION, message, {"outcome": "unknown"})
+        token = _running.set(self)
+        try:
+            outcome = self._run(codec, arguments)
+        except Exception:
+            logger.exception("the replicated command %s raised an undeclared exception", codec.path)
+            outcome = self._fail(codec)
+        finally:
+            _running.reset(token)
+        if key:
+            self._store(key, outcome)
+        return outcome
+
+    def failures_until(self, number: int) -> int | None:
+        """Return how many of the first `number` commands raised undeclared exceptions, or None if it is unknown."""
+        if number > self.applied or (self._earlier_failures and number < self._failures[0]):
+            return None
+        return self._earlier_failures + bisect.bisect_right(self._failures, number)
+
+    def save(self) -> bytes:
+        """Serialize the state and the stored outcomes."""
+        state = _joined(self._plan.encode(tuple(getattr(self.instance, name) for name in self._state)))
+        times, failures = (self.time, self._evicted_until), (self._earlier_failures, self._failures)
+        return msgspec.msgpack.encode((FORMAT, state, self.applied, *times, self._outcomes, *failures))
+
+    def load(self, state: bytes) -> None:
+        """Restore a snapshot. Attributes that it does not contain get their initial values."""
+        if state[1:2] != b"\1":
+            raise ValueError("the snapshot was not written by this version of rpcfw.raft.replicated")
+        _, values, applied, time, evicted, outcomes, earlier, failures = msgspec.msgpack.decode(
+            state, type=_Snapshot
+        )
+        plan = self._state_plan()
+        try:
+            decoded = plan.decode(values)
+        except Exception as error:
+            problem = plan.decoding_error(error, values)
+            raise ValueError(
+                f"the snapshot does not match the state of {self._cls.__name__}: {problem}"
+            ) from error
+        vars(self.instance).update(zip(self._state, decoded, strict=True))
+        self.applied, self.time, self._evicted_until = applied, time, evicted
+        self._outcomes = OrderedDict(outcomes)
+        self._outcome_bytes = sum(_OUTCOME_BYTES + len(stored[2]) for stored in outcomes.values())
+        self._earlier_failures, self._failures = earlier, failures
+        self.unconfirmed = failures[-1] if failures else 0
+        self.on_failure()
+
+    def _state_plan(self) -> ArgumentsPlan:
+        initial = vars(self._cls())
+        fields = [(name, declared, initial[name]) for name, declared in self._state.items()]
+        return plan_of_arguments(f"{self._cls.__name__}_state", fields, REQUIRED)
+
+    def _run(self, codec: MethodCodec, arguments: bytes) -> Outcome:
+        method = codec.spec
+        values = codec.arguments.decode(arguments)
+        function = getattr(self.instance, method.attribute)
+        if values and method.parameters[-1].keyword_only:
+            pairs = list(zip(method.parameters, values, strict=True))
+            keywords = {each.name: value for each, value in pairs if each.keyword_only}
+            running = function(*values[: len(values) - len(keywords)], **keywords)
+        else:
+            running = function(*values)
+        try:
+            running.send(None)
+        except StopIteration as returned:
+            outcome = RESULT, _joined(codec.result.encode(returned.value))
+        except method.raises as error:
+            name = next(kind.__name__ for kind in type(error).__mro__ if kind in method.raises)
+            outcome = name, codec.errors[name].encode(error)
+        except rpcfw.RpcError as error:
+            outcome = _rpc_error(error.code, error.message, error.details)
+        else:
+            running.close()
+            raise RuntimeError("a replicated command cannot wait for I/O")
+        if len(vars(self.instance)) != len(self._state):
+            different = sorted(vars(self.instance).keys() ^ self._state.keys())
+            raise AttributeError(f"{different[0]} is not part of the state; annotate it in the class")
+        return outcome
+
+    def _fail(self, codec: MethodCodec) -> Outcome:
+        attributes = vars(self.instance)
+        for name in attributes.keys() - self._state.keys():
+            del attributes[name]
+        self._failures.append(self.applied)
+        if len(self._failures) > _MAX_FAILURES:
+            del self._failures[0]
+            self._earlier_failures += 1
+        self.unconfirmed = self.applied
+        self.on_failure()
+        return _rpc_error(rpcfw.Code.INTERNAL, f"{codec.path} raised an exception; see the server's log", {})
+
+    def _store(self, key: bytes, outcome: Outcome) -> None:
+        self._outcomes[key] = self.time, *outcome
+        self._outcome_bytes += _OUTCOME_BYTES + len(outcome[1])
+        while self._outcome_bytes > MAX_OUTCOME_BYTES:
+            _, (self._evicted_until, _, value) = self._outcomes.popitem(last=False)
+            self._outcome_bytes -= _OUTCOME_BYTES + len(value)
+
+
+def result_of(codec: MethodCodec, outcome: Outcome) -> Any:
+    """Decode the outcome of a command, and return its result or raise its error."""
+    kind, value = outcome
+    if kind == RESULT:
+        return codec.result.decode(value)
+    if kind != RPC_ERROR:
+        raise codec.errors[kind].decode(value)
+    code, message, details = msgspec.msgpack.decode(value)
+    raise rpcfw.RpcError(rpcfw.Code(code), message, details)
+
+
+def _rpc_error(code: rpcfw.Code, message: str, details: Any) -> Outcome:
+    return RPC_ERROR, msgspec.msgpack.encode((code, message, details))
+
+
+def _joined(encoded: Encoded) -> bytes:
+    return encoded if isinstance(encoded, bytes) else b"".join(encoded)

@@ -1,0 +1,303 @@
+"""Replicated services: the decorator, its state machine, and clusters of its servers."""
+
+import asyncio
+import contextlib
+import dataclasses
+import datetime
+
+import msgspec
+import pytest
+
+import rpcfw
+from examples.ports import free_url
+from rpcfw import raft
+from rpcfw._core.method_codec import codec_of
+from rpcfw.auth import BearerToken, Login, StaticTokens, hash_token, requires
+from rpcfw.raft.services import state_machine
+from rpcfw.raft.services.replica import Replica
+from rpcfw.raft.services.state_machine import FORMAT, HEADER, ServiceMachine, result_of
+from rpcfw.router import ToLeader
+
+FRAGILE = []
+
+
+@dataclasses.dataclass
+class Taken(rpcfw.ServiceError):
+    by: str
+
+
+@dataclasses.dataclass
+class Group:
+    names: set[str]
+
+
+@raft.replicated
+@rpcfw.service
+class Seats:
+    taken: dict[int, str]
+    count: int = 0
+
+    @rpcfw.method(raises=[Taken])
+    async def book(self, seat: int, *, name: str) -> dict[int, str]:
+        if seat in self.taken:
+            raise Taken(self.taken[seat])
+        self.taken[seat] = name
+        return self.taken
+
+    async def add(self, divisor: int = 1) -> int:
+        if any(self is each for each in FRAGILE):
+            raise OSError("only on this member")
+        self.count += 1
+        return self.count // divisor
+
+    async def draw(self) -> tuple[datetime.datetime, float]:
+        return raft.now(), raft.random().random()
+
+    async def misspell(self) -> None:
+        self.cuont = 1
+
+    @raft.reads
+    async def total(self) -> int:
+        return self.count
+
+
+def run(machine, name, *arguments, key=b"", age_s=0.0, time=1000.0, seed=1):
+    codec = codec_of(rpcfw.spec_of(machine.instance).methods[name])
+    command = msgspec.msgpack.encode((name, codec.encode_arguments(arguments), key, age_s))
+    return result_of(codec, machine.apply(HEADER.pack(FORMAT, time, seed) + command))
+
+
+def test_a_snapshot_keeps_integer_keys_and_stored_outcomes():
+    first, second = ServiceMachine(Seats), ServiceMachine(Seats)
+    run(first, "book", 7, "ada", key=b"k")
+    run(first, "book", 8, "bob")
+    second.load(first.save())
+    assert run(second, "book", 7, "ada", key=b"k") == {7: "ada"}
+    with pytest.raises(Taken, match="ada"):
+        run(second, "book", 7, "eve")
+
+
+def test_a_snapshot_survives_added_and_removed_attributes():
+    @raft.replicated
+    @rpcfw.service("Seats")
+    class Newer:
+        taken: dict[int, str]
+        waiting: list[str]
+
+        async def clear(self) -> None: ...
+
+    old, new = ServiceMachine(Seats), ServiceMachine(Newer)
+    run(old, "book", 7, "ada")
+    new.instance.waiting.append("stale")
+    new.load(old.save())
+    assert vars(new.instance) == {"taken": {7: "ada"}, "waiting": []}
+
+
+def test_unknown_formats_and_commands_are_not_skipped():
+    machine = ServiceMachine(Seats)
+    with pytest.raises(raft.UnknownCommand):
+        machine.apply(b"\2")
+    with pytest.raises(raft.UnknownCommand, match="upgrade"):
+        machine.apply(HEADER.pack(FORMAT, 0, 0) + msgspec.msgpack.encode(("new", b"", b"", 0.0)))
+    with pytest.raises(ValueError, match="version"):
+        machine.load(msgspec.msgpack.encode((2,)))
+
+
+def test_time_and_random_numbers_come_from_the_entry():
+    machine = ServiceMachine(Seats)
+    time, number = run(machine, "draw")
+    assert time.timestamp() == 1000
+    assert run(machine, "draw", time=999.0) == (time, number)
+    assert run(machine, "draw", seed=2)[1] != number
+    with pytest.raises(LookupError):
+        raft.now()
+
+
+def test_a_retry_whose_outcome_was_evicted_does_not_run_again(monkeypatch):
+    monkeypatch.setattr(state_machine, "MAX_OUTCOME_BYTES", 300)
+    machine = ServiceMachine(Seats)
+    run(machine, "add", 1, key=b"a")
+    run(machine, "add", 1, key=b"b")
+    with pytest.raises(rpcfw.RpcError, match="too late"):
+        run(machine, "add", 1, key=b"a", age_s=5.0, time=1005.0)
+    assert run(machine, "add", 1, key=b"c", age_s=1.0, time=1005.0) == 3
+
+
+def test_a_command_cannot_create_attributes(caplog):
+    machine = ServiceMachine(Seats)
+    with pytest.raises(rpcfw.RpcError):
+        run(machine, "misspell")
+    assert "cuont is not part of the state" in caplog.text
+    assert run(machine, "add", 1) == 1
+
+
+def test_invalid_services_are_rejected():
+    @rpcfw.service
+    class Sleeps:
+        async def nap(self) -> None:
+            await asyncio.sleep(1)
+
+    @rpcfw.service
+    class Unordered:
+        groups: dict[int, Group]
+
+        async def clear(self) -> None: ...
+
+    with pytest.raises(rpcfw.InterfaceError, match="cannot use `await`"):
+        raft.replicated(Sleeps)
+    with pytest.raises(rpcfw.InterfaceError, match="contains a set"):
+        raft.replicated(Unordered)
+    with pytest.raises(rpcfw.InterfaceError, match=r"rpcfw\.raft\.serve"):
+        rpcfw.serve(Seats())
+
+
+@contextlib.asynccontextmanager
+async def cluster(folder, service=Seats, size=3, **settings):
+    peers = [free_url() for _ in range(size)]
+    servers = {at: raft.serve(service, at, peers=peers, data=folder / at[-5:], **settings) for at in peers}
+    try:
+        for server in servers.values():
+            await server.start()
+        yield servers
+    finally:
+        await asyncio.gather(*(server.close() for server in servers.values()), return_exceptions=True)
+
+
+def replica_of(server):
+    return next(each for each in server.implementations if isinstance(each, Replica))
+
+
+def with_role(servers, role):
+    return next(at for at, server in servers.items() if replica_of(server)._member.status.role == role)
+
+
+async def test_any_member_serves_commands_and_reads(tmp_path):
+    async with cluster(tmp_path) as servers:
+        for number, address in enumerate(servers):
+            async with rpcfw.connect(address) as client:
+                seats = client.stub(Seats)
+                assert await seats.total() == number
+                assert await seats.add() == number + 1
+                assert (await seats.book(number, name="ada"))[number] == "ada"
+                with pytest.raises(Taken):
+                    await seats.book(0, name="bob")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("routers", [[], [ToLeader()]])
+async def test_a_command_whose_replies_are_lost_is_applied_once(tmp_path, routers):
+    lost = []
+
+    def lose_replies(handler):
+        async def handle(call):
+            result = await handler(call)
+            if call.method.name == "add" and len(lost) < 4:
+                lost.append(result)
+                raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "lost", {"outcome": "unknown"})
+            return result
+
+        return handle
+
+    async with (
+        cluster(tmp_path, middleware=[lose_replies]) as servers,
+        rpcfw.connect(*servers, cluster=rpcfw.ClusterOptions(routers=routers)) as client,
+    ):
+        seats = client.stub(Seats)
+        assert (await seats.add(), await seats.total(), lost) == (1, 1, [1] * 4)
+
+
+async def test_a_bad_request_fails_alike_on_every_member(tmp_path):
+    async with cluster(tmp_path) as servers:
+        for number, address in enumerate(servers, 1):
+            async with rpcfw.connect(address) as client:
+                with pytest.raises(rpcfw.RpcError) as raised:
+                    await client.stub(Seats).add(0)
+                assert raised.value.code is rpcfw.Code.INTERNAL
+                assert await client.stub(Seats).total() == number
+
+
+@pytest.mark.parametrize("role", ["follower", "leader"])
+async def test_a_member_stops_if_a_command_fails_only_there(tmp_path, monkeypatch, role):
+    async with cluster(tmp_path) as servers, rpcfw.connect(*servers, timeout_s=30) as client:
+        seats = client.stub(Seats)
+        await seats.add()
+        victim = servers[with_role(servers, role)]
+        monkeypatch.setitem(globals(), "FRAGILE", [replica_of(victim)._machine.instance])
+        assert await seats.add() == 2
+        with pytest.raises(raft.Diverged, match="diverged"):
+            await asyncio.wait_for(victim.wait_closed(), 30)
+            await victim.drain()
+        assert await seats.total() == 2
+
+
+async def test_authentication_protects_the_internal_services_and_keeps_access_rules(tmp_path):
+    @raft.replicated
+    @rpcfw.service
+    class Guarded:
+        @requires("clerk")
+        async def touch(self) -> int:
+            return 1
+
+    roles = ("member", "raft-admin", "clerk")
+    login = Login(StaticTokens({hash_token(role): rpcfw.Principal(role, {role}) for role in roles}))
+
+    def connect(*addresses, role="member", **options):
+        return rpcfw.connect(*addresses, middleware=[BearerToken(role)], **options)
+
+    async with cluster(tmp_path, Guarded, middleware=[login], connect=connect) as servers:
+        for address in servers:
+            async with connect(address, role="clerk") as clerk, connect(address, role="raft-admin") as admin:
+                assert await clerk.stub(Guarded).touch() == 1
+                assert await clerk.stub(raft.Peer).members() == sorted(servers)
+                assert (await admin.stub(raft.Admin).status()).address == address
+                for denied in (
+                    admin.stub(Guarded).touch,
+                    clerk.stub(raft.Admin).status,
+                    clerk.stub(Replica).read_index,
+                    lambda: clerk.stub(raft.Peer).timeout_now(raft.core.TimeoutNow(1, "x")),
+                ):
+                    with pytest.raises(rpcfw.RpcError) as raised:
+                        await denied()
+                    assert raised.value.code is rpcfw.Code.PERMISSION_DENIED
+
+
+async def test_a_peer_secret_protects_the_admin_service(tmp_path):
+    secret = "s" * 32
+    async with cluster(tmp_path, size=1, secret=secret) as servers, rpcfw.connect(*servers) as client:
+        admin = client.stub(raft.Admin)
+        with pytest.raises(rpcfw.RpcError) as raised:
+            await admin.status()
+        assert raised.value.code is rpcfw.Code.UNAUTHENTICATED
+        assert await rpcfw.with_options(admin, metadata={"authorization": f"Bearer {secret}"}).status()
+        assert await client.stub(Seats).add() == 1
+
+
+@rpcfw.service("raft.Peer")
+class Lists:
+    def __init__(self, members):
+        self.listed = members
+
+    async def members(self) -> list[str]:
+        return self.listed
+
+
+@rpcfw.service
+class Desk:
+    def __init__(self, leader=None):
+        self.leader = leader
+
+    async def ask(self) -> str:
+        if self.leader:
+            raise rpcfw.Redirect(self.leader)
+        return "answered"
+
+
+@pytest.mark.parametrize(("known", "confirming", "follows"), [(3, 2, True), (3, 1, False), (1, 1, False)])
+async def test_a_client_follows_a_redirect_only_to_a_confirmed_member(known, confirming, follows):
+    async with contextlib.AsyncExitStack() as stack:
+        new = (await stack.enter_async_context(rpcfw.serve(Desk()))).endpoints[0].address
+        old = [rpcfw.serve(Desk(new), Lists([new] if n < confirming else [])) for n in range(known)]
+        addresses = [(await stack.enter_async_context(server)).endpoints[0] for server in old]
+        client = await stack.enter_async_context(rpcfw.connect(*addresses, cluster=rpcfw.ClusterOptions()))
+        (outcome,) = await asyncio.gather(client.stub(Desk).ask(), return_exceptions=True)
+        assert outcome == "answered" if follows else isinstance(outcome, rpcfw.RpcError)
