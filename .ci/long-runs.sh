@@ -8,6 +8,7 @@ make sim-consensus sim-paxos SEEDS=200
 make sim-replication sim-transactions SEEDS=20
 make faults-cluster ROUNDS=2 KILLS=6
 make faults-consensus ROUNDS=4
+make faults-consensus ROUNDS=3 ARGS=--decorated
 make faults-transactions ROUNDS=1
 make faults-coordinators FAILOVERS=4
 make elections KILLS=3 ARGS="--p50 1 --p99 2" # higher limits, because the machine may be busy

@@ -1,4 +1,4 @@
-"""A server process for `tests.faults.consensus`: the demo's store, optionally with a planted bug."""
+"""A server process for `tests.faults.consensus`: the demo's store or a decorated one, with or without a bug."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import sys
 
 from examples.consensus.demo import server
 from rpcfw.raft import Member
+from tests.faults import decorated_store
 
 
 async def read_without_waiting(member: Member) -> None:
@@ -16,4 +17,7 @@ if __name__ == "__main__":
     if "--stale-reads" in sys.argv:
         sys.argv.remove("--stale-reads")
         Member.read = read_without_waiting
+    if "--decorated" in sys.argv:
+        sys.argv.remove("--decorated")
+        server.serving = decorated_store.serving
     server.main()

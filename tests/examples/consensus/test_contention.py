@@ -6,46 +6,55 @@ import random
 
 import pytest
 
-from examples.consensus.store.client import Store
 from rpcfw.raft import Member
 from rpcfw.testing import History, simulate
 from rpcfw.testing._checkers import linearizability
-from tests.examples.consensus.store_cluster import SERVERS, connect, leader_of
-from tests.faults.consensus import connect_to_member
+from tests.examples.consensus.store_cluster import NAMES, SERVERS, connect, leader_of
+from tests.faults.consensus import workload
 from tests.faults.consensus_server import read_without_waiting
-from tests.faults.contention import Contention, count_contended
+from tests.faults.contention import count_contended
 
 
-def run(pauses_leader):
+def run(fault, seed=0):
     async def scenario(simulation):
-        load = Contention(SERVERS, Store.connect, connect_to_member, random.Random(1))
+        load = workload(SERVERS, False, random.Random(seed))
         async with connect(simulation) as store:
             running = asyncio.create_task(load.run())
             await load.progress(30)
-            if pauses_leader:
-                leader = simulation.hosts[await leader_of(store)]
-                leader.pause()
-                await asyncio.sleep(0.5)
-                leader.resume()
+            await fault(simulation, await leader_of(store))
             await load.progress(30)
             load.stop()
             await running
             return await load.check()
 
-    return simulate(scenario)
+    return simulate(scenario, seed=seed)
 
 
+async def pause(simulation, leader):
+    simulation.hosts[leader].pause()
+    await asyncio.sleep(0.5)
+    simulation.hosts[leader].resume()
+
+
+async def isolate_follower(simulation, leader):
+    follower = next(name for name in NAMES if name != leader)
+    simulation.partition(follower, [name for name in NAMES if name != follower])
+    await asyncio.sleep(0.15)
+
+
+@pytest.mark.slow
 def test_a_run_with_a_paused_leader_passes():
-    report = run(pauses_leader=True)
+    report = run(pause)
     assert report.problems == []
     assert report.unknown > 0
     assert report.contended > report.operations / 2
 
 
+@pytest.mark.slow
 def test_stale_reads_and_a_run_without_unknown_outcomes_are_reported(monkeypatch):
     monkeypatch.setattr(Member, "read", read_without_waiting)
     monkeypatch.setattr(linearizability, "_EXPLAIN_STEPS", 1000)  # minimizing counterexamples is slow
-    report = run(pauses_leader=False)
+    report = run(isolate_follower)
     assert report.violations > 0
     assert "no order explains" in report.problems[0]
     assert "no write had an unknown outcome" in report.problems[-1]
