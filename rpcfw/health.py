@@ -17,6 +17,7 @@ from rpcfw.errors import Code, RpcError
 __all__ = ["Health", "Status"]
 
 HEALTH = "rpcfw.Health"
+_RAFT_PEER = "raft.Peer"
 MAX_WATCHES = 1000
 """The maximum number of open `Health.watch` streams per server, so that clients cannot exhaust its resources."""
 
@@ -45,6 +46,7 @@ class Health:
     def __init__(self, services: Iterable[str]) -> None:
         self._statuses = dict.fromkeys(services, Status.SERVING)
         self.ended = False
+        self._unready: frozenset[str] = frozenset()  # the Raft members without a majority
         self._watches = 0
         self._changed = Notifier()
 
@@ -89,8 +91,11 @@ class Health:
         """Return the status of a service, or SERVICE_UNKNOWN if there is no such service."""
         if service:
             known = self._statuses.get(service, Status.SERVICE_UNKNOWN)
-            return Status.NOT_SERVING if self.ended and known is Status.SERVING else known
-        serves = not self.ended and all(status is Status.SERVING for status in self._statuses.values())
+            is_down = self.ended or (self._unready and service != _RAFT_PEER)
+            return Status.NOT_SERVING if is_down and known is Status.SERVING else known
+        serves = not (self.ended or self._unready) and all(
+            status is Status.SERVING for status in self._statuses.values()
+        )
         return Status.SERVING if serves else Status.NOT_SERVING
 
     @local
@@ -134,6 +139,14 @@ class Health:
         All services become NOT_SERVING. Each open `watch` stream sends this status and then ends.
         """
         self.ended = True
+        self._changed.notify()
+
+    def _set_ready(self, member: str, is_ready: bool) -> None:
+        """Record whether a Raft member on this server has a majority.
+
+        This affects health checks but not heartbeats, so clients still reach the member and follow its redirects.
+        """
+        self._unready = self._unready - {member} if is_ready else self._unready | {member}
         self._changed.notify()
 
     def _known(self) -> str:

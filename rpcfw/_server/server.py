@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Self
@@ -336,12 +337,19 @@ class Server:
                     logger.error("the lifespan failed during shutdown", exc_info=problem)
             raise
 
+    def _raft_monitors(self) -> list[Any]:
+        """Return the monitors of the running Raft members that this server serves."""
+        services = (each for each in self.implementations if hasattr(type(each), "_raft_monitor"))
+        return [monitor for each in services if (monitor := each._raft_monitor) is not None]
+
     def _check_not_ended(self) -> None:
         if self._drained is not None:
             raise RuntimeError("this server has been shut down and cannot be restarted; create a new server")
 
     async def _open(self) -> None:
         begun: list[ServerProtocol] = []
+        for monitor in self._raft_monitors():
+            monitor.report_readiness(functools.partial(self.health._set_ready, monitor.address))
         self._executors.copy_objects()
         self._dispatcher.start()
         try:

@@ -1,24 +1,35 @@
 """Applies committed entries to a member's state machine and wakes the calls that wait for them.
 
-A long log is applied over several event loop iterations, so that the member keeps responding while it catches up.
+Entries are applied in short time slices, so that a burst of slow commands or a long log does not delay heartbeats.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
+import time
+import zlib
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from rpcfw.raft.core import Entry, Node, ReadIndex, Snapshot
+import rpcfw
+from rpcfw._core.text.logs import get_logger
+from rpcfw.raft.core import Entry, Node, ReadIndex, Snapshot, StateReport
 from rpcfw.raft.machine import StateMachine, UnknownCommand
 from rpcfw.raft.member_options import MemberOptions
 from rpcfw.raft.pending_reads import PendingReads
 from rpcfw.raft.proposals import Proposals
 
+logger = get_logger("rpcfw_raft")
+
 _ENTRY_BYTES = 32
 _APPLIED_AT_ONCE = 500
+_SLICE_S = 0.005
+_MAX_RAISED = 256
+"""The number of recent commands that raised an exception which a member reports to the others."""
+_MAX_CHECKSUM_BYTES = 8 * 1024 * 1024
+"""The largest state for which members compare checksums. Saving a larger one could delay heartbeats."""
 
 
 class Application:
@@ -34,6 +45,7 @@ class Application:
     Attributes:
         applied: index of the last applied entry.
         applied_bytes: bytes applied since the process started, used to trigger log compaction.
+        state_bytes: the size of the state when it was last saved or loaded.
         proposals: calls that wait for a command to be applied.
         reads: calls that wait to read the state machine.
     """
@@ -48,6 +60,7 @@ class Application:
     ) -> None:
         self.applied = node.log.snapshot.index
         self.applied_bytes = 0
+        self.state_bytes = 0
         self.proposals = Proposals(options)
         self.reads = PendingReads()
         self._node = node
@@ -57,22 +70,62 @@ class Application:
         self._context = contextvars.copy_context()  # do not inherit the context of a request
         self._backlog: deque[Entry] = deque()
         self._turn: asyncio.Handle | None = None
+        loop = asyncio.get_running_loop()
+        # The clock of uvloop stands still during a callback, and a simulation must not depend on real time.
+        self._clock = loop.time if hasattr(loop, "new_rng") else time.monotonic
+        self._outcomes: tuple[type[Exception], ...] = (
+            (Exception,) if options.raises is None else (rpcfw.RpcError, *options.raises)
+        )
+        self._raised: deque[int] = deque()
+        self._raised_after = self.applied
+        self._checksum_at = 0
+        self._checksum: int | None = None
 
     def load(self, snapshot: Snapshot, state: bytes) -> None:
         """Replace the contents of the state machine with a snapshot received from the leader."""
         self._backlog.clear()
         self._machine.load(state)
-        self.applied = snapshot.index
+        self.applied = self._raised_after = snapshot.index
+        self.state_bytes = len(state)
+        self._raised.clear()
         self.proposals.give_up(f"{self._node.id} received a snapshot", last_index=self.applied)
         self.reads.on_applied(self.applied)
 
     def take(self, entries: Sequence[Entry]) -> None:
         """Apply committed entries. A large backlog is spread over several event loop iterations."""
-        if self._backlog or len(entries) > _APPLIED_AT_ONCE:
+        if entries:
             self._backlog += entries
-            self._apply_soon()
-        elif entries:
-            self._apply(entries)
+            if self._turn is None:
+                self._apply()
+
+    def save(self) -> bytes:
+        """Serialize the state machine."""
+        state = self._machine.save()
+        self.state_bytes = len(state)
+        return state
+
+    def report(self, outvoted_at: int = 0) -> StateReport:
+        """Return a summary of the state machine for comparison with other members."""
+        raised = tuple(self._raised)
+        return StateReport(
+            self._raised_after, self.applied, raised, self._checksum_at, self._checksum, outvoted_at
+        )
+
+    def request_checksum(self, index: int) -> None:
+        """Compute a checksum of the state after the given entry, unless a later entry has been applied."""
+        if index != self._checksum_at:
+            self._checksum_at, self._checksum = index, None
+            if index and index == self.applied:
+                self._compute_checksum()
+
+    def _compute_checksum(self) -> None:
+        if self.state_bytes <= _MAX_CHECKSUM_BYTES:
+            try:
+                self._checksum = zlib.crc32(self.save())
+            except Exception:
+                logger.exception(
+                    "save() failed on Raft member %s, which will stop at its next snapshot", self._node.id
+                )
 
     def answer(self, read: ReadIndex) -> None:
         """Pass the result of a read request from the Raft node to the waiting caller."""
@@ -85,41 +138,55 @@ class Application:
         self.proposals.give_up(why)
         self.reads.give_up(why)
 
-    def _apply_soon(self) -> None:
-        if self._turn is None:
-            loop = asyncio.get_running_loop()
-            self._turn = loop.call_soon(self._apply_backlog, context=self._context)
-
     def _apply_backlog(self) -> None:
         self._turn = None
-        count = min(len(self._backlog), _APPLIED_AT_ONCE)
-        if count:
-            try:
-                self._apply([self._backlog.popleft() for _ in range(count)])
-            except Exception as error:
-                self._fail(error)
-                return
-        if self._backlog:
-            self._apply_soon()
+        try:
+            if self._backlog:
+                self._apply()
+        except Exception as error:
+            self._fail(error)
 
-    def _apply(self, entries: Sequence[Entry]) -> None:
+    def _apply(self) -> None:
+        """Apply entries from the backlog for one time slice, and schedule the next slice."""
         apply, proposals, leader = self._machine.apply, self.proposals, self._node.leader
-        waiting = proposals.waiting
-        for entry in entries:
+        waiting, backlog, clock, checksum_at = (
+            proposals.waiting,
+            self._backlog,
+            self._clock,
+            self._checksum_at,
+        )
+        until = clock() + _SLICE_S
+        for _ in range(min(len(backlog), _APPLIED_AT_ONCE)):
+            entry = backlog.popleft()
             result: Any = None
             failure: Exception | None = None
             if entry.data is not None:
                 self.applied_bytes += len(entry.data) + _ENTRY_BYTES
                 try:
                     result = apply(entry.data)
-                except (MemoryError, UnknownCommand):
-                    raise
-                except StopIteration as error:
-                    failure = RuntimeError(f"apply raised {error!r}")  # futures reject StopIteration
-                except Exception as error:  # deterministic, so it is the command's outcome on every member
-                    failure = error
+                except Exception as error:
+                    failure = self._as_outcome(error, entry.index)
+            self.applied = entry.index
             if waiting:
                 proposals.settle(entry, result, failure, leader)
-        self.applied = entries[-1].index
+            if entry.index == checksum_at:
+                self._compute_checksum()
+            if clock() > until:
+                break
+        if backlog:
+            self._turn = asyncio.get_running_loop().call_soon(self._apply_backlog, context=self._context)
         self.reads.on_applied(self.applied)
         self._on_applied()
+
+    def _as_outcome(self, error: Exception, index: int) -> Exception:
+        """Return the exception for the proposer of a failed command, or raise it if it must stop the member."""
+        is_outcome = isinstance(error, self._outcomes) and not isinstance(error, MemoryError | UnknownCommand)
+        if isinstance(error, StopIteration):
+            error = RuntimeError(f"apply raised {error!r}")  # futures reject StopIteration
+        if not is_outcome:
+            error.add_note(f"while Raft member {self._node.id} applied entry {index}")
+            raise error
+        if len(self._raised) == _MAX_RAISED:
+            self._raised_after = self._raised.popleft()
+        self._raised.append(index)
+        return error

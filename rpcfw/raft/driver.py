@@ -8,14 +8,17 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import rpcfw
 from rpcfw.raft.application import Application
+from rpcfw.raft.audit import Audit
 from rpcfw.raft.contract import PeerReply
 from rpcfw.raft.core import (
     AppendReply,
+    Heartbeat,
     HeartbeatReply,
     Message,
     Node,
@@ -27,6 +30,7 @@ from rpcfw.raft.core import (
 from rpcfw.raft.journal import Journal
 from rpcfw.raft.machine import StateMachine
 from rpcfw.raft.member_options import MemberOptions
+from rpcfw.raft.monitor import Monitor
 from rpcfw.raft.redirects import Redirects
 
 TICK_S = 0.01
@@ -49,6 +53,7 @@ class Driver:
 
     Attributes:
         application: the state machine and the calls that wait for it.
+        monitor: the member's logs, metrics and readiness.
         failed: a future that receives the member's fatal error.
         is_removed: whether a peer reported that this member was removed from the cluster. A removed member stays idle
             until another member contacts it.
@@ -74,6 +79,8 @@ class Driver:
         self._context = contextvars.copy_context()  # do not inherit the context of a request
         self.failed: asyncio.Future[None] = self._loop.create_future()
         self._now = self._loop.time()
+        self._audit = Audit(node, self.application, options.compare_state_s, self._now)
+        self.monitor = Monitor(node, self.application, self._audit, self._now, self._election_ticks)
         self._timer: asyncio.TimerHandle | None = None
         self._due = self._now
         self._writes = 0
@@ -96,11 +103,15 @@ class Driver:
         if self._writes and self._loop.time() - self._disk_since > _SLOW_DISK_S:
             self._disk_since += _HAND_OVER_S
             self.hand_over()
+        self._audit.tick(self._now)
+        if not self.is_removed:
+            self.monitor.tick(self._now)
         self._pump()
 
     def _set_timer(self) -> None:
         """Schedule a wake-up for the node's next timeout."""
         if self.is_removed:
+            self.monitor.set_ready(False)
             return
         due = self._now + self.node.quiet_ticks * TICK_S
         if self._timer is not None:
@@ -209,6 +220,9 @@ class Driver:
             return _NO_ANSWER
         ready, written = done
         for _, reply in ready.messages:
+            if type(reply) is HeartbeatReply and type(message) is Heartbeat and message.report is not None:
+                report = self._guard(self._audit.answer, message.report)
+                return PeerReply(heartbeat=replace(reply, report=report))
             if type(reply) in _ANSWERS:
                 return _ANSWERS[type(reply)](reply)
         for _, reply in ready.messages_after_sync:
@@ -232,6 +246,7 @@ class Driver:
         ready = self.node.ready()  # called immediately, so any reply in it belongs to this message
         self._set_timer()
         self._redirects.look()
+        self.monitor.look()
         return None if ready is None else (ready, self._do(ready))
 
     def take(self, answer: PeerReply) -> None:
@@ -252,6 +267,8 @@ class Driver:
     def _take(self, reply: Message) -> None:
         self._catch_up()
         self.node.step(reply)
+        if type(reply) is HeartbeatReply and reply.report is not None and self.node.role is Role.LEADER:
+            self._audit.compare(reply.sender, reply.report)
         self.schedule()
 
     def removed_at(self, member: str) -> int:
@@ -279,6 +296,7 @@ class Driver:
             self._do(ready)
         self._set_timer()
         self._redirects.look()
+        self.monitor.look()
         led, node = self._term_led, self.node
         self._term_led = node.term if node.role is Role.LEADER else 0
         if led and led != self._term_led and self.application.proposals.waiting:
@@ -293,7 +311,9 @@ class Driver:
         Returns a future for the disk sync, if one is needed.
         """
         for to, message in ready.messages:
-            if type(message) not in _ANSWERS:
+            if type(message) is Heartbeat and to in self._audit.due:
+                self._send(to, replace(message, report=self._audit.report_for(to)))
+            elif type(message) not in _ANSWERS:
                 self._send(to, message)
         if ready.snapshot is not None:
             self.application.load(ready.snapshot, self._state)
@@ -345,6 +365,7 @@ class Driver:
         if self._timer is not None:
             self._timer.cancel()
         self.application.stop(why)
+        self.monitor.set_ready(False)
         self._redirects.release()
 
 

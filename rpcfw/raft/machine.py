@@ -13,6 +13,13 @@ class UnknownCommand(ValueError):
     """
 
 
+class Diverged(ValueError):
+    """Stops a member on which a command had a different outcome than on a majority of the members.
+
+    The command raised an exception on this member but not on the others, or the reverse.
+    """
+
+
 class StateMachine(Protocol):
     """The replicated state of a service. Every member applies the same commands in the same order.
 
@@ -42,7 +49,7 @@ class StateMachine(Protocol):
         Raises:
             UnknownCommand: if this version of the program does not support the command.
             Exception: any other exception is the command's outcome and is raised to the proposer. It must be the same
-                on every member.
+                on every member. Use `MemberOptions.raises` to accept only certain exceptions as outcomes.
         """
         ...
 

@@ -12,6 +12,7 @@ from typing import Any
 import rpcfw
 from rpcfw.raft.core import Entry
 from rpcfw.raft.member_options import MemberOptions
+from rpcfw.raft.results import detach
 
 _BUSY_S = 0.05
 _ENTRY_BYTES = 256
@@ -76,7 +77,7 @@ class Proposals:
         elif error is not None:
             waiter.set_exception(error)
         else:
-            waiter.set_result(result)
+            waiter.set_result(detach(result))
 
     def give_up(self, why: str, last_index: float = math.inf, last_term: float = math.inf) -> None:
         """Stop waiting for the proposed commands up to the given log index and term.

@@ -34,6 +34,8 @@ class Sessions:
         machine: the state machine to wrap.
         returns: the return type of `machine.apply`, if it is not made of built-in types.
         raises: the declared errors that `machine.apply` raises. Other exceptions are stored as text.
+        strict: whether to let exceptions other than `RpcError` and those in `raises` propagate without storing them.
+            Use this together with `MemberOptions.raises`.
         max_bytes: the memory limit for sessions and outcomes. When it is exceeded, the least recently used sessions
             are evicted.
 
@@ -60,11 +62,13 @@ class Sessions:
         *,
         returns: Any = Any,
         raises: Sequence[type[rpcfw.ServiceError]] = (),
+        strict: bool = False,
         max_bytes: int = 64 * 1024 * 1024,
     ) -> None:
         self._machine = machine
         self._decoder = msgspec.msgpack.Decoder(GenericAlias(tuple, (str, returns)))
         self._raises = {error.__name__: error for error in raises}
+        self._outcomes: tuple[type[Exception], ...] = (rpcfw.RpcError, *raises) if strict else (Exception,)
         self._max_bytes = max_bytes
         self._bytes = 0
         self._last_client = 0
@@ -124,7 +128,7 @@ class Sessions:
             result = self._machine.apply(command)
         except (MemoryError, UnknownCommand):
             raise
-        except Exception as error:
+        except self._outcomes as error:
             failure = error
         try:
             outcome = msgspec.msgpack.encode(("", result) if failure is None else self._encode_error(failure))

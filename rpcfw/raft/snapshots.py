@@ -1,22 +1,28 @@
 """Takes snapshots to compact the log, and transfers them between members.
 
-A snapshot is sent over a separate connection so that it does not delay heartbeats.
+A snapshot is sent over a separate connection so that it does not delay heartbeats. Saving or loading a
+large state blocks the event loop, so the member first asks the others to tolerate a pause.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import AsyncIterator, Coroutine
 
 import rpcfw
-from rpcfw.raft.contract import Peer, PeerReply
+from rpcfw._core.text.logs import get_logger
+from rpcfw.raft.contract import PeerReply
 from rpcfw.raft.core import InstallSnapshot
-from rpcfw.raft.driver import Driver
+from rpcfw.raft.driver import TICK_S, Driver
 from rpcfw.raft.journal import Journal
-from rpcfw.raft.machine import StateMachine
 from rpcfw.raft.member_options import MemberOptions
 from rpcfw.raft.peers import Peers
 
+logger = get_logger("rpcfw_raft")
+
+_LARGE_BYTES = 1024 * 1024
+_PAUSE_TICKS = 300
 _PIECE_BYTES = 128 * 1024
 _TRANSFER_S = 600.0
 _SILENT_S = 5.0
@@ -27,17 +33,16 @@ _MAX_POSTPONE_FACTOR = 4
 class Snapshots:
     """Takes, sends and receives the snapshots of one member."""
 
-    def __init__(
-        self, driver: Driver, journal: Journal, machine: StateMachine, peers: Peers, options: MemberOptions
-    ) -> None:
+    def __init__(self, driver: Driver, journal: Journal, peers: Peers, options: MemberOptions) -> None:
         self._driver = driver
         self._journal = journal
-        self._machine = machine
         self._peers = peers
         self._options = options
         self._disk = asyncio.Lock()  # prevents deleting a state file while it is being read
         self._compacted_bytes = 0
         self._compacting = False
+        self._pauses = 0
+        self._errors: dict[str, str] = {}  # the last logged transfer error for each member
         self._receiving = False
         self._sending: dict[str, asyncio.Task[None]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -57,16 +62,36 @@ class Snapshots:
             self._begin(self._compact())
 
     async def _compact(self) -> None:
-        async with self._disk:
-            driver, keep = self._driver, self._options.keep_entries
+        driver, options = self._driver, self._options
+        growth = driver.application.applied_bytes - self._compacted_bytes
+        async with self._disk, self._pause(driver.application.state_bytes + growth):
             self._compacted_bytes = driver.application.applied_bytes
-            # A snapshot from the leader may have just arrived.
-            if driver.application.applied > driver.node.log.snapshot.index:
+            # A snapshot from the leader may have just arrived. After a fatal error, the state may be inconsistent.
+            if driver.application.applied > driver.node.log.snapshot.index and not driver.failed.done():
                 snapshot = driver.node.snapshot_at(driver.application.applied)
-                await self._journal.compact(snapshot, self._machine.save(), first=snapshot.index - keep)
+                keep = driver.node.log.count_within(snapshot.index, options.keep_entries, options.keep_bytes)
+                await self._journal.compact(snapshot, driver.application.save(), first=snapshot.index - keep)
                 if snapshot.index > driver.node.log.snapshot.index:
                     driver.node.compact(snapshot, keep)
             self._compacting = False
+
+    @contextlib.asynccontextmanager
+    async def _pause(self, state_bytes: int) -> AsyncIterator[None]:
+        """Ask the other members to tolerate silence while this member handles a state of the given size."""
+        node = self._driver.node
+        if state_bytes < _LARGE_BYTES or node.log.configuration.members == {node.id}:
+            yield
+            return
+        self._pauses += 1
+        node.expect_pause(_PAUSE_TICKS)
+        try:
+            # The request travels with a heartbeat or its reply.
+            await asyncio.sleep(2 * self._options.protocol.heartbeat_ticks * TICK_S)
+            yield
+        finally:
+            self._pauses -= 1
+            if not self._pauses:
+                node.expect_pause(0)
 
     # ------------------------------------------------------------------------------------------------- sending
 
@@ -77,15 +102,21 @@ class Snapshots:
 
     async def _send(self, to: str, message: InstallSnapshot) -> None:
         try:
-            async with self._disk:
+            async with self._disk, self._pause(self._driver.application.state_bytes):
                 snapshot = self._driver.node.log.snapshot
                 state = await self._journal.load_state(snapshot) or b""
             message = InstallSnapshot(message.term, message.sender, snapshot)
             try:
-                async with asyncio.timeout(_TRANSFER_S), self._peers.open(to) as client:
-                    answer = await client.stub(Peer).install_snapshot(message, _pieces(state))
-            except (rpcfw.RpcError, TimeoutError):
+                async with asyncio.timeout(_TRANSFER_S):
+                    answer = await self._peers.install_snapshot(to, message, _pieces(state))
+            except (rpcfw.RpcError, TimeoutError) as error:
+                why = error.code.name if isinstance(error, rpcfw.RpcError) else "timeout"
+                if self._errors.get(to) != why:
+                    self._errors[to] = why
+                    logger.warning("failed to send a snapshot to Raft follower %s: %s", to, str(error) or why)
                 return  # the leader will retry
+            self._errors.pop(to, None)
+            logger.info("sent a snapshot of %d bytes to Raft follower %s", len(state), to)
             self._driver.take(answer)
         finally:
             del self._sending[to]
@@ -99,10 +130,11 @@ class Snapshots:
         self._receiving = True
         try:
             state = await self._read_state(pieces)
-            async with self._disk:
-                if message.snapshot.index > self._driver.node.log.snapshot.index:
-                    await self._journal.save_state(message.snapshot, state)
-            return await self._driver.answer(message, state)
+            async with self._pause(len(state)):
+                async with self._disk:
+                    if message.snapshot.index > self._driver.node.log.snapshot.index:
+                        await self._journal.save_state(message.snapshot, state)
+                return await self._driver.answer(message, state)
         except OSError as error:
             self._driver.fail(error)
             raise rpcfw.RpcError(
@@ -113,21 +145,23 @@ class Snapshots:
 
     async def _read_state(self, pieces: AsyncIterator[bytes]) -> bytes:
         """Read an incoming snapshot to the end. Raise `RpcError` on timeout or if the snapshot is too large."""
-        state, most = bytearray(), self._options.max_state_bytes
+        received: list[bytes] = []
+        size, most = 0, self._options.max_state_bytes
         loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(_SILENT_S) as limit:
                 async for piece in pieces:
                     limit.reschedule(loop.time() + _SILENT_S)
-                    state += piece
-                    if len(state) > most:
+                    received.append(piece)
+                    size += len(piece)
+                    if size > most:
                         why = f"the leader's snapshot exceeds max_state_bytes={most}"
                         raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, why)
         except TimeoutError:
             raise rpcfw.RpcError(
                 rpcfw.Code.DEADLINE_EXCEEDED, "timed out waiting for the rest of the snapshot"
             ) from None
-        return bytes(state)
+        return await asyncio.to_thread(b"".join, received)  # a large join releases the GIL
 
     # --------------------------------------------------------------------------------------------------- tasks
 
@@ -153,3 +187,4 @@ class Snapshots:
 async def _pieces(state: bytes) -> AsyncIterator[bytes]:
     for start in range(0, len(state), _PIECE_BYTES):
         yield state[start : start + _PIECE_BYTES]
+        await asyncio.sleep(0)  # a fast receiver never makes the sender wait

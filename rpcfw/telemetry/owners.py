@@ -37,6 +37,7 @@ class Owners:
         if servers:
             yield from _of_servers(servers)
             yield from _of_transactions(servers)
+            yield from _of_raft(servers)
             yield _of_references("server", [server._references for server in servers])
         self._settle()
         clients = [client for known, _ in self._clients if (client := known()) is not None]
@@ -136,6 +137,17 @@ def _of_transactions(servers: list[Server]) -> Iterator[Measurement]:
     for (name, unit, description), values in points.items():
         labelled = [Point({"application": application}, value) for application, value in values.items()]
         yield Measurement(f"rpcfw.{name}", MetricKind.GAUGE, unit, description, ("application",), labelled)
+
+
+def _of_raft(servers: list[Server]) -> Iterator[Measurement]:
+    points: dict[tuple[str, str], dict[str, float]] = {}
+    for server in servers:
+        for monitor in () if server.health.ended else server._raft_monitors():
+            for name, description, value in monitor.gauges:
+                points.setdefault((name, description), {})[monitor.address] = value
+    for (name, description), values in points.items():
+        labelled = [Point({"member": member}, value) for member, value in values.items()]
+        yield Measurement(f"rpcfw.raft.{name}", MetricKind.GAUGE, "", description, ("member",), labelled)
 
 
 def _of_servers(servers: list[Server]) -> Iterator[Measurement]:

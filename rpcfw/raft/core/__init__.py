@@ -26,6 +26,7 @@ from rpcfw.raft.core.messages import (
     Message,
     RequestVote,
     Snapshot,
+    StateReport,
     TimeoutNow,
     VoteReply,
 )
@@ -54,6 +55,7 @@ __all__ = [
     "RequestVote",
     "Role",
     "Snapshot",
+    "StateReport",
     "Stored",
     "TimeoutNow",
     "VoteReply",

@@ -76,7 +76,9 @@ class Following:
         replica.commit_to(min(message.commit, self._agreed))
         received = max(self._agreed, replica.commit)
         match = min(received, replica.log.synced)
-        reply = HeartbeatReply(replica.term, replica.id, message.round, match, received, replica.recovery)
+        reply = HeartbeatReply(
+            replica.term, replica.id, message.round, match, received, replica.recovery, replica.pause_ticks
+        )
         replica.send(message.sender, reply)
 
     def _on_install_snapshot(self, message: InstallSnapshot) -> None:

@@ -65,7 +65,7 @@ class Leadership:
             return True
         self.progress[self._replica.id].heard_at = self._now
         heard_at = self._replica.log.configuration.reached(
-            {peer: progress.heard_at for peer, progress in self.progress.items()}
+            {peer: progress.heard_at + progress.pause_ticks for peer, progress in self.progress.items()}
         )
         if self._now - heard_at > options.election_ticks:
             return False
@@ -105,7 +105,9 @@ class Leadership:
         replica, recovery = self._replica, self._recoveries.pending.get(peer)
         recovered = recovery.number if recovery is not None and recovery.is_notified else 0
         commit = min(replica.commit, self.progress[peer].match)
-        replica.send(peer, Heartbeat(replica.term, replica.id, commit, self._round, recovered))
+        replica.send(
+            peer, Heartbeat(replica.term, replica.id, commit, self._round, recovered, replica.pause_ticks)
+        )
 
     def _end_rounds(self) -> None:
         """Release the pending reads for which a majority has confirmed that this node is still the leader."""

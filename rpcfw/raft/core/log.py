@@ -107,6 +107,16 @@ class Log:
             end += 1
         return tuple(entries[start:end])
 
+    def count_within(self, last: int, max_entries: int, max_bytes: int) -> int:
+        """Return how many entries, counting backwards from index `last`, fit within both limits."""
+        end = last - self.start_index
+        most = min(end, max_entries)
+        for count in range(most):
+            max_bytes -= _ENTRY_BYTES + len(self._entries[end - count - 1].data or b"")
+            if max_bytes < 0:
+                return count
+        return most
+
     def may_agree(self, index: int, term: int) -> tuple[int, int]:
         """Return the index and term of the last log entry that this node and a peer may have in common."""
         # This is the last entry up to `index` whose term is at most `term`. The leader and the follower both use this

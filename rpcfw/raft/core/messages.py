@@ -120,6 +120,31 @@ class AppendReply:
 
 
 @dataclass(frozen=True, slots=True)
+class StateReport:
+    """A summary of a state machine, which drivers attach to heartbeats to detect divergence. Nodes ignore it.
+
+    Attributes:
+        after: `raised` is complete for the entries after this index.
+        applied: the index of the last applied entry.
+        raised: the indexes of the entries whose command raised an exception.
+        checksum_at: the index of the entry after which members compute a checksum of their state.
+        checksum: the sender's checksum at `checksum_at`, if it has one.
+        outvoted_at: the index of an entry whose outcome on the receiver differs from that on a majority, or 0.
+    """
+
+    after: int
+    applied: int
+    raised: tuple[int, ...] = ()
+    checksum_at: int = 0
+    checksum: int | None = None
+    outvoted_at: int = 0
+
+    def covers(self, index: int) -> bool:
+        """Return whether the report includes the outcome of an entry."""
+        return self.after < index <= self.applied
+
+
+@dataclass(frozen=True, slots=True)
 class Heartbeat:
     """A periodic message from the leader.
 
@@ -128,6 +153,8 @@ class Heartbeat:
 
     Attributes:
         recovered: the number that identifies the follower's recovery from data loss, sent when it is complete.
+        pause_ticks: how long the sender may be unresponsive. See `Node.expect_pause`.
+        report: a summary of the sender's state machine.
     """
 
     term: int
@@ -135,6 +162,8 @@ class Heartbeat:
     commit: int
     round: int
     recovered: int = 0
+    pause_ticks: int = 0
+    report: StateReport | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +174,8 @@ class HeartbeatReply:
         match: the last synced index that is known to match the leader's log in this term.
         received: the last matching index, synced or not. The leader uses it to detect lost messages.
         recovery: nonzero if the sender may have lost its stored data.
+        pause_ticks: how long the sender may be unresponsive. See `Node.expect_pause`.
+        report: a summary of the sender's state machine.
     """
 
     term: int
@@ -153,6 +184,8 @@ class HeartbeatReply:
     match: int
     received: int
     recovery: int = 0
+    pause_ticks: int = 0
+    report: StateReport | None = None
 
 
 @dataclass(frozen=True, slots=True)

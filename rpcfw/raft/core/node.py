@@ -33,6 +33,8 @@ from rpcfw.raft.core.options import LogDamaged, NotLeader, Options
 from rpcfw.raft.core.ready import Ready, Stored
 from rpcfw.raft.core.replica import Replica
 
+_MAX_PAUSE_TICKS = 1000
+
 
 class Role(Enum):
     """The current role of a node."""
@@ -63,6 +65,7 @@ class Node:
         self._leadership: Leadership | None = None
         self._tickets = 0
         self._obstacle = ""
+        self._leader_pause = 0
         # Before a restart, the node may have promised a leader not to vote for others (see `answer`).
         self._silence = 0 if self._replica.term else self._replica.options.election_ticks
         self._reset_timer()
@@ -244,6 +247,14 @@ class Node:
         else:
             self._elapsed -= 1
 
+    def expect_pause(self, ticks: int) -> None:
+        """Ask the other nodes to tolerate `ticks` of additional silence from this node. Pass 0 after the pause.
+
+        The request travels with the next heartbeat or heartbeat reply. It only delays elections, and does not extend a
+        read lease.
+        """
+        self._replica.pause_ticks = ticks
+
     def campaign(self) -> None:
         """Start an election, as if the election timeout had expired."""
         if self._leadership is None:
@@ -277,6 +288,7 @@ class Node:
         if term > self.term:
             self._replica.enter_term(term)
         self._replica.leader = leader
+        self._leader_pause = 0
         self._following = None if leader is None else Following(self._replica)
         self._election = None
         if self._leadership is not None:
@@ -329,7 +341,9 @@ class Node:
                     f"{self.leader} and {message.sender} both claim to be the leader of term {self.term}"
                 )
             self._follow(message.term, message.sender)
-        self._silence = self._elapsed = 0
+        if type(message) is Heartbeat:
+            self._leader_pause = min(message.pause_ticks, _MAX_PAUSE_TICKS)
+        self._silence, self._elapsed = 0, -self._leader_pause
         return self._following
 
     def _on_leader(self, message: AppendEntries | Heartbeat | InstallSnapshot) -> None:

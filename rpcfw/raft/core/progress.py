@@ -32,16 +32,28 @@ class Progress:
         match: the last index that matches the leader's log and is synced.
         next: the index of the next entry to send.
         heard_at: the leader's tick count when the follower last replied.
+        pause_ticks: the pause that the follower announced in its latest heartbeat reply.
         round: the latest heartbeat round that the follower has acknowledged.
     """
 
-    __slots__ = ("_in_flight", "_resend_at", "_sent_in_round", "flow", "heard_at", "match", "next", "round")
+    __slots__ = (
+        "_in_flight",
+        "_resend_at",
+        "_sent_in_round",
+        "flow",
+        "heard_at",
+        "match",
+        "next",
+        "pause_ticks",
+        "round",
+    )
 
     def __init__(self, next_index: int, now: int) -> None:
         self.match = 0
         self.next = next_index
         self.flow = Flow.PROBE
         self.heard_at = now
+        self.pause_ticks = 0
         self.round = 0
         self._in_flight: deque[int] = deque()  # last index of each unacknowledged message
         self._sent_in_round = 0
@@ -121,6 +133,7 @@ class Progress:
     def replied(self, reply: HeartbeatReply) -> None:
         """Handle a follower's heartbeat reply, and arrange to resend any log entries that were lost in transit."""
         self.round = max(self.round, reply.round)
+        self.pause_ticks = reply.pause_ticks
         self.confirmed(reply.match, reply.received)
         if reply.round > self._sent_in_round:
             if self.flow is Flow.PROBE:

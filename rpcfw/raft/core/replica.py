@@ -21,6 +21,7 @@ class Replica:
         commit: the index of the last entry known to be committed.
         handed_out: the index of the last entry passed to the application.
         recovery: a random number while the node may have lost its data, otherwise 0. See the `recovery` module.
+        pause_ticks: the pause that this node announces in heartbeats and their replies.
         messages: messages to send immediately.
         messages_after_sync: messages to send after all changes so far are on disk.
     """
@@ -35,6 +36,7 @@ class Replica:
         self.commit = self.handed_out = stored.snapshot.index
         is_blank = not (self.term or self.log.last_index)
         self.recovery = rng.getrandbits(62) + 1 if is_blank else stored.hard_state.recovery
+        self.pause_ticks = 0
         self.messages: list[tuple[str, Message]] = []
         self.messages_after_sync: list[tuple[str, Message]] = []
         self.reads: list[ReadIndex] = []

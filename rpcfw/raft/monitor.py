@@ -1,0 +1,139 @@
+"""Reports the condition of a member to operators, through logs, metrics and readiness."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from rpcfw._core.text.logs import get_logger
+from rpcfw.raft.application import Application
+from rpcfw.raft.audit import Audit
+from rpcfw.raft.core import Node, Role
+
+logger = get_logger("rpcfw_raft")
+
+_NO_LEADER_S = 1.0
+"""How long a member may be without a leader before it is no longer ready. This covers an ordinary election."""
+_BEHIND_S = 10.0
+"""How long a follower may take to store the entries that the leader has committed."""
+
+
+class Monitor:
+    """Observes a Raft node, logs changes of its condition, and provides its readiness and metrics.
+
+    Attributes:
+        address: the member's address.
+        is_ready: whether the member is in contact with a leader, and therefore with a majority.
+    """
+
+    def __init__(
+        self, node: Node, application: Application, audit: Audit, now: float, election_ticks: int
+    ) -> None:
+        self.address = node.id
+        self.is_ready = False
+        self._node = node
+        self._application = application
+        self._audit = audit
+        self._election_ticks = election_ticks
+        self._on_ready: Callable[[bool], None] | None = None
+        self._leader: str | None = None
+        self._term = 0
+        self._led_at = now
+        self._has_warned = False
+        self._goals: dict[str, tuple[int, float]] = {}  # the index that each follower must reach, and when
+        self._behind: set[str] = set()
+
+    def report_readiness(self, on_ready: Callable[[bool], None]) -> None:
+        """Call a function with the member's readiness, now and after each change."""
+        self._on_ready = on_ready
+        on_ready(self.is_ready)
+
+    def set_ready(self, is_ready: bool) -> None:
+        """Change the member's readiness."""
+        if is_ready != self.is_ready:
+            self.is_ready = is_ready
+            if self._on_ready is not None:
+                self._on_ready(is_ready)
+
+    @property
+    def _live_leader(self) -> str | None:
+        node = self._node  # a learner remembers its leader after losing contact
+        return node.leader if node.role is Role.LEADER or node.silence <= 2 * self._election_ticks else None
+
+    def look(self) -> None:
+        """Log a change of leader. Call this after the node has processed input."""
+        node = self._node
+        if node.leader == self._leader and node.term == self._term:
+            return
+        if self._leader == node.id and node.leader != node.id:
+            logger.info("Raft member %s is no longer the leader", node.id)
+        self._leader, self._term = node.leader, node.term
+        self._goals.clear()
+        self._behind.clear()
+        if node.leader == node.id:
+            logger.info("Raft member %s was elected leader in term %d", node.id, node.term)
+        elif node.leader is not None:
+            logger.info("Raft member %s follows %s in term %d", node.id, node.leader, node.term)
+        elif node.role is Role.CANDIDATE:
+            logger.info("Raft member %s started an election for term %d", node.id, node.term)
+        if node.leader is not None:
+            self.set_ready(True)
+
+    def tick(self, now: float) -> None:
+        """Check for a missing leader, and for followers that do not catch up."""
+        node, leader = self._node, self._live_leader
+        if leader is not None:
+            self._led_at = now
+            self.set_ready(True)
+            if self._has_warned:
+                self._has_warned = False
+                logger.warning("Raft member %s has a leader again: %s", node.id, leader)
+            for follower, match in node.matches.items():
+                if follower != node.id:
+                    self._check_follower(follower, match, now)
+        elif now - self._led_at >= _NO_LEADER_S:
+            self.set_ready(False)
+            if not self._has_warned and node.log.configuration.members:  # a new member waits to be added
+                # While a new cluster starts, a missing leader is normal.
+                self._has_warned = node.term > 0 or now - self._led_at >= _BEHIND_S
+                if self._has_warned:
+                    why = node.obstacle or "no leader has contacted it"
+                    logger.warning("Raft member %s has no leader: %s", node.id, why)
+
+    def _check_follower(self, follower: str, match: int, now: float) -> None:
+        node = self._node
+        goal, deadline = self._goals.get(follower, (0, now))
+        if match >= goal:
+            self._goals[follower] = node.commit, now + _BEHIND_S
+            if follower in self._behind:
+                self._behind.remove(follower)
+                logger.warning("Raft follower %s is catching up again", follower)
+        elif now >= deadline and follower not in self._behind:
+            self._behind.add(follower)
+            logger.warning(
+                "Raft follower %s is not catching up: it has been behind for %g s, and has %d of %d entries; "
+                "check that it is running and reachable, and check its disk",
+                *(follower, _BEHIND_S, match, node.commit),
+            )
+
+    @property
+    def gauges(self) -> list[tuple[str, str, float]]:
+        """The name, description and value of each metric. It is safe to read this from another thread."""
+        node = self._node
+        return [
+            ("ready", "1 if the member is in contact with a majority.", int(self.is_ready)),
+            ("is_leader", "1 if the member is the leader.", int(node.role is Role.LEADER)),
+            ("term", "The current term, which rises with each election.", node.term),
+            ("commit_index", "Index of the last committed entry.", node.commit),
+            ("applied_index", "Index of the last applied entry.", self._application.applied),
+            (
+                "pending_commands",
+                "Commands that wait for a result.",
+                len(self._application.proposals.waiting),
+            ),
+            ("lagging_followers", "Followers that are not catching up with this leader.", len(self._behind)),
+            (
+                "diverged_followers",
+                "Followers whose state differs from this leader's.",
+                len(self._audit.diverged),
+            ),
+        ]
