@@ -13,7 +13,8 @@ from rpcfw.storage import Storage
 async def restore(storage: Storage, state: bytes, voters: Iterable[str]) -> None:
     """Initialize the storage of one voter of a new cluster from a backup.
 
-    Call this for every voter, with the same `state` and `voters`. The old cluster must be stopped first.
+    Call this for every voter, with the same `state` and `voters`. The old cluster must be stopped first. The new
+    cluster gets a new ID, so it rejects members and directories of the old one.
 
     Args:
         storage: the member's storage. It must be empty.

@@ -33,12 +33,14 @@ class PeerReply:
         append: the reply to `AppendEntries` or `InstallSnapshot`.
         heartbeat: the reply to `Heartbeat`.
         removed_at: index of the committed entry that removed the sender of a `RequestVote` from the cluster, or 0.
+        token: the identity of the member that replies. It is empty if the member runs release 0.2.0.
     """
 
     vote: VoteReply | None = None
     append: AppendReply | None = None
     heartbeat: HeartbeatReply | None = None
     removed_at: int = 0
+    token: str = ""
 
 
 @rpcfw.service("raft.Peer")

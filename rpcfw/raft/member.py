@@ -12,7 +12,9 @@ from types import TracebackType
 from typing import Any, Self
 
 import rpcfw
+from rpcfw._core.text.logs import get_logger
 from rpcfw.raft import membership
+from rpcfw.raft.admission import Admission
 from rpcfw.raft.contract import Peer, PeerReply
 from rpcfw.raft.core import (
     AppendEntries,
@@ -25,12 +27,17 @@ from rpcfw.raft.core import (
     TimeoutNow,
 )
 from rpcfw.raft.driver import Driver
+from rpcfw.raft.identity import Identity, load_identity
 from rpcfw.raft.journal import Journal
 from rpcfw.raft.machine import StateMachine
 from rpcfw.raft.member_options import MemberOptions
+from rpcfw.raft.monitor import Monitor
 from rpcfw.raft.peers import Peers
 from rpcfw.raft.snapshots import Snapshots
+from rpcfw.raft.stale_reads import StaleReads
 from rpcfw.storage import FileStorage, Storage
+
+logger = get_logger("rpcfw_raft")
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +53,7 @@ class Status:
         applied: the index of the last entry applied to the state machine.
         voters: the addresses of the voting members.
         learners: the addresses of the members that receive the log but do not vote.
+        cluster: the cluster ID, or None until every member has stored it.
     """
 
     address: str
@@ -56,6 +64,7 @@ class Status:
     applied: int
     voters: tuple[str, ...]
     learners: tuple[str, ...]
+    cluster: str | None = None
 
 
 class Member:
@@ -70,9 +79,10 @@ class Member:
         storage: the member's storage, which must not be shared. A `FileStorage` is closed when the member stops.
         voters: the addresses of all voters of a new cluster, including this one. Use the same list on every member. If
             empty, the member waits until a leader adds it. Ignored if the storage already has a journal.
-        connect: the function that creates clients for other members. To add authentication, pass
+        connect: the function that creates clients for other members. To add middleware, pass
             `functools.partial(rpcfw.connect, middleware=[...])`.
         options: size limits and protocol options.
+        secret: a random string that all members share. If set, messages from peers without it are rejected.
 
     Attributes:
         service: the service that other members call. Serve it together with your own services.
@@ -87,7 +97,11 @@ class Member:
         ```
     """
 
-    def __init__(
+    _identity: Identity
+    _admission: Admission
+    _stale_reads: StaleReads
+
+    def __init__(  # noqa: PLR0913  # all but three are optional keywords
         self,
         address: str,
         machine: StateMachine,
@@ -96,7 +110,10 @@ class Member:
         voters: Iterable[str] = (),
         connect: Callable[..., rpcfw.Client] = rpcfw.connect,
         options: MemberOptions | None = None,
+        secret: str | None = None,
     ) -> None:
+        if secret is not None and not secret:
+            raise ValueError("secret must not be empty; omit it to disable authentication between members")
         if inspect.iscoroutinefunction(machine.apply):
             raise TypeError(
                 f"{type(machine).__name__}.apply must be a regular function, not a coroutine function"
@@ -106,6 +123,7 @@ class Member:
         self._storage = storage
         self._voters = _validate_voters(address, voters)
         self._connect = connect
+        self._secret = secret
         self._options = options or MemberOptions()
         self._stack = AsyncExitStack()
         self._parts: tuple[Driver, Snapshots, Peers] | None = None
@@ -130,6 +148,18 @@ class Member:
         """
         await self._driver.read()
 
+    async def read_stale(self) -> None:
+        """Wait until the state machine can serve a read that may be missing the most recent commands.
+
+        You can call this on any member. It returns immediately once the member has caught up after its start, even if
+        the member later loses contact with the leader.
+
+        Raises:
+            Redirect: if this member does not catch up within 2 seconds, or was removed from the cluster.
+        """
+        self._driver  # noqa: B018  # raises if the member has not started
+        await self._stale_reads.wait()
+
     @property
     def status(self) -> Status:
         """The current role, term, leader and membership, as seen by this member."""
@@ -137,21 +167,25 @@ class Member:
         node, configuration = driver.node, driver.node.log.configuration
         return Status(
             self._address,
-            "removed" if driver.is_removed else node.role.value,
+            "removed" if self._stale_reads.is_removed else node.role.value,
             node.term,
             node.leader,
             node.commit,
             driver.application.applied,
             configuration.voters,
             configuration.learners,
+            self._identity.current.cluster if self._identity.current.final else None,
         )
 
     async def backup(self) -> bytes:
         """Return a backup of the state machine, which you can pass to `rpcfw.raft.restore`.
 
         You can call this on any member, but the backup may be missing the most recent commands.
+
+        Raises:
+            Redirect: if this member has not caught up since it started, or was removed. See `read_stale`.
         """
-        self._driver  # noqa: B018  # raises if the member has not started
+        await self.read_stale()
         return self._machine.save()
 
     async def change_members(self, voters: Iterable[str], learners: Iterable[str] = ()) -> None:
@@ -203,19 +237,27 @@ class Member:
         async with AsyncExitStack() as stack:
             if isinstance(self._storage, FileStorage):
                 stack.push_async_callback(self._storage.close)
+            stored_identity = await load_identity(self._storage, self._address)
             first = Stored.first(*self._voters) if self._voters else Stored()
             journal, stored = await Journal.open(self._storage, first)
             stack.push_async_callback(journal.close)
             state = await journal.load_state(stored.snapshot)
             if state is not None:
                 self._machine.load(state)
+            _check_snapshots(self._machine)
             # A simulated loop provides seeded generators.
             make_rng = getattr(asyncio.get_running_loop(), "new_rng", random.Random)
             node = Node(self._address, stored, make_rng(), self._options.protocol)
-            peers = Peers(self._connect, self._deliver)
+            _check_address(node, self._voters)
+            self._identity = Identity(node, self._storage, stored_identity, make_rng(), self._fail)
+            stack.push_async_callback(self._identity.flush)
+            self._admission = Admission(node, self._identity, self._secret)
+            peers = Peers(self._connect, self._deliver, self._admission)
             stack.push_async_callback(peers.close)
             driver = Driver(node, journal, self._machine, self._send, self._on_applied, self._options)
-            snapshots = Snapshots(driver, journal, self._machine, peers, self._options)
+            self._stale_reads = StaleReads(driver)
+            driver.application.state_bytes = len(state or b"")
+            snapshots = Snapshots(driver, journal, peers, self._options)
             stack.push_async_callback(snapshots.close)
             tasks = await stack.enter_async_context(asyncio.TaskGroup())
             tasks.create_task(_raise_on_failure(driver.failed))
@@ -249,7 +291,12 @@ class Member:
         self._driver.take(answer)
 
     def _on_applied(self) -> None:
+        self._identity.lead()
+        self._stale_reads.update()
         self._running[1].on_applied()
+
+    def _fail(self, error: BaseException) -> None:
+        self._driver.fail(error)
 
 
 class PeerService(Peer):
@@ -258,9 +305,15 @@ class PeerService(Peer):
     def __init__(self, member: Member) -> None:
         self._member = member
 
+    @property
+    def _raft_monitor(self) -> Monitor | None:
+        """The source of the server's readiness and metrics, once the member has started."""
+        parts = self._member._parts
+        return None if parts is None else parts[0].monitor
+
     async def request_vote(self, message: RequestVote) -> PeerReply:
         driver = self._member._driver
-        answer = await driver.answer(message)
+        answer = await self._answer(message)
         return replace(answer, removed_at=driver.removed_at(message.sender))
 
     async def append_entries(self, message: AppendEntries) -> PeerReply:
@@ -268,23 +321,62 @@ class PeerService(Peer):
             if entry.index != index or entry.term > message.term:
                 why = f"entry {entry.index} of term {entry.term} is invalid at index {index} in term {message.term}"
                 raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, why)
-        return await self._member._driver.answer(message)
+        return await self._answer(message)
 
     async def heartbeat(self, message: Heartbeat) -> PeerReply:
-        return await self._member._driver.answer(message)
+        return await self._answer(message)
 
     async def install_snapshot(self, message: InstallSnapshot, state: AsyncIterator[bytes]) -> PeerReply:
-        return await self._member._running[1].receive(message, state)
+        snapshots, admission = self._member._running[1], self._member._admission
+        await admission.check_request(message)
+        token = admission.reply_token(message.sender)
+        return replace(await snapshots.receive(message, state), token=token)
 
     async def timeout_now(self, message: TimeoutNow) -> PeerReply:
-        return await self._member._driver.answer(message)
+        return await self._answer(message)
 
     async def members(self) -> list[str]:
         return sorted(self._member._driver.node.log.configuration.members)
 
+    async def _answer(self, message: Message) -> PeerReply:
+        member = self._member
+        driver, admission = member._driver, member._admission
+        await admission.check_request(message)
+        if isinstance(message, AppendEntries | Heartbeat):
+            member._stale_reads.on_message(message)
+        token = admission.reply_token(message.sender)
+        answer = await driver.answer(message)
+        member._stale_reads.update()
+        return replace(answer, token=token)
+
 
 async def _raise_on_failure(failed: asyncio.Future[None]) -> None:
     await failed
+
+
+def _check_snapshots(machine: StateMachine) -> None:
+    """Save and load the state once. A bug in either method would otherwise stop all members at their first snapshot."""
+    name = type(machine).__name__
+    try:
+        state: object = machine.save()
+        if not isinstance(state, bytes | bytearray):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise TypeError(f"{name}.save must return bytes, not {type(state).__name__}")
+        machine.load(bytes(state))
+    except Exception as error:
+        error.add_note(f"{name}.save and {name}.load are tested when a Raft member starts")
+        raise
+
+
+def _check_address(node: Node, voters: tuple[str, ...]) -> None:
+    """Log an error if a member that was configured as a voter is missing from its stored membership."""
+    members = node.log.configuration.members
+    if voters and node.id not in members:
+        logger.error(
+            "%s is not among the members in its data directory (%s), so it cannot take part in elections. If all "
+            "members have new addresses, create a new cluster with rpcfw.raft.salvage and rpcfw.raft.restore",
+            node.id,
+            ", ".join(sorted(members)),
+        )
 
 
 def _validate_voters(address: str, voters: Iterable[str]) -> tuple[str, ...]:

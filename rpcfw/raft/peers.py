@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 import rpcfw
 from rpcfw._core.text.logs import get_logger
+from rpcfw.raft.admission import METADATA_KEY, Admission
 from rpcfw.raft.contract import Peer, PeerReply
-from rpcfw.raft.core import AppendEntries, Heartbeat, Message, RequestVote, TimeoutNow
+from rpcfw.raft.core import AppendEntries, Heartbeat, InstallSnapshot, Message, RequestVote, TimeoutNow
 
 logger = get_logger("rpcfw_raft")
 
@@ -52,9 +53,13 @@ class Peers:
     Args:
         connect: creates a client, like `rpcfw.connect`.
         deliver: called with each reply.
+        admission: identifies this member in each call, and checks the replies.
     """
 
-    def __init__(self, connect: Callable[..., rpcfw.Client], deliver: Callable[[PeerReply], None]) -> None:
+    def __init__(
+        self, connect: Callable[..., rpcfw.Client], deliver: Callable[[PeerReply], None], admission: Admission
+    ) -> None:
+        self._admission = admission
         self._connect = connect
         self._deliver = deliver
         self._links: dict[str, _Link] = {}
@@ -66,6 +71,7 @@ class Peers:
         if link is None:
             link = self._links[to] = _Link(to, self.open(to))
         if len(link.calls) < _MAX_CALLS:
+            link.identify(self._admission.token(to))
             call = asyncio.get_running_loop().create_task(self._call(link, message), context=self._context)
             link.calls.add(call)
             call.add_done_callback(link.calls.discard)
@@ -73,6 +79,15 @@ class Peers:
     def open(self, to: str) -> rpcfw.Client:
         """Create a client for a member."""
         return self._connect(to, timeout_s=CALL_S, retry=None, options=OPTIONS)
+
+    async def install_snapshot(
+        self, to: str, message: InstallSnapshot, state: AsyncIterator[bytes]
+    ) -> PeerReply:
+        """Send a snapshot over a separate connection, and return the reply. Raises `RpcError` on failure."""
+        async with self.open(to) as client:
+            peer = rpcfw.with_options(client.stub(Peer), metadata={METADATA_KEY: self._admission.token(to)})
+            answer = await peer.install_snapshot(message, state)
+        return answer if self._admission.accepts_reply(to, answer) else PeerReply()
 
     async def _call(self, link: _Link, message: Message) -> None:
         try:
@@ -82,7 +97,8 @@ class Peers:
                 link.logged_codes.add(error.code)
                 logger.error("call to Raft peer %s failed: %s", link.address, error)
             return
-        self._deliver(answer)
+        if self._admission.accepts_reply(link.address, answer):
+            self._deliver(answer)
 
     async def close(self) -> None:
         """Cancel all calls and close all connections."""
@@ -104,3 +120,10 @@ class _Link:
         self.peer = rpcfw.with_options(client.stub(Peer), metadata=_PRIORITY)
         self.calls: set[asyncio.Task[None]] = set()
         self.logged_codes: set[rpcfw.Code] = set()
+        self._token = ""
+
+    def identify(self, token: str) -> None:
+        """Send this token with all further calls."""
+        if token != self._token:
+            self._token = token
+            self.peer = rpcfw.with_options(self.peer, metadata={METADATA_KEY: token})

@@ -61,10 +61,13 @@ class Cluster:
         *,
         middleware: Sequence[rpcfw.Middleware] = (),
         connect: Callable[..., rpcfw.Client] = rpcfw.connect,
+        secrets: dict[str, str | None] | None = None,
         **options: object,
     ) -> None:
+        self.secrets = secrets or {}
         self.simulation = simulation
         self.members: dict[str, Member] = {}
+        self.servers: dict[str, rpcfw.Server] = {}
         self.machines: dict[str, Words] = {}
         self.ended: dict[str, BaseException | None] = {}
         self.middleware, self.connect, self.options = middleware, connect, options
@@ -80,7 +83,13 @@ class Cluster:
             options = MemberOptions(**self.options)  # type: ignore[arg-type]
             storage = SimStorage(host.disk)
             member = Member(
-                address(name), machine, storage, voters=voters, connect=self.connect, options=options
+                address(name),
+                machine,
+                storage,
+                voters=voters,
+                connect=self.connect,
+                options=options,
+                secret=self.secrets.get(name),
             )
             self.members[name] = member
             services = member.service, WordService(member, machine)
@@ -92,6 +101,7 @@ class Cluster:
                     limits=LIMITS,
                     middleware=self.middleware,
                 ) as server:
+                    self.servers[name] = server
                     server.before_drain(member.hand_over)
                     await server.wait_closed()
                 self.ended[name] = None

@@ -405,7 +405,7 @@ def test_a_term_that_cannot_be_is_refused():
                     rpcfw.RpcError, match=f"term {term}: too far ahead of tcp://n.:7000's current term 1"
                 ):
                     await client.stub(Peer).request_vote(
-                        RequestVote(term, "tcp://n9:7000", 9, term, transfer=True)
+                        RequestVote(term, "tcp://n1:7000", 9, term, transfer=True)
                     )
             assert await client.stub(WordService).add("b") == 2
 

@@ -86,7 +86,7 @@ def test_a_leader_hands_over_when_it_is_asked_to_and_before_it_ends():
             await cluster.members[first].transfer(address(third))
         async with cluster.client() as client:
             await client.stub(WordService).add("a")
-            stopping = asyncio.create_task(simulation.hosts[second].stop())
+            stopping = simulation.hosts[second].call(cluster.servers[second].close)
             began = simulation.elapsed_s
             await client.stub(WordService).add("b")
             assert simulation.elapsed_s - began < 0.2

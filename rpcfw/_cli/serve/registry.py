@@ -9,6 +9,7 @@ import asyncio
 import dataclasses
 from collections import Counter
 from collections.abc import Sequence
+from pathlib import Path
 
 import rpcfw
 from rpcfw._cli.output import CommandError, Exit, say
@@ -30,11 +31,13 @@ class PeerOptions:
         peers: The comma-separated addresses of all members, or empty for a standalone registry.
         data: This member's data directory.
         advertise: This member's address in `peers`, if it differs from the listening address.
+        peer_secret_file: The file with the secret that the members share, or empty for no authentication.
     """
 
     peers: str = ""
     data: str = ""
     advertise: str = ""
+    peer_secret_file: str = ""
 
 
 def run(
@@ -80,6 +83,8 @@ def _peers(options: PeerOptions) -> list[str]:
             if getattr(options, name):
                 message = f"--{name} requires --peers; a standalone registry keeps nothing on disk"
                 raise CommandError(message, Exit.USAGE)
+        if options.peer_secret_file:
+            raise CommandError("--peer-secret-file requires --peers", Exit.USAGE)
         return []
     if not options.data:
         message = "--peers requires --data FOLDER, the directory that stores the replication log"
@@ -114,12 +119,31 @@ def _replicated(
 ) -> rpcfw.Server:
     from rpcfw.naming import replicated
 
+    secret = read_secret(options.peer_secret_file)
     try:
         return replicated.serve(
-            listen, peers=peers, data=options.data, advertise=options.advertise or None, lease_s=lease_s
+            listen,
+            peers=peers,
+            data=options.data,
+            advertise=options.advertise or None,
+            lease_s=lease_s,
+            secret=secret,
         )
     except OSError as error:
         raise CommandError(f"--data {options.data}: {error.strerror or error}", Exit.USAGE) from error
+
+
+def read_secret(path: str) -> str | None:
+    """Return the secret in the file given as ``--peer-secret-file``, or None if `path` is empty."""
+    if not path:
+        return None
+    try:
+        secret = Path(path).read_text(encoding="utf-8").strip()
+    except (OSError, UnicodeDecodeError) as error:
+        raise CommandError(f"--peer-secret-file {path}: {error}", Exit.USAGE) from error
+    if not secret:
+        raise CommandError(f"--peer-secret-file {path}: the file is empty", Exit.USAGE)
+    return secret
 
 
 def _print_usage(endpoints: Sequence[rpcfw.Endpoint]) -> None:

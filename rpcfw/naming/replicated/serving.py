@@ -55,6 +55,7 @@ def serve(  # noqa: PLR0913
     limits: Limits | None = None,
     grace_s: float = 10.0,
     transports: Mapping[str, Transport] | None = None,
+    secret: str | None = None,
 ) -> Server:
     """Create a server that runs one member of a replicated registry, like `rpcfw registry --peers`.
 
@@ -69,6 +70,7 @@ def serve(  # noqa: PLR0913
         limits: the server's limits. The defaults are high enough that `bounds` is reached first.
         grace_s: how long a graceful shutdown waits for calls in progress. Watches end immediately.
         transports: the transports by URL scheme. Defaults to the built-in transports.
+        secret: a random string that all members share. If set, Raft messages from peers without it are rejected.
 
     Raises:
         ValueError: if an endpoint, `lease_s` or `peers` is invalid.
@@ -92,7 +94,9 @@ def serve(  # noqa: PLR0913
 
     storage = FileStorage(data) if isinstance(data, str | os.PathLike) else data
     machine = RegistryMachine()
-    member = Member(own, machine, storage, voters=members, connect=connect, options=_MEMBER_OPTIONS)
+    member = Member(
+        own, machine, storage, voters=members, connect=connect, options=_MEMBER_OPTIONS, secret=secret
+    )
     clients = {
         address: connect(address, retry=None, options=_OPTIONS) for address in members if address != own
     }

@@ -2,7 +2,7 @@
 
 Every member applies the same commands in the same order, which is looked at with each of them. What the clients were
 told is linearizable, though they propose a command again whenever they get no answer. At the end the cluster recovers
-in time.
+in time. In half of the seeds, members are also replaced by foreign ones; see `mix_ups`.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from rpcfw.testing import (
     check_kv,
     random_schedule,
 )
+from tests.sim.raft.mix_ups import MixUps
 
 FAULTS_S = 10.0
 RECOVERED_S = 20 * 0.15
@@ -114,11 +115,18 @@ class Cluster:
         self.witness = Witness()
         self.members: dict[str, Member] = {}
         self.stores: dict[str, Store] = {}
+        self.mix_ups: MixUps | None = None
 
     def start(self, name: str, voters: list[str]) -> None:
         """Have a host serve a member, whenever it has power."""
 
         async def main(host: Host) -> None:
+            while await serve(host) and self.mix_ups is not None:
+                del self.members[name]
+                await self.mix_ups.replace(host)
+            self.witness.wrong.append(f"{name} has ended")
+
+        async def serve(host: Host) -> bool:
             store = Store(self.witness)
             storage = SimStorage(host.disk)
             member = Member(
@@ -130,8 +138,11 @@ class Cluster:
             async with rpcfw.serve(
                 *services, lifespan=member, listen="tcp://0.0.0.0:7000", limits=limits
             ) as server:
+                if self.mix_ups is not None:
+                    await self.mix_ups.wait()
+                    return True
                 await server.wait_closed()
-            self.witness.wrong.append(f"{name} has ended")
+            return False
 
         self.simulation.host(name, main)
 
@@ -152,8 +163,13 @@ class Cluster:
         if leader is None:
             return False
         status = leader.status
-        names = [name for name in self.members if address(name) in (*status.voters, *status.learners)]
-        return all(self.members[name].status.applied == status.applied == status.commit for name in names)
+        applied = {}
+        for member in self.members.values():
+            with contextlib.suppress(rpcfw.RpcError):  # it is starting
+                applied[member.status.address] = member.status.applied
+        return all(
+            applied.get(one) == status.applied == status.commit for one in (*status.voters, *status.learners)
+        )
 
 
 def address(name: str) -> str:
@@ -247,6 +263,9 @@ async def play(simulation: Simulation) -> History:
     addresses = [address(name) for name in names]
     simulation.network.default = Conditions(latency_s=Latency(0.0005), loss=rng.choice((0, 0, 0.01)))
     founders = names if rng.random() < 0.7 else names[: len(names) // 2 + 1]
+    if rng.random() < 0.5:
+        cluster.mix_ups = MixUps(simulation, names, founders)
+        await cluster.mix_ups.prepare()
     for name in names:
         host = simulation.host(name)
         host.disk.conditions = DiskConditions(stall=rng.choice((0, 0.01)))
@@ -260,6 +279,8 @@ async def play(simulation: Simulation) -> History:
     faults = random_schedule(rng, names, FAULTS_S, kinds=KINDS, mean_gap_s=rng.choice((0.5, 1.0, 2.0)))
     await asyncio.gather(simulation.inject(faults.at_points(rng, POINTS)), asyncio.sleep(FAULTS_S))
     operator.cancel()
+    if cluster.mix_ups is not None:
+        cluster.mix_ups.is_over = True
     for client in clients:
         client.is_open = False
     await asyncio.gather(*working)
@@ -276,6 +297,8 @@ async def play(simulation: Simulation) -> History:
                 ):  # a late message may still cost the leader its office
                     read.ok(await client.stub(StoreService).read(key))
     assert not cluster.witness.wrong, cluster.witness.wrong
+    if cluster.mix_ups is not None:
+        cluster.mix_ups.check()
     verdict = check_kv(history)
     assert verdict, str(verdict)
     return history

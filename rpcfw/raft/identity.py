@@ -1,0 +1,180 @@
+"""The cluster ID of a Raft member: how it is chosen, stored, and compared with the ID of a peer."""
+
+# Members of earlier releases would apply an ID in the log as a command, so the ID travels with the peer calls instead.
+# A leader without an ID proposes one. Followers store their leader's proposal before they reply, and a later leader may
+# replace it. Once every member has acknowledged it in one term, all later leaders have it too, so it becomes final.
+# From then on, storage that has a log but not this ID cannot belong to the cluster.
+
+from __future__ import annotations
+
+import asyncio
+import random
+import zlib
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+import msgspec
+
+from rpcfw.raft.core import Node, Role
+from rpcfw.raft.records import JournalDamaged
+from rpcfw.storage import Storage
+
+_FILE = "identity.json"
+_FORMAT = 1
+
+
+class StoredIdentity(msgspec.Struct, frozen=True):
+    """The contents of the identity file. `cluster` is empty until a leader has proposed an ID."""
+
+    member: str
+    cluster: str = ""
+    final: bool = False
+    format: int = _FORMAT
+
+
+class Claim(NamedTuple):
+    """The identity that a member sends with each peer call and reply.
+
+    Attributes:
+        member: the sender's address.
+        cluster: the sender's cluster ID, or an empty string.
+        final: whether every member has stored the cluster ID.
+        has_log: whether the sender has any log entries.
+        members: the members that the sender knows.
+    """
+
+    member: str
+    cluster: str
+    final: bool
+    has_log: bool
+    members: frozenset[str]
+
+
+async def load_identity(storage: Storage, address: str) -> StoredIdentity:
+    """Read the identity file. Raises `ValueError` if the storage belongs to another member."""
+    if _FILE not in await storage.list_files():
+        return StoredIdentity(address)
+    try:
+        stored = msgspec.json.decode(await storage.read(_FILE), type=StoredIdentity)
+    except msgspec.DecodeError as error:
+        raise JournalDamaged(f"{_FILE} is damaged: {error}") from error
+    if stored.format > _FORMAT:
+        raise ValueError(f"{_FILE} has unsupported format version {stored.format}; upgrade rpcfw")
+    if stored.member != address:
+        raise ValueError(
+            f"the data directory belongs to member {stored.member} of cluster {stored.cluster}, not to {address}; "
+            "use this member's own directory or an empty one. If all members have new addresses, create a new "
+            "cluster from this directory with rpcfw.raft.salvage and rpcfw.raft.restore"
+        )
+    return stored
+
+
+def conflict(sender: Claim, receiver: Claim) -> str:
+    """Return the reason why two members cannot belong to the same cluster, or an empty string."""
+    if sender.cluster and sender.cluster == receiver.cluster:
+        return ""
+    for one, other in ((sender, receiver), (receiver, sender)):
+        if one.final and (other.final or other.has_log):
+            theirs = f"cluster {other.cluster}" if other.cluster else "a cluster without an ID"
+            return (
+                f"{one.member} belongs to cluster {one.cluster}, but {other.member} has the data of {theirs}"
+            )
+        if one.members and other.members and not other.has_log:
+            # Empty storage has no ID, so only the configured voters show which cluster the member is meant for.
+            shared = (one.members & other.members) - {receiver.member}
+            if not shared and not one.cluster.startswith(_fingerprint(other.members)):
+                return (
+                    f"{one.member} belongs to a cluster of {', '.join(sorted(one.members))}, but {other.member} "
+                    f"was started with the voters {', '.join(sorted(other.members))}"
+                )
+    return ""
+
+
+def _fingerprint(members: Iterable[str]) -> str:
+    """Return the first part of a cluster ID, which identifies the original members after they have been replaced."""
+    return f"{zlib.crc32(','.join(sorted(members)).encode()):08x}"
+
+
+class Identity:
+    """Agrees on the cluster ID with the other members, and keeps it in the storage.
+
+    Args:
+        fail: called if the identity file cannot be written.
+
+    Attributes:
+        current: the latest identity, which may not be on disk yet.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        storage: Storage,
+        stored: StoredIdentity,
+        rng: random.Random,
+        fail: Callable[[BaseException], None],
+    ) -> None:
+        self.current = self._saved = stored
+        self._node = node
+        self._storage = storage
+        self._rng = rng
+        self._fail = fail
+        self._saving: asyncio.Task[None] | None = None
+        self._acknowledged: dict[str, int] = {}  # the term in which each member reported this ID
+
+    @property
+    def claim(self) -> Claim:
+        """The identity to send to a peer."""
+        current, log = self.current, self._node.log
+        members = frozenset(log.configuration.members)
+        return Claim(current.member, current.cluster, current.final, log.last_index > 0, members)
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether the current cluster ID is on disk."""
+        return self._saved.cluster == self.current.cluster
+
+    def lead(self) -> None:
+        """Propose a cluster ID or make it final, if this member is the leader."""
+        node = self._node
+        if self.current.final or node.role is not Role.LEADER:
+            return
+        members = node.log.configuration.members
+        if not self.current.cluster:
+            self._set(f"{_fingerprint(members)}-{self._rng.getrandbits(64):016x}", final=False)
+        elif self.is_saved and node.log.configuration_index <= node.commit:
+            matches, others = node.matches, members - {node.id}
+            if all(self._acknowledged.get(other) == node.term and matches.get(other) for other in others):
+                self._set(self.current.cluster, final=True)
+
+    def on_request(self, sender: Claim, is_from_leader: bool) -> None:
+        """Adopt the cluster ID of the current leader, or learn from any peer that the ID is final."""
+        confirms = sender.final and sender.cluster == self.current.cluster
+        if sender.cluster and not self.current.final and (is_from_leader or confirms):
+            self._set(sender.cluster, sender.final)
+
+    def on_reply(self, sender: Claim, term: int) -> None:
+        """Record that a peer has stored the cluster ID in its reply."""
+        if not self.current.final and sender.cluster and sender.cluster == self.current.cluster:
+            self._acknowledged[sender.member] = term
+            self.on_request(sender, is_from_leader=False)
+
+    def _set(self, cluster: str, final: bool) -> None:
+        self.current = StoredIdentity(self.current.member, cluster, final)
+        if self._saving is None and self.current != self._saved:
+            self._saving = asyncio.create_task(self._save())
+
+    async def _save(self) -> None:
+        try:
+            while (current := self.current) != self._saved:
+                await self._storage.replace(_FILE, msgspec.json.encode(current))
+                self._saved = current
+                self.lead()
+        except OSError as error:
+            self._fail(OSError(f"failed to write {_FILE}: {error!r}"))
+        else:
+            self._saving = None
+
+    async def flush(self) -> None:
+        """Wait until the identity file is written, or the write has failed."""
+        if self._saving is not None:
+            await asyncio.wait([self._saving])

@@ -1,0 +1,33 @@
+"""`rpcfw registry --peers --peer-secret-file` rejects Raft calls from peers without the secret."""
+
+import pytest
+
+import rpcfw
+from rpcfw._cli.output import CommandError
+from rpcfw._cli.serve import registry
+from rpcfw.naming import NameService
+from rpcfw.raft import Peer
+from rpcfw.raft.core import Heartbeat
+
+PEER = "tcp://registry.invalid:7400"  # only a name: a single member opens no connections
+
+
+async def test_the_secret_restricts_peers_but_not_clients(tmp_path):
+    (tmp_path / "secret").write_text("shared\n")
+    options = registry.PeerOptions(PEER, str(tmp_path / "data"), PEER, str(tmp_path / "secret"))
+    async with (
+        registry._replicated(["tcp://127.0.0.1:0"], 10.0, [PEER], options) as server,
+        rpcfw.connect(server.endpoint) as client,
+    ):
+        assert await client.stub(NameService).services() == []
+        with pytest.raises(rpcfw.RpcError, match=r"UNAUTHENTICATED.*does not have the same secret"):
+            await client.stub(Peer).heartbeat(Heartbeat(9, PEER, 0, 1))
+
+
+def test_an_unusable_secret_file_is_a_usage_error(tmp_path):
+    (tmp_path / "empty").write_text("\n")
+    for name, why in (("empty", "the file is empty"), ("missing", "No such file")):
+        with pytest.raises(CommandError, match=why):
+            registry.read_secret(str(tmp_path / name))
+    with pytest.raises(CommandError, match="--peer-secret-file requires --peers"):
+        registry.run([], 10.0, registry.PeerOptions(peer_secret_file="secret"))

@@ -1,0 +1,312 @@
+"""Members reject folders and peers of other clusters, and never answer from a state that they have not caught up."""
+
+import asyncio
+import json
+import logging
+
+import pytest
+
+import rpcfw
+from rpcfw.raft import Member, Peer, restore
+from rpcfw.raft.admission import Admission
+from rpcfw.raft.core import Heartbeat
+from rpcfw.raft.identity import Identity
+from rpcfw.raft.records import JournalDamaged
+from rpcfw.storage import FileStorage
+from rpcfw.testing import SimStorage, simulate
+from tests.raft.members import Cluster, Words, WordService, address
+from tests.raft.test_member import copy_of, put_back
+
+NAMES = ("n1", "n2", "n3")
+
+
+async def add(cluster, *words):
+    async with cluster.client() as client:
+        for word in words:
+            await client.stub(WordService).add(word)
+    await asyncio.sleep(0.2)
+
+
+def restart(simulation, name, files=None):
+    """Restart a host, with other files if given."""
+    host = simulation.hosts[name]
+    if host.is_up:
+        host.crash()
+    host.restart()
+    if files is not None:
+        put_back(host.disk, files)
+
+
+def folder(simulation, name):
+    return copy_of(simulation.hosts[name].disk)
+
+
+def ids(cluster):
+    return {member.status.cluster for member in cluster.members.values()}
+
+
+def errors(caplog, text):
+    return [r for r in caplog.records if r.levelno == logging.ERROR and text in r.getMessage()]
+
+
+@pytest.fixture
+def released(monkeypatch):
+    """The addresses of members that behave like release 0.2.0: they neither send nor check an identity."""
+    addresses = set()
+
+    async def nothing():
+        pass
+
+    def patch(name, result):
+        method = getattr(Admission, name)
+        monkeypatch.setattr(
+            Admission,
+            name,
+            lambda self, *args: result() if self._node.id in addresses else method(self, *args),
+        )
+
+    patch("token", str)
+    patch("reply_token", str)
+    patch("check_request", nothing)
+    patch("accepts_reply", lambda: True)
+    monkeypatch.setattr(
+        "rpcfw.raft.identity.Identity.lead",
+        lambda self, lead=Identity.lead: self._node.id in addresses or lead(self),
+    )
+    return addresses
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_id", [True, False])
+def test_a_folder_of_an_earlier_cluster_at_the_same_addresses_harms_nobody(has_id, caplog):
+    async def scenario(simulation):
+        cluster = Cluster(simulation)
+        for _ in range(3):
+            await add(cluster, "trial")
+            await cluster.members[await cluster.leader()].hand_over()
+        earlier = folder(simulation, "n3")
+        if not has_id:
+            del earlier["identity.json"]
+        for name in NAMES:
+            restart(simulation, name, {})
+        await add(cluster, "paid")
+        own = folder(simulation, "n3")
+        simulation.hosts["n2"].crash()
+        restart(simulation, "n1")
+        restart(simulation, "n3", earlier)
+        await asyncio.sleep(1.0)
+        restart(simulation, "n2")
+        await asyncio.sleep(1.0)
+        assert [cluster.machines[name].words for name in NAMES] == [["paid"], ["paid"], []]
+        assert len(errors(caplog, "tcp://n1:7000 rejected a Raft message from tcp://n3:7000")) >= 1
+        restart(simulation, "n3", own)
+        await asyncio.sleep(1.0)
+        assert cluster.machines["n3"].words == ["paid"]
+        assert not cluster.ended
+
+    simulate(scenario)
+    assert "but tcp://n3:7000 has the data of" in caplog.text
+
+
+def test_a_folder_of_another_member_is_rejected_at_startup():
+    async def scenario(simulation):
+        cluster = Cluster(simulation)
+        await add(cluster, "a")
+        restart(simulation, "n3", folder(simulation, "n2"))
+        await asyncio.sleep(0.2)
+        assert "belongs to member tcp://n2:7000 of cluster" in str(cluster.ended["n3"])
+        assert "If all members have new addresses" in str(cluster.ended["n3"])
+
+    simulate(scenario)
+
+
+def test_a_released_folder_at_a_new_address_says_so(caplog):
+    async def scenario(simulation):
+        await add(Cluster(simulation, "n1"), "a")
+        files = folder(simulation, "n1")
+        del files["identity.json"]
+        put_back(simulation.host("m1").disk, files)
+        Cluster(simulation, "m1")
+        await asyncio.sleep(0.2)
+
+    simulate(scenario)
+    assert errors(caplog, "tcp://m1:7000 is not among the members in its data directory (tcp://n1:7000)")
+
+
+def test_a_reused_address_does_not_mix_two_clusters(caplog):
+    async def scenario(simulation):
+        first = Cluster(simulation)
+        await add(first, "first")
+        await simulation.hosts["n3"].stop()
+        second = Cluster(simulation, "")
+        second.addresses = [address(name) for name in ("m1", "m2", "n3")]
+        second.start("n3", second.addresses)
+        put_back(simulation.hosts["n3"].disk, {})
+        await asyncio.sleep(1.0)
+        for name in ("m1", "m2"):
+            second.start(name, second.addresses)
+        await add(second, "second")
+        assert [machine.words for machine in second.machines.values()] == [["second"]] * 3
+        assert [first.machines[name].words for name in ("n1", "n2")] == [["first"]] * 2
+
+    simulate(scenario)
+    assert len(errors(caplog, "tcp://n3:7000 rejected")) < 6
+    assert "but tcp://n3:7000 was started with the voters" in caplog.text
+
+
+def test_an_empty_founder_rejoins_after_the_other_founders_were_replaced():
+    async def scenario(simulation):
+        cluster = Cluster(simulation, "n1 n2")
+        await add(cluster, "a")
+        await cluster.members[await cluster.leader()].transfer(address("n1"))
+        cluster.start("n3")
+        cluster.start("n4")
+        await cluster.members["n1"].change_members(map(address, ("n1", "n3", "n4")))
+        restart(simulation, "n1", {})
+        await asyncio.sleep(1.5)
+        assert cluster.machines["n1"].words == ["a"]
+
+    simulate(scenario)
+
+
+def test_a_stray_heartbeat_does_not_stop_a_follower():
+    async def scenario(simulation):
+        cluster = Cluster(simulation)
+        await add(cluster, "a")
+        follower, other = await cluster.followers()
+        term = cluster.members[follower].status.term
+        async with rpcfw.connect(address(follower)) as client:
+            for sender, its_term, why in (("n9", term + 5, "not a member"), (other, term, "claims to be")):
+                with pytest.raises(rpcfw.RpcError, match=why):
+                    await client.stub(Peer).heartbeat(Heartbeat(its_term, address(sender), 0, 1))
+        await add(cluster, "b")
+        assert (cluster.machines[follower].words, cluster.members[follower].status.term) == (["a", "b"], term)
+
+    simulate(scenario)
+
+
+@pytest.mark.slow
+def test_a_rolling_upgrade_assigns_an_id_and_a_member_can_be_rolled_back(released, caplog):
+    async def scenario(simulation):
+        released.update(map(address, NAMES))
+        cluster = Cluster(simulation)
+        await add(cluster, "old")
+        assert not any("identity.json" in folder(simulation, name) for name in NAMES)
+        for name in NAMES:
+            assert ids(cluster) == {None}
+            released.remove(address(name))
+            restart(simulation, name)
+            await asyncio.sleep(0.8)
+            await cluster.members[await cluster.leader()].transfer(address(name))
+            await add(cluster, name)
+        (found,) = ids(cluster)
+        stored = json.loads(folder(simulation, "n1")["identity.json"])
+        assert stored == {"member": address("n1"), "cluster": found, "final": True, "format": 1}
+        released.add(address("n1"))
+        await cluster.members[await cluster.leader()].transfer(address("n1"))
+        await add(cluster, "back")
+        assert [machine.words for machine in cluster.machines.values()] == [["old", *NAMES, "back"]] * 3
+
+    simulate(scenario)
+    assert not errors(caplog, "rejected")
+
+
+def test_a_restored_cluster_has_a_new_id():
+    async def scenario(simulation):
+        cluster = Cluster(simulation)
+        await add(cluster, "a")
+        backup, seen = await cluster.members["n1"].backup(), ids(cluster)
+        for _ in range(2):
+            for name in NAMES:
+                simulation.hosts[name].crash()
+            for name in NAMES:
+                storage = SimStorage(simulation.host("operator").disk)
+                put_back(simulation.hosts["operator"].disk, {})
+                await restore(storage, backup, cluster.addresses)
+                restart(simulation, name, folder(simulation, "operator"))
+            await add(cluster, "b")
+            await asyncio.sleep(0.5)
+            assert cluster.machines["n1"].words == ["a", "b"]
+            seen |= ids(cluster)
+        assert len(seen - {None}) == 3
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("wrong", [None, "other"])
+def test_a_member_without_the_secret_is_rejected(wrong, caplog):
+    async def scenario(simulation):
+        cluster = Cluster(simulation, secrets=dict.fromkeys(NAMES, "shared"))
+        await add(cluster, "a")
+        cluster.secrets["n3"] = wrong
+        restart(simulation, "n3")
+        await asyncio.sleep(1.0)
+        await cluster.members[await cluster.leader()].propose(b"b")
+        simulation.hosts["n2"].crash()
+        await asyncio.sleep(1.0)
+        assert cluster.members["n1"].status.leader is None  # n3 does not count towards a majority
+        assert errors(caplog, "n1:7000 rejected a Raft message from tcp://n3:7000: it does not have the same")
+
+    simulate(scenario)
+
+
+def test_a_restarted_member_serves_no_backup_or_stale_read_until_it_has_caught_up():
+    async def scenario(simulation):
+        cluster = Cluster(simulation)
+        await add(cluster, "a", "b")
+        for name in ("n2", "n3"):
+            simulation.hosts[name].crash()
+        await asyncio.sleep(0.5)
+        assert (
+            await cluster.members["n1"].backup() == b'["a", "b"]'
+        )  # no leader is needed once it has caught up
+        restart(simulation, "n1")
+        await asyncio.sleep(0.2)
+        for read in (cluster.members["n1"].backup, cluster.members["n1"].read_stale):
+            with pytest.raises(rpcfw.Redirect, match="has not caught up with a leader since it started"):
+                await read()
+        restart(simulation, "n2")
+        assert await cluster.members["n1"].backup() == b'["a", "b"]'
+
+    simulate(scenario)
+
+
+def test_a_removed_leader_knows_it_and_serves_no_stale_reads():
+    async def scenario(simulation):
+        cluster = Cluster(simulation)
+        await add(cluster, "a")
+        leader = cluster.members[await cluster.leader()]
+        await leader.change_members(map(address, await cluster.followers()))
+        await asyncio.sleep(0.1)
+        assert leader.status.role == "removed"
+        with pytest.raises(rpcfw.Redirect, match="was removed from the cluster"):
+            await leader.read_stale()
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    ("method", "broken", "why"),
+    [
+        ("save", lambda: json.dumps({1, 2}), "not JSON serializable"),
+        ("save", lambda: "[]", "Words.save must return bytes, not str"),
+        ("load", lambda state: json.loads(state)["words"], "Words.load are tested when a Raft member starts"),
+    ],
+)
+async def test_save_and_load_are_tested_at_startup(method, broken, why, tmp_path):
+    machine = Words()
+    setattr(machine, method, broken)
+    with pytest.raises(TypeError, match=why):
+        async with Member(address("n1"), machine, FileStorage(tmp_path)):
+            pass
+
+
+@pytest.mark.parametrize(
+    ("content", "error", "why"),
+    [("{", JournalDamaged, "is damaged"), ('{"member": "", "format": 2}', ValueError, "format version 2")],
+)
+async def test_an_unreadable_identity_file_is_rejected(content, error, why, tmp_path):
+    (tmp_path / "identity.json").write_text(content)
+    with pytest.raises(error, match=why):
+        async with Member(address("n1"), Words(), FileStorage(tmp_path)):
+            pass
