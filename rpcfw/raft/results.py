@@ -37,8 +37,8 @@ def _copy(value: Any) -> Any:
         return kind(map(_copy, value), value.maxlen)
     if issubclass(kind, (set, bytearray)):
         return copy.copy(value)
-    if issubclass(kind, tuple) and hasattr(kind, "_make"):
-        return kind._make(map(_copy, value))
+    if hasattr(kind, "_fields") and hasattr(kind, "_make"):  # a named tuple
+        return value._make(map(_copy, value))
     return _copy_record(value, kind)
 
 
