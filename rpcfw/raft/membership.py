@@ -139,6 +139,7 @@ async def transfer(driver: Driver, successor: str) -> None:
 
 async def hand_over(driver: Driver) -> None:
     """Start transferring leadership to the most up-to-date voter, and wait up to 0.2 seconds for it to finish."""
+    await _finish_founding(driver)
     if driver.failed.done():
         return
     driver.hand_over()
@@ -146,6 +147,18 @@ async def hand_over(driver: Driver) -> None:
         if driver.node.role is not Role.LEADER or driver.node.successor is None:
             break
         await asyncio.sleep(TICK_S)
+
+
+async def _finish_founding(driver: Driver) -> None:
+    """Wait briefly until all voters of a new cluster have its first entry, so that they can elect another leader."""
+    node = driver.node
+    for _ in range(_HAND_OVER_TICKS):
+        if node.role is not Role.LEADER or not node.log.is_new:
+            return
+        is_founded = all(map(node.matches.get, node.log.configuration.voters))
+        await asyncio.sleep(TICK_S)  # also lets the commands that waited for the voters proceed
+        if is_founded:
+            return
 
 
 def _ask(driver: Driver, request: Callable[[], object]) -> None:
