@@ -81,13 +81,11 @@ class KeyValueStore(StoreService):
         self._watchers = watchers
 
     async def get(self, key: str, stale: bool = False) -> Entry | None:
-        if not stale:
-            await self._member.read()
+        await (self._member.read_stale() if stale else self._member.read())
         return self._machine.entries.get(key)
 
     async def scan(self, prefix: str = "", after: str = "", stale: bool = False) -> Page:
-        if not stale:
-            await self._member.read()
+        await (self._member.read_stale() if stale else self._member.read())
         entries: list[Entry] = []
         size = 0
         for entry in self._machine.scan(prefix, after):

@@ -89,6 +89,20 @@ def test_without_a_majority_only_those_read_who_bear_old_values():
     simulate(scenario)
 
 
+def test_a_restarted_member_without_a_leader_rejects_stale_reads():
+    async def scenario(simulation: Simulation) -> None:
+        async with connect(simulation, timeout_s=10.0) as store:
+            await store.put("a", b"1")
+            for name in NAMES:
+                simulation.hosts[name].crash()
+            simulation.hosts[NAMES[0]].restart()
+            await asyncio.sleep(3)
+            with pytest.raises(rpcfw.RpcError):
+                await store.get("a", stale=True)
+
+    simulate(scenario)
+
+
 def test_a_leader_that_ends_in_order_hands_over_without_an_election_timeout():
     async def scenario(simulation: Simulation) -> None:
         ending = {name: asyncio.Event() for name in NAMES}
@@ -101,6 +115,7 @@ def test_a_leader_that_ends_in_order_hands_over_without_an_election_timeout():
         for name in NAMES:
             simulation.host(name, serve)
         async with connect(simulation) as store:
+            await store.put("a", b"0")  # the first command of a cluster waits for every voter
             leader = await leader_of(store)
             began = simulation.elapsed_s
             ending[leader].set()
