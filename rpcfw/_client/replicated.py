@@ -13,9 +13,12 @@ import msgspec
 
 from rpcfw._core.call import Call
 from rpcfw._core.idempotency_keys import REDIRECTS
-from rpcfw._core.metadata import add_metadata
+from rpcfw._core.metadata import add_metadata, pack_metadata
 from rpcfw._protocols.calls.stub import Caller
 from rpcfw.middleware.idempotency.keys import IdempotencyKeys
+
+_ONE_ENTRY = pack_metadata({REDIRECTS: "1"})
+_TWO_ENTRIES = b"\x82" + _ONE_ENTRY[1:]
 
 
 class ReplicatedCaller:
@@ -42,9 +45,15 @@ class ReplicatedCaller:
 
     def handler(self, call: Call, /) -> Awaitable[Any]:
         """Send a call, with an idempotency key unless its method is idempotent."""
+        had_metadata = call.metadata_bytes
         if not call.method.idempotent:
             call = self._keys.with_key(call)
         if self._follows_leader:
-            metadata = add_metadata(call.metadata_bytes, {REDIRECTS: "1"})
+            if had_metadata:
+                metadata = add_metadata(call.metadata_bytes, {REDIRECTS: "1"})
+            elif call.metadata_bytes:  # join two maps of one entry each, which is faster than encoding them
+                metadata = _TWO_ENTRIES + call.metadata_bytes[1:]
+            else:
+                metadata = _ONE_ENTRY
             call = msgspec.structs.replace(call, metadata_bytes=metadata)
         return self._send(call)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -127,6 +128,19 @@ def run(  # noqa: PLR0913  # one parameter per option
         bool,
         typer.Option("--reload", help="Restart when a source file changes. For development only."),
     ] = False,
+    data: Annotated[
+        Path | None, typer.Option("--data", metavar="DIR", help="Where a replicated service stores its log.")
+    ] = None,
+    peers: Annotated[
+        str,
+        typer.Option("--peers", metavar="A,B,C", help="All members of a new cluster, including this one."),
+    ] = "",
+    join: Annotated[
+        bool, typer.Option("--join", help="Wait until `rpcfw raft add` adds this member to a cluster.")
+    ] = False,
+    peer_secret_file: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="A secret that authenticates members and operators.")
+    ] = None,
     debug: DebugOption = False,
 ) -> None:
     """Serve the services defined in a file or module.
@@ -158,12 +172,14 @@ def run(  # noqa: PLR0913  # one parameter per option
       rpcfw run app.py --reload --dev
       rpcfw run app.py --http --cors-origin http://localhost:5173
       rpcfw run app.py --grpc
+      rpcfw run seats.py -l tcp://a:7000 --peers a:7000,b:7000,c:7000 --data log
       rpcfw run app.py --register zeroconf:// --label zone=a --probes 127.0.0.1:8080
       rpcfw run shop.server:create --listen tcp://0.0.0.0:7000 --workers 4
       rpcfw run app.py --listen unix:///run/shop.sock --listen tcp://127.0.0.1:0
       rpcfw run app.py --listen 'tls://0.0.0.0:7443?cert=my.pem&key=my.key'
     """
     with reporting(debug=debug):
+        from rpcfw._cli.replication import ReplicationOptions
         from rpcfw._cli.serve.protocols import ProtocolOptions
         from rpcfw._cli.serve.registrations import RegistrationOptions, labels_of
         from rpcfw._cli.serve.run import RunOptions
@@ -187,7 +203,14 @@ def run(  # noqa: PLR0913  # one parameter per option
             reload,
             worker_timeout,
             protocols,
+            None if data is None else ReplicationOptions(data, peers, join, peer_secret_file),
         )
+        if data is None and (peers or join or peer_secret_file):
+            raise CommandError("--peers, --join and --peer-secret-file require --data", Exit.USAGE)
+        if data is not None and (workers > 1 or reload or worker_timeout is not None):
+            raise CommandError(
+                "--data cannot be combined with --workers, --reload or --worker-timeout", Exit.USAGE
+            )
         if reload and workers > 1:
             raise CommandError("--reload cannot be combined with --workers", Exit.USAGE)
         if worker_timeout is not None and not worker_timeout > 0:
@@ -206,7 +229,7 @@ def run(  # noqa: PLR0913  # one parameter per option
             run_workers(chosen, workers)
 
 
-def registry(  # one parameter per option
+def registry(  # noqa: PLR0913  # one parameter per option
     listen: Annotated[
         list[str] | None,
         typer.Option(
@@ -240,6 +263,12 @@ def registry(  # one parameter per option
             metavar="URL", help="With --peers: the address of this member, if it differs from --listen."
         ),
     ] = "",
+    peer_secret_file: Annotated[
+        str,
+        typer.Option(
+            metavar="FILE", help="With --peers: a file with a secret that authenticates the members."
+        ),
+    ] = "",
     debug: DebugOption = False,
 ) -> None:
     """Run the built-in service registry.
@@ -264,4 +293,8 @@ def registry(  # one parameter per option
         from rpcfw._cli.serve.registry import PeerOptions
         from rpcfw._cli.serve.registry import run as run_registry
 
-        run_registry(listen or [DEFAULT_REGISTRY_ENDPOINT], lease, PeerOptions(peers, data, advertise))
+        run_registry(
+            listen or [DEFAULT_REGISTRY_ENDPOINT],
+            lease,
+            PeerOptions(peers, data, advertise, peer_secret_file),
+        )

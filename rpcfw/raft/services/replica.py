@@ -32,6 +32,18 @@ _CATCH_UP_S = 0.002
 _CONFIRM_S = 0.05
 
 
+class _Metadata(msgspec.Struct, rename={"key": KEY, "age_s": AGE, "redirects": REDIRECTS}, gc=False):
+    """The metadata entries that a command uses. Decoding only these is faster than `Call.metadata`."""
+
+    key: Any = b""
+    age_s: float = 0.0
+    redirects: Any = None
+
+
+_decode_metadata = msgspec.msgpack.Decoder(_Metadata, strict=False).decode
+_encode = msgspec.msgpack.Encoder().encode
+
+
 @rpcfw.service("raft.Replica")
 class Replica:
     """The service that the members of a replicated service call on each other."""
@@ -69,18 +81,16 @@ class Replica:
 
         async def handle(_: object, /, *args: Any, **kwargs: Any) -> Any:
             call = rpcfw.current_call()
-            metadata = call.metadata
+            metadata = _decode_metadata(call.metadata_bytes or b"\x80")
             arguments = codec.encode_arguments((*args, *kwargs.values()) if kwargs else args)
-            key, age_s = b"", 0.0
-            if given := metadata.get(KEY):
-                scope = msgspec.msgpack.encode((given, name, call.principal.name))
-                key = blake2b(scope, digest_size=16).digest()
-                age_s = float(metadata.get(AGE, 0))
-            command = msgspec.msgpack.encode((name, arguments, key, age_s))
+            key = b""
+            if metadata.key:
+                key = blake2b(_encode((metadata.key, name, call.principal.name)), digest_size=16).digest()
+            command = _encode((name, arguments, key, metadata.age_s))
             try:
                 outcome = await self._propose(command)
             except rpcfw.Redirect as redirect:
-                if REDIRECTS in metadata:
+                if metadata.redirects:
                     raise
                 outcome = await self._forward(redirect, lambda leader: leader.propose(command))
             return result_of(codec, outcome)

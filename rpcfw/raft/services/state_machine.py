@@ -28,6 +28,7 @@ from rpcfw.raft.services.declaration import Reads, state_of
 logger = get_logger("rpcfw_raft")
 
 FORMAT = 1
+_FORMAT_BYTE = bytes([FORMAT])
 HEADER = struct.Struct(">BdQ")
 """The start of a log entry: the format, the leader's Unix time and a random seed. A `Command` follows."""
 MAX_OUTCOME_BYTES = 16 * 1024 * 1024
@@ -105,7 +106,7 @@ class ServiceMachine:
 
     def apply(self, command: bytes) -> Outcome:
         """Run a command and return its outcome, or return the stored outcome of a retried command."""
-        if command[:1] != b"\1":
+        if command[:1] != _FORMAT_BYTE:
             raise UnknownCommand("the log was not written by this version of rpcfw.raft.replicated")
         _, time, self.seed = HEADER.unpack_from(command)
         name, arguments, key, age_s = decode_command(command[HEADER.size :])
@@ -113,7 +114,9 @@ class ServiceMachine:
         if codec is None:
             raise UnknownCommand(f"{self._cls.__name__} has no command {name!r}; upgrade this member")
         self.applied += 1
-        self.time, self.rng = max(self.time, time), None
+        self.rng = None
+        if time > self.time:  # faster than max()
+            self.time = time
         if stored := self._outcomes.get(key):
             return stored[1:]
         if age_s and time - age_s - _CLOCK_SKEW_S <= self._evicted_until:
@@ -145,7 +148,7 @@ class ServiceMachine:
 
     def load(self, state: bytes) -> None:
         """Restore a snapshot. Attributes that it does not contain get their initial values."""
-        if state[1:2] != b"\1":
+        if state[1:2] != _FORMAT_BYTE:
             raise ValueError("the snapshot was not written by this version of rpcfw.raft.replicated")
         _, values, applied, time, evicted, outcomes, earlier, failures = msgspec.msgpack.decode(
             state, type=_Snapshot
@@ -211,7 +214,7 @@ class ServiceMachine:
         return _rpc_error(rpcfw.Code.INTERNAL, f"{codec.path} raised an exception; see the server's log", {})
 
     def _store(self, key: bytes, outcome: Outcome) -> None:
-        self._outcomes[key] = self.time, *outcome
+        self._outcomes[key] = self.time, outcome[0], outcome[1]
         self._outcome_bytes += _OUTCOME_BYTES + len(outcome[1])
         while self._outcome_bytes > MAX_OUTCOME_BYTES:
             _, (self._evicted_until, _, value) = self._outcomes.popitem(last=False)
