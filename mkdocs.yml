@@ -100,7 +100,9 @@ nav:
       - operations/security.md
       - operations/troubleshooting.md
   - Data:
+      - data/replicated-services.md
       - data/raft.md
+      - data/raft-identity.md
       - data/transactions.md
       - data/sagas.md
       - data/tcc.md

@@ -77,6 +77,26 @@ def test_a_snapshot_keeps_integer_keys_and_stored_outcomes():
         run(second, "book", 7, "eve")
 
 
+def test_a_snapshot_that_could_not_be_loaded_is_not_saved():
+    machine = ServiceMachine(Seats)
+    machine.instance.taken[7] = None
+    with pytest.raises(ValueError, match="does not match its annotations: taken"):
+        machine.save()
+
+
+def test_snapshots_and_entries_of_format_1_are_read():
+    snapshot = (
+        "9801c41482a574616b656e8107a3616461a5636f756e740001cb408f400000000000cb000000000000000081c4016b93cb408f4000"
+        "00000000a0c4068107a36164610090"
+    )
+    entry = "01408f400000000000000000000000000194a4626f6f6bc41082a47365617408a46e616d65a3626f62c4016acb0000000000000000"
+    machine = ServiceMachine(Seats)
+    machine.load(bytes.fromhex(snapshot))
+    machine.apply(bytes.fromhex(entry))
+    assert machine.instance.taken == {7: "ada", 8: "bob"}
+    assert run(machine, "book", 7, "ada", key=b"k") == {7: "ada"}
+
+
 def test_a_snapshot_survives_added_and_removed_attributes():
     @raft.replicated
     @rpcfw.service("Seats")

@@ -143,6 +143,13 @@ class ServiceMachine:
     def save(self) -> bytes:
         """Serialize the state and the stored outcomes."""
         state = _joined(self._plan.encode(tuple(getattr(self.instance, name) for name in self._state)))
+        try:
+            self._plan.decode(state)
+        except Exception as error:  # the snapshot would replace the log, but could never be loaded
+            problem = self._plan.decoding_error(error, state)
+            raise ValueError(
+                f"the state of {self._cls.__name__} does not match its annotations: {problem}"
+            ) from error
         times, failures = (self.time, self._evicted_until), (self._earlier_failures, self._failures)
         return msgspec.msgpack.encode((FORMAT, state, self.applied, *times, self._outcomes, *failures))
 
