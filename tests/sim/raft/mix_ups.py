@@ -90,7 +90,9 @@ class MixUps:
         self._machines.append(Words())
         member = Member(address(host.name), self._machines[-1], SimStorage(disk), voters=voters)
         listen = "tcp://0.0.0.0:7000"
-        async with rpcfw.serve(member.service, Unavailable(), lifespan=member, listen=listen, limits=LIMITS):
+        async with rpcfw.serve(
+            member.service, Unavailable(), lifespan=member, listen=listen, limits=LIMITS, grace_s=0.2
+        ):
             for _ in range(int(duration_s / 0.2) + 1):
                 await asyncio.sleep(0.2)
                 if member.status.role == "leader":

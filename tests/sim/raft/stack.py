@@ -136,7 +136,7 @@ class Cluster:
             limits = rpcfw.Limits(block_threshold_s=None)
             services = member.service, StoreService(member, store)
             async with rpcfw.serve(
-                *services, lifespan=member, listen="tcp://0.0.0.0:7000", limits=limits
+                *services, lifespan=member, listen="tcp://0.0.0.0:7000", limits=limits, grace_s=0.2
             ) as server:
                 if self.mix_ups is not None:
                     await self.mix_ups.wait()
