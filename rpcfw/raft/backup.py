@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from rpcfw.raft.core import Configuration, HardState, Ready, Snapshot
+from rpcfw.raft.identity import save_backup_digest
 from rpcfw.raft.journal import Journal
 from rpcfw.raft.machine import StateMachine, UnknownCommand
 from rpcfw.storage import Storage
@@ -14,7 +15,8 @@ async def restore(storage: Storage, state: bytes, voters: Iterable[str]) -> None
     """Initialize the storage of one voter of a new cluster from a backup.
 
     Call this for every voter, with the same `state` and `voters`. The old cluster must be stopped first. The new
-    cluster gets a new ID, so it rejects members and directories of the old one.
+    cluster gets a new ID, so it rejects members and directories of the old one, and members that were restored
+    from a different backup.
 
     Args:
         storage: the member's storage. It must be empty.
@@ -27,6 +29,7 @@ async def restore(storage: Storage, state: bytes, voters: Iterable[str]) -> None
     if found := await storage.list_files():
         raise FileExistsError(f"cannot restore the backup because the storage is not empty: found {found[0]}")
     snapshot = Snapshot(1, 1, Configuration(tuple(sorted(set(voters)))))
+    await save_backup_digest(storage, state)
     journal, _ = await Journal.open(storage)
     await journal.save_state(snapshot, state)
     await journal.write(Ready(HardState(1), snapshot, (), (), (), (), (), (1, 0)))

@@ -74,7 +74,7 @@ class Driver:
         self._journal = journal
         self._send = send
         self._election_ticks = options.protocol.election_ticks
-        self._redirects = Redirects(node, options.protocol.heartbeat_ticks)
+        self._redirects = Redirects(node, options.protocol.heartbeat_ticks, lambda: self.knows_removal)
         self._loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()  # do not inherit the context of a request
         self.failed: asyncio.Future[None] = self._loop.create_future()
@@ -270,6 +270,17 @@ class Driver:
         if type(reply) is HeartbeatReply and reply.report is not None and self.node.role is Role.LEADER:
             self._audit.compare(reply.sender, reply.report)
         self.schedule()
+
+    @property
+    def knows_removal(self) -> bool:
+        """Whether this member knows that it was removed from the cluster, from a peer or from its own log."""
+        node = self.node
+        members = node.log.configuration.members
+        if self.is_removed:
+            return True
+        # A member that is joining also sees memberships without itself, but it follows another member.
+        is_excluded = bool(members) and node.id not in members and node.log.configuration_index <= node.commit
+        return is_excluded and node.leader in (None, node.id)
 
     def removed_at(self, member: str) -> int:
         """Return a log index that proves that `member` has been removed from the cluster, or 0 if there is none."""

@@ -4,10 +4,12 @@
 # A leader without an ID proposes one. Followers store their leader's proposal before they reply, and a later leader may
 # replace it. Once every member has acknowledged it in one term, all later leaders have it too, so it becomes final.
 # From then on, storage that has a log but not this ID cannot belong to the cluster.
+# Restored members have equal logs whatever their state is, so each starts with a proposal that names its backup.
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import random
 import zlib
 from collections.abc import Callable, Iterable
@@ -21,6 +23,8 @@ from rpcfw.storage import Storage
 
 _FILE = "identity.json"
 _FORMAT = 1
+_BACKUP_FILE = "backup-digest"
+_BACKUP_SEPARATOR = "-from-"
 
 
 class StoredIdentity(msgspec.Struct, frozen=True):
@@ -69,10 +73,28 @@ async def load_identity(storage: Storage, address: str) -> StoredIdentity:
     return stored
 
 
+async def save_backup_digest(storage: Storage, state: bytes) -> None:
+    """Record which backup the storage is restored from."""
+    await storage.replace(_BACKUP_FILE, hashlib.sha256(state).hexdigest()[:16].encode())
+
+
+async def load_backup_digest(storage: Storage) -> str:
+    """Return the digest of the backup that the storage was restored from, or an empty string."""
+    if _BACKUP_FILE not in await storage.list_files():
+        return ""
+    return (await storage.read(_BACKUP_FILE)).decode(errors="replace")
+
+
 def conflict(sender: Claim, receiver: Claim) -> str:
     """Return the reason why two members cannot belong to the same cluster, or an empty string."""
     if sender.cluster and sender.cluster == receiver.cluster:
         return ""
+    sent, own = (claim.cluster.partition(_BACKUP_SEPARATOR)[2] for claim in (sender, receiver))
+    if sent and own and sent != own:
+        return (
+            f"{sender.member} and {receiver.member} were restored from different backups ({sent} and {own}); "
+            "restore every member from the same backup"
+        )
     for one, other in ((sender, receiver), (receiver, sender)):
         if one.final and (other.final or other.has_log):
             theirs = f"cluster {other.cluster}" if other.cluster else "a cluster without an ID"
@@ -133,6 +155,11 @@ class Identity:
         """Whether the current cluster ID is on disk."""
         return self._saved.cluster == self.current.cluster
 
+    def propose(self, backup_digest: str = "") -> None:
+        """Choose a cluster ID, which a leader may replace until it is final."""
+        cluster = f"{_fingerprint(self._node.log.configuration.members)}-{self._rng.getrandbits(64):016x}"
+        self._set(cluster + _BACKUP_SEPARATOR + backup_digest if backup_digest else cluster, final=False)
+
     def lead(self) -> None:
         """Propose a cluster ID or make it final, if this member is the leader."""
         node = self._node
@@ -140,7 +167,7 @@ class Identity:
             return
         members = node.log.configuration.members
         if not self.current.cluster:
-            self._set(f"{_fingerprint(members)}-{self._rng.getrandbits(64):016x}", final=False)
+            self.propose()
         elif self.is_saved and node.log.configuration_index <= node.commit:
             matches, others = node.matches, members - {node.id}
             if all(self._acknowledged.get(other) == node.term and matches.get(other) for other in others):

@@ -9,10 +9,13 @@ import asyncio
 import zlib
 from collections.abc import Iterable
 
+from rpcfw._core.text.logs import get_logger
 from rpcfw.crash_points import crash_point
 from rpcfw.raft.core import Entry, HardState, Ready, Snapshot, Stored
 from rpcfw.raft.records import HEADER, JournalDamaged, Record, Restored, decode, encode
 from rpcfw.storage import Storage
+
+logger = get_logger("rpcfw_raft")
 
 _SEGMENT, _STATE = "log-", "state-"
 _PIECE_BYTES = 4 * 2**20
@@ -89,7 +92,8 @@ class Journal:
             segment_bytes: the size at which a new segment is started.
 
         Raises:
-            JournalDamaged: if synced data is missing or corrupt.
+            JournalDamaged: if synced data is missing or corrupt, except at the end of the newest file, where this
+                cannot be distinguished from a partial write.
         """
         names = [name for name in await storage.list_files() if name.startswith(_SEGMENT)]
         log, segments = JournalContents(first or Stored()), dict[int, int]()
@@ -102,6 +106,13 @@ class Journal:
             if name != names[-1] and (end < len(content) or not records):
                 raise JournalDamaged(
                     f"journal file {name} is damaged at byte {end}; only the newest file may end with a partial write"
+                )
+            if dropped := len(content) - (end if records else 0):
+                logger.warning(
+                    "dropped %d bytes of an incomplete write from the end of journal file %s. This is expected after "
+                    "a crash; otherwise the file was damaged, and acknowledged commands may be missing from it",
+                    dropped,
+                    name,
                 )
             if not records:
                 await storage.remove(name)

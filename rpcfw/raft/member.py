@@ -27,12 +27,13 @@ from rpcfw.raft.core import (
     TimeoutNow,
 )
 from rpcfw.raft.driver import Driver
-from rpcfw.raft.identity import Identity, load_identity
+from rpcfw.raft.identity import Identity, load_backup_digest, load_identity
 from rpcfw.raft.journal import Journal
 from rpcfw.raft.machine import StateMachine
 from rpcfw.raft.member_options import MemberOptions
 from rpcfw.raft.monitor import Monitor
 from rpcfw.raft.peers import Peers
+from rpcfw.raft.records import JournalDamaged
 from rpcfw.raft.snapshots import Snapshots
 from rpcfw.raft.stale_reads import StaleReads
 from rpcfw.storage import FileStorage, Storage
@@ -167,7 +168,7 @@ class Member:
         node, configuration = driver.node, driver.node.log.configuration
         return Status(
             self._address,
-            "removed" if self._stale_reads.is_removed else node.role.value,
+            "removed" if driver.knows_removal else node.role.value,
             node.term,
             node.leader,
             node.commit,
@@ -238,9 +239,17 @@ class Member:
             if isinstance(self._storage, FileStorage):
                 stack.push_async_callback(self._storage.close)
             stored_identity = await load_identity(self._storage, self._address)
+            backup_digest = "" if stored_identity.cluster else await load_backup_digest(self._storage)
             first = Stored.first(*self._voters) if self._voters else Stored()
             journal, stored = await Journal.open(self._storage, first)
             stack.push_async_callback(journal.close)
+            # A sole voter stores its ID only after its vote is synced, so a crash cannot cause this.
+            if self._voters == (self._address,) and stored_identity.cluster and stored == first:
+                raise JournalDamaged(
+                    f"the journal of {self._address} is missing, but its identity.json remains. If the cluster has "
+                    "other members, start this one without voters (`rpcfw run --join`). Otherwise, restore a backup, "
+                    "or delete the data directory to start with an empty state"
+                )
             state = await journal.load_state(stored.snapshot)
             if state is not None:
                 self._machine.load(state)
@@ -251,6 +260,8 @@ class Member:
             _check_address(node, self._voters)
             self._identity = Identity(node, self._storage, stored_identity, make_rng(), self._fail)
             stack.push_async_callback(self._identity.flush)
+            if backup_digest:
+                self._identity.propose(backup_digest)
             self._admission = Admission(node, self._identity, self._secret)
             peers = Peers(self._connect, self._deliver, self._admission)
             stack.push_async_callback(peers.close)

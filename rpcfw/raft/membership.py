@@ -50,7 +50,10 @@ async def check_new(driver: Driver, peers: Peers, members: Iterable[str]) -> Non
     for address, others in zip(new, found, strict=True):
         if others and known.isdisjoint(others):
             theirs = ", ".join(others)
-            why = f"{address} has the data of another cluster ({theirs}); restart it with empty storage and no voters"
+            why = (
+                f"{address} has the data of another cluster ({theirs}); "
+                "restart it with empty storage and no voters (`rpcfw run --join`)"
+            )
             raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, why, executed=False)
 
 
@@ -116,7 +119,7 @@ async def _catch_up(driver: Driver, new: list[str], end: float) -> None:
             late = ", ".join(filter(lacks, new))
             why = (
                 f"{late} is not catching up and remains a learner (a non-voting member); "
-                "check that it is running and was created without the voters argument"
+                "check that it is running and was created without the voters argument (`rpcfw run --join`)"
             )
             raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, why)
         await asyncio.sleep(TICK_S)

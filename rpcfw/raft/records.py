@@ -31,6 +31,7 @@ class JournalDamaged(Exception):
 
     The member must not use this journal, because it may have lost a vote or an acknowledged entry. Delete the member's
     data directory and restart the member. It then fetches the log from the other members before it votes again.
+    The only member of a cluster must be restored from a backup instead.
     """
 
 

@@ -6,6 +6,7 @@ A call that arrives during an election is held until there is a leader, which sa
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 import rpcfw
 from rpcfw.raft.core import Node, Role
@@ -19,7 +20,8 @@ _NO_LEADER_REASON = "an election is in progress, or this member cannot reach the
 class Redirects:
     """Redirects calls that arrive at this member to the current leader."""
 
-    def __init__(self, node: Node, heartbeat_ticks: int) -> None:
+    def __init__(self, node: Node, heartbeat_ticks: int, is_removed: Callable[[], bool]) -> None:
+        self._is_removed = is_removed
         self._node = node
         self._silence_ticks = heartbeat_ticks + 2
         self._held: set[asyncio.Future[None]] = set()
@@ -45,6 +47,9 @@ class Redirects:
             finally:
                 self._held.discard(waiter)
         leader = self.leader
+        if leader is None and self._is_removed():
+            why = f"{self._node.id} was removed from the cluster; try another member"
+            raise rpcfw.Redirect(message=why, retry_after_s=_RETRY_AFTER_S)
         if leader != self._node.id:
             why = (
                 "" if leader else f"{self._node.id} has no leader: {self._node.obstacle or _NO_LEADER_REASON}"

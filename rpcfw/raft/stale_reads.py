@@ -15,23 +15,12 @@ _WAIT_S = 2.0
 
 
 class StaleReads:
-    """Tracks whether a member has caught up since it started, and whether it still belongs to the cluster."""
+    """Tracks whether a member has caught up since it started."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
         self._leader_commit = 0
         self._needed: int | None = None  # the log index to apply before the first read
-
-    @property
-    def is_removed(self) -> bool:
-        """Whether this member knows that it was removed from the cluster."""
-        node = self._driver.node
-        members = node.log.configuration.members
-        if self._driver.is_removed:
-            return True
-        # A member that is joining also sees memberships without itself, but it follows another member.
-        is_excluded = bool(members) and node.id not in members and node.log.configuration_index <= node.commit
-        return is_excluded and node.leader in (None, node.id)
 
     def on_message(self, message: AppendEntries | Heartbeat) -> None:
         """Record the commit index in a message from the leader, before the node handles the message."""
@@ -49,7 +38,7 @@ class StaleReads:
         """Wait until the member has caught up. Raises `Redirect` on timeout, or if the member was removed."""
         driver, loop = self._driver, asyncio.get_running_loop()
         end = loop.time() + _WAIT_S
-        while not self.is_removed:
+        while not driver.knows_removal:
             self.update()
             if self._needed is not None and driver.application.applied >= self._needed:
                 return

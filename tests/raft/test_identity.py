@@ -9,11 +9,11 @@ import pytest
 import rpcfw
 from rpcfw.raft import Member, Peer, restore
 from rpcfw.raft.admission import Admission
-from rpcfw.raft.core import Heartbeat
+from rpcfw.raft.core import HardState, Heartbeat
 from rpcfw.raft.identity import Identity
-from rpcfw.raft.records import JournalDamaged
+from rpcfw.raft.records import JournalDamaged, decode
 from rpcfw.storage import FileStorage
-from rpcfw.testing import SimStorage, simulate
+from rpcfw.testing import DiskConditions, SimStorage, simulate
 from tests.raft.members import Cluster, Words, WordService, address
 from tests.raft.test_member import copy_of, put_back
 
@@ -310,3 +310,64 @@ async def test_an_unreadable_identity_file_is_rejected(content, error, why, tmp_
     with pytest.raises(error, match=why):
         async with Member(address("n1"), Words(), FileStorage(tmp_path)):
             pass
+
+
+@pytest.mark.parametrize("names", ["n1", "n1 n2 n3"])
+def test_a_member_without_its_journal_starts_only_if_it_has_peers(names):
+    async def scenario(simulation):
+        cluster = Cluster(simulation, names)
+        await add(cluster, "paid")
+        restart(simulation, "n1", {"identity.json": folder(simulation, "n1")["identity.json"]})
+        await asyncio.sleep(2.0)
+        if names == "n1":
+            assert isinstance(cluster.ended["n1"], JournalDamaged)
+        else:
+            assert cluster.machines["n1"].words == ["paid"]
+
+    simulate(scenario)
+
+
+def test_a_sole_voter_syncs_its_journal_before_it_stores_its_identity():
+    async def scenario(simulation):
+        cluster = Cluster(simulation, "n1")
+        disk = simulation.hosts["n1"].disk
+        disk.conditions = DiskConditions(sync_s=0.05)
+        await asyncio.sleep(0.001)
+        while not cluster.members["n1"]._parts or not cluster.members["n1"]._identity.current.cluster:
+            await asyncio.sleep(0.001)
+        restart(simulation, "n1")
+        records, _ = decode(folder(simulation, "n1")["log-0000000001"], "log")
+        assert any(isinstance(record, HardState) and record.term == 1 for record in records)
+        await add(cluster, "paid")
+        assert cluster.machines["n1"].words == ["paid"]
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("is_leader", [False, True])
+def test_a_removed_member_tells_callers_that_it_was_removed(is_leader):
+    async def scenario(simulation):
+        cluster = Cluster(simulation)
+        await add(cluster, "paid")
+        leader = await cluster.leader()
+        removed = leader if is_leader else (await cluster.followers())[0]
+        await cluster.members[leader].change_members({*cluster.addresses} - {address(removed)})
+        await asyncio.sleep(1.0)
+        for call in (cluster.members[removed].read, lambda: cluster.members[removed].propose(b"late")):
+            with pytest.raises(rpcfw.Redirect, match="was removed from the cluster"):
+                await call()
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_a_failure_to_add_a_member_mentions_the_join_option(is_running):
+    async def scenario(simulation):
+        cluster = Cluster(simulation, "n1")
+        if is_running:
+            cluster.start("n2", [address("n2")])
+        await add(cluster, "paid")
+        with pytest.raises(rpcfw.RpcError, match="rpcfw run --join"):
+            await cluster.members["n1"].change_members([address("n1"), address("n2")])
+
+    simulate(scenario)

@@ -279,3 +279,18 @@ VERSION_1 = (
     "6563c3f1bf5d000000110000000000000000020000000000000001000000000000000100ab526563cc30043c00000014"
     "0000000000000000020000000000000002000000000000000201746561"
 )
+
+
+async def test_a_dropped_tail_is_logged_with_its_size(storage, caplog):
+    journal, _ = await Journal.open(storage, FIRST)
+    await journal.write(ready(entry(1)))
+    await Journal.open(storage, FIRST)
+    assert not caplog.records
+    await storage.append("log-0000000001", b"partial")
+    await Journal.open(storage, FIRST)
+    await storage.append("log-0000000002", HEADER + b"x")
+    await Journal.open(storage, FIRST)
+    assert [(record.levelname, record.args) for record in caplog.records] == [
+        ("WARNING", (7, "log-0000000001")),
+        ("WARNING", (len(HEADER) + 1, "log-0000000002")),
+    ]
