@@ -24,6 +24,7 @@ from msgspec import UNSET, UnsetType
 from rpcfw._client.client import DEFAULT_TIMEOUT_S, Client
 from rpcfw._client.client import connect as connect_async
 from rpcfw._client.cluster.options import ClusterOptions
+from rpcfw._client.replicated import is_replicated
 from rpcfw._client.thread_streams import Feed, Pipe
 from rpcfw._core.call import Call, Middleware
 from rpcfw._core.call_route import CallRoute
@@ -211,7 +212,8 @@ class BlockingStub:
 
     def __init__(self, client: BlockingClient) -> None:
         self._client = client
-        self._stub = Stub(client.client)
+        needs_keys = hasattr(self, "service") and is_replicated(self.service)
+        self._stub = Stub(client.client._replicated_caller() if needs_keys else client.client)
 
     @explains_names
     def with_options(

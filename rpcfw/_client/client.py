@@ -20,7 +20,7 @@ from rpcfw._client.cluster.cluster import Cluster
 from rpcfw._client.cluster.events import EventKind
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.options import ClusterOptions
-from rpcfw._client.replicated import ReplicatedCaller
+from rpcfw._client.replicated import ReplicatedCaller, is_replicated
 from rpcfw._client.waiting_channel import MAX_BACKOFF_S, WaitingChannel
 from rpcfw._core.call import Handler, Middleware, chain, check_timeout
 from rpcfw._core.checks.arguments import (
@@ -33,7 +33,6 @@ from rpcfw._core.checks.arguments import (
     shown,
 )
 from rpcfw._core.endpoint import SCHEMES, Endpoint, plain_url
-from rpcfw._core.idempotency_keys import REPLICATED
 from rpcfw._core.interface import spec_of
 from rpcfw._core.observers.client import ClientObservers
 from rpcfw._core.observers.observation import attached, check_observers
@@ -226,12 +225,15 @@ class Client:
     def stub(self, interface: Callable[..., S]) -> S:
         """Return a stub for an interface. The stub is typed as the interface and needs no generated code."""
         stub = make_stub(interface, self)
-        method = next(iter(type(stub).service.methods.values()))  # type: ignore[attr-defined]  # every stub has it
-        if not any(marker.schema_name == REPLICATED for marker in method.markers):
+        if not is_replicated(type(stub).service):  # type: ignore[attr-defined]  # every stub has it
             return stub
+        return make_stub(interface, self._replicated_caller())
+
+    def _replicated_caller(self) -> ReplicatedCaller:
+        """Return the caller for the stubs of replicated services, which adds idempotency keys."""
         routers = () if self._cluster is None else self._cluster.options.routers
         follows_leader = any(isinstance(router, ToLeader) for router in routers)
-        return make_stub(interface, ReplicatedCaller(self, follows_leader=follows_leader))
+        return ReplicatedCaller(self, follows_leader=follows_leader)
 
     def attach(self) -> asyncio.AbstractEventLoop:
         """Bind the client to the running event loop on first use, and return that loop.

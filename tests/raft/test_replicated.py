@@ -1,6 +1,7 @@
 """Replicated services: the decorator, its state machine, and clusters of its servers."""
 
 import asyncio
+import collections
 import contextlib
 import dataclasses
 import datetime
@@ -9,6 +10,7 @@ import msgspec
 import pytest
 
 import rpcfw
+import rpcfw.blocking
 from examples.ports import free_url
 from rpcfw import raft
 from rpcfw._core.method_codec import codec_of
@@ -63,7 +65,7 @@ class Seats:
 
 def run(machine, name, *arguments, key=b"", age_s=0.0, time=1000.0, seed=1):
     codec = codec_of(rpcfw.spec_of(machine.instance).methods[name])
-    command = msgspec.msgpack.encode((name, codec.encode_arguments(arguments), key, age_s))
+    command = msgspec.msgpack.encode((name, codec.encode_arguments(arguments), key, age_s, []))
     return result_of(codec, machine.apply(HEADER.pack(FORMAT, time, seed) + command))
 
 
@@ -86,10 +88,13 @@ def test_a_snapshot_that_could_not_be_loaded_is_not_saved():
 
 def test_snapshots_and_entries_of_format_1_are_read():
     snapshot = (
-        "9801c41482a574616b656e8107a3616461a5636f756e740001cb408f400000000000cb000000000000000081c4016b93cb408f4000"
-        "00000000a0c4068107a36164610090"
+        "9901a55365617473c41482a574616b656e8107a3616461a5636f756e740001cb408f400000000000cb000000000000000081c4016b"
+        "93cb408f400000000000a0c4068107a36164610090"
     )
-    entry = "01408f400000000000000000000000000194a4626f6f6bc41082a47365617408a46e616d65a3626f62c4016acb0000000000000000"
+    entry = (
+        "01408f400000000000000000000000000195a4626f6f6bc41082a47365617408a46e616d65a3"
+        "626f62c4016acb000000000000000090"
+    )
     machine = ServiceMachine(Seats)
     machine.load(bytes.fromhex(snapshot))
     machine.apply(bytes.fromhex(entry))
@@ -118,9 +123,55 @@ def test_unknown_formats_and_commands_are_not_skipped():
     with pytest.raises(raft.UnknownCommand):
         machine.apply(b"\2")
     with pytest.raises(raft.UnknownCommand, match="upgrade"):
-        machine.apply(HEADER.pack(FORMAT, 0, 0) + msgspec.msgpack.encode(("new", b"", b"", 0.0)))
+        machine.apply(HEADER.pack(FORMAT, 0, 0) + msgspec.msgpack.encode(("new", b"", b"", 0.0, [])))
     with pytest.raises(ValueError, match="version"):
         machine.load(msgspec.msgpack.encode((2,)))
+
+
+MISMATCHED = [{"divisor": "one"}, {"step": 2}]
+
+
+def command_with(arguments):
+    return msgspec.msgpack.encode(("add", msgspec.msgpack.encode(arguments), b"", 0.0, []))
+
+
+@pytest.mark.parametrize("arguments", MISMATCHED)
+def test_a_logged_command_that_does_not_match_the_signature_is_not_skipped(arguments):
+    with pytest.raises(raft.UnknownCommand, match=f"signature of Seats/add: .*{next(iter(arguments))}"):
+        ServiceMachine(Seats).apply(HEADER.pack(FORMAT, 0, 0) + command_with(arguments))
+
+
+def test_the_snapshot_of_another_service_is_rejected():
+    with pytest.raises(ValueError, match="belongs to the service Seats, not Shelves"):
+        ServiceMachine(shelves({}, {})).load(ServiceMachine(Seats).save())
+
+
+def shelves(left, right):
+    @raft.replicated
+    @rpcfw.service
+    class Shelves:
+        left: dict[str, dict[str, float]]
+        right: dict[str, dict[str, float]]
+
+        def __init__(self):
+            self.left, self.right = left, right
+
+        async def clear(self) -> None: ...
+
+    return Shelves
+
+
+def test_initial_state_that_a_snapshot_would_change_is_rejected():
+    shared = {"weight": 1}
+    ServiceMachine(shelves({"a": shared}, {"a": {**shared}}))
+    with pytest.raises(
+        rpcfw.InterfaceError, match=r"left\['a'\] and Shelves.right\['b'\] are the same object"
+    ):
+        ServiceMachine(shelves({"a": shared}, {"b": shared}))
+    with pytest.raises(rpcfw.InterfaceError, match=r"left is a defaultdict.*assign a plain dict"):
+        ServiceMachine(shelves(collections.defaultdict(dict), {}))
+    with pytest.raises(rpcfw.InterfaceError, match=r"right\['a'\] is a Counter"):
+        ServiceMachine(shelves({}, {"a": collections.Counter()}))
 
 
 def test_time_and_random_numbers_come_from_the_entry():
@@ -163,6 +214,13 @@ def test_invalid_services_are_rejected():
 
         async def clear(self) -> None: ...
 
+    @rpcfw.service
+    class Repeats:
+        @rpcfw.idempotent
+        async def clear(self) -> None: ...
+
+    with pytest.raises(rpcfw.InterfaceError, match=r"remove @rpcfw\.idempotent"):
+        raft.replicated(Repeats)
     with pytest.raises(rpcfw.InterfaceError, match="cannot use `await`"):
         raft.replicated(Sleeps)
     with pytest.raises(rpcfw.InterfaceError, match="contains a set"):
@@ -205,7 +263,8 @@ async def test_any_member_serves_commands_and_reads(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("routers", [[], [ToLeader()]])
-async def test_a_command_whose_replies_are_lost_is_applied_once(tmp_path, routers):
+@pytest.mark.parametrize("blocking", [False, True])
+async def test_a_command_whose_replies_are_lost_is_applied_once(tmp_path, routers, blocking):
     lost = []
 
     def lose_replies(handler):
@@ -218,12 +277,48 @@ async def test_a_command_whose_replies_are_lost_is_applied_once(tmp_path, router
 
         return handle
 
+    def add_blocking():
+        with rpcfw.blocking.connect(*servers, cluster=rpcfw.ClusterOptions(routers=routers)) as client:
+            return client.stub(Seats).add()
+
     async with (
         cluster(tmp_path, middleware=[lose_replies]) as servers,
         rpcfw.connect(*servers, cluster=rpcfw.ClusterOptions(routers=routers)) as client,
     ):
         seats = client.stub(Seats)
-        assert (await seats.add(), await seats.total(), lost) == (1, 1, [1] * 4)
+        result = await (asyncio.to_thread(add_blocking) if blocking else seats.add())
+        assert (result, await seats.total(), lost) == (1, 1, [1] * 4)
+
+
+async def test_the_leader_rejects_a_forwarded_command_that_would_stop_it(tmp_path):
+    async with cluster(tmp_path, size=1) as servers, rpcfw.connect(*servers) as client:
+        await client.stub(Seats).add()
+        for arguments in MISMATCHED:
+            with pytest.raises(rpcfw.RpcError) as raised:
+                await client.stub(Replica).propose(command_with(arguments))
+            assert raised.value.code is rpcfw.Code.INVALID_ARGUMENT
+        assert await client.stub(Seats).add() == 2
+
+
+async def test_an_older_member_accepts_a_new_parameter_only_at_its_default(tmp_path, monkeypatch):
+    @raft.replicated
+    @rpcfw.service("Seats")
+    class Newer:
+        async def add(self, divisor: int = 1, *, note: str = "") -> int:
+            return 0
+
+    async with cluster(tmp_path, Newer, size=1) as servers, rpcfw.connect(*servers) as client:
+        entries, (server,) = [], servers.values()
+        member = replica_of(server)._member
+        propose = member.propose
+        monkeypatch.setattr(member, "propose", lambda entry: entries.append(entry) or propose(entry))
+        await client.stub(Newer).add()
+        await client.stub(Newer).add(note="window")
+    older = ServiceMachine(Seats)
+    older.apply(entries[-2])
+    assert older.instance.count == 1
+    with pytest.raises(raft.UnknownCommand, match="no parameter 'note'"):
+        older.apply(entries[-1])
 
 
 async def test_a_bad_request_fails_alike_on_every_member(tmp_path):

@@ -48,7 +48,7 @@ def replicated(cls: C) -> C:
     marked with `reads`. Commands must be deterministic and cannot use `await`.
 
     Raises:
-        InterfaceError: if a command awaits, or the state cannot be serialized.
+        InterfaceError: if a command awaits or is marked as idempotent, or the state cannot be serialized.
 
     Example:
         ```python
@@ -114,6 +114,11 @@ def _marked(cls: type, method: MethodSpec) -> MethodSpec:
     if method.kind is not CallKind.UNARY or not inspect.iscoroutinefunction(function):
         raise InterfaceError(f"{name} must be an `async def` method without streams to be replicated")
     if not method.marker(Reads):
+        if method.idempotent:
+            raise InterfaceError(
+                f"{name} is a replicated command, so its retries are already deduplicated; "
+                "remove @rpcfw.idempotent, or use @rpcfw.raft.reads if it does not change the state"
+            )
         if any(step.opname in ("GET_AWAITABLE", "GET_AITER") for step in _instructions(function)):
             raise InterfaceError(
                 f"{name} is a replicated command, so it cannot use `await`, `async with` or `async for`; "

@@ -14,6 +14,7 @@ import msgspec
 
 import rpcfw
 from rpcfw._core.idempotency_keys import AGE, KEY, REDIRECTS
+from rpcfw._core.interface import REQUIRED
 from rpcfw._core.method_codec import MethodCodec
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw.raft.machine import Diverged
@@ -23,7 +24,6 @@ from rpcfw.raft.services.state_machine import (
     HEADER,
     Outcome,
     ServiceMachine,
-    decode_command,
     result_of,
 )
 
@@ -58,11 +58,6 @@ class Replica:
 
     async def propose(self, command: bytes) -> tuple[str, bytes]:
         """Replicate a command that another member received, and return its outcome."""
-        try:
-            self._machine.commands[decode_command(command)[0]]
-        except (KeyError, msgspec.DecodeError) as error:
-            message = f"the leader does not support this command: {error}"
-            raise rpcfw.RpcError(rpcfw.Code.UNIMPLEMENTED, message, executed=False) from None
         return await self._propose(command)
 
     async def read_index(self) -> int:
@@ -78,15 +73,20 @@ class Replica:
     def command(self, codec: MethodCodec) -> Callable[..., Awaitable[Any]]:
         """Return the method that handles calls of a command."""
         name = codec.spec.name
+        optional = [
+            (at, each) for at, each in enumerate(codec.spec.parameters) if each.default is not REQUIRED
+        ]
 
         async def handle(_: object, /, *args: Any, **kwargs: Any) -> Any:
             call = rpcfw.current_call()
             metadata = _decode_metadata(call.metadata_bytes or b"\x80")
-            arguments = codec.encode_arguments((*args, *kwargs.values()) if kwargs else args)
+            values = (*args, *kwargs.values()) if kwargs else args
+            arguments = codec.encode_arguments(values)
+            defaulted = [each.name for at, each in optional if (values[at] == each.default) is True]
             key = b""
             if metadata.key:
                 key = blake2b(_encode((metadata.key, name, call.principal.name)), digest_size=16).digest()
-            command = _encode((name, arguments, key, metadata.age_s))
+            command = _encode((name, arguments, key, metadata.age_s, defaulted))
             try:
                 outcome = await self._propose(command)
             except rpcfw.Redirect as redirect:
@@ -140,6 +140,7 @@ class Replica:
             await asyncio.gather(*(client.close() for client in self._clients.values()))
 
     async def _propose(self, command: bytes) -> Outcome:
+        self._machine.check(command)
         header = HEADER.pack(FORMAT, time.time(), self._rng.getrandbits(64))
         outcome: Outcome = await self._member.propose(header + command)
         if self._machine.unconfirmed:

@@ -24,6 +24,7 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import InterfaceError
 from rpcfw.raft.machine import UnknownCommand
 from rpcfw.raft.services.declaration import Reads, state_of
+from rpcfw.raft.services.initial_state import check_restored
 
 logger = get_logger("rpcfw_raft")
 
@@ -38,14 +39,16 @@ _OUTCOME_BYTES = 200
 _CLOCK_SKEW_S = 1.0
 _MAX_FAILURES = 1000
 
-Command = tuple[str, bytes, bytes, float]
-"""The method name, the arguments, the idempotency key, and the seconds since an earlier attempt or 0."""
+Command = tuple[str, bytes, bytes, float, list[str]]
+"""The method name, the arguments, the idempotency key, the seconds since an earlier attempt or 0, and the parameters
+that have their default values. A member may lack those parameters, as during a rolling upgrade."""
 Outcome = tuple[str, bytes]
 """`RESULT`, `RPC_ERROR` or the name of a declared error, and the encoded value."""
 _Stored = tuple[float, str, bytes]
-_Snapshot = tuple[int, bytes, int, float, float, dict[bytes, _Stored], int, list[int]]
+_Snapshot = tuple[int, str, bytes, int, float, float, dict[bytes, _Stored], int, list[int]]
 
-decode_command = msgspec.msgpack.Decoder(Command).decode
+_decode_command = msgspec.msgpack.Decoder(Command).decode
+_decode_names = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 _running: ContextVar[ServiceMachine] = ContextVar("rpcfw_raft_command")
 
 
@@ -102,14 +105,31 @@ class ServiceMachine:
         self._evicted_until = 0.0
         self._failures: list[int] = []
         self._earlier_failures = 0
+        self._name = rpcfw.spec_of(cls).name
         self._plan = self._state_plan()
+        seen: dict[int, str] = {}
+        for name, restored in zip(self._state, self._encode_state()[1], strict=True):
+            check_restored(f"{cls.__name__}.{name}", getattr(self.instance, name), restored, seen)
+
+    def check(self, command: bytes) -> None:
+        """Raise `RpcError` for a `Command` that must not be proposed, because applying it would stop this member."""
+        try:
+            name, arguments, _, _, defaulted = _decode_command(command)
+            codec = self.commands[name]
+        except (KeyError, msgspec.DecodeError) as error:
+            message = f"the leader does not support this command: {error}"
+            raise rpcfw.RpcError(rpcfw.Code.UNIMPLEMENTED, message, executed=False) from None
+        try:
+            _decode_arguments(codec, arguments, defaulted)
+        except (UnknownCommand, RecursionError) as error:
+            raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, str(error), executed=False) from None
 
     def apply(self, command: bytes) -> Outcome:
         """Run a command and return its outcome, or return the stored outcome of a retried command."""
         if command[:1] != _FORMAT_BYTE:
             raise UnknownCommand("the log was not written by this version of rpcfw.raft.replicated")
         _, time, self.seed = HEADER.unpack_from(command)
-        name, arguments, key, age_s = decode_command(command[HEADER.size :])
+        name, arguments, key, age_s, defaulted = _decode_command(command[HEADER.size :])
         codec = self.commands.get(name)
         if codec is None:
             raise UnknownCommand(f"{self._cls.__name__} has no command {name!r}; upgrade this member")
@@ -124,7 +144,9 @@ class ServiceMachine:
             return _rpc_error(rpcfw.Code.FAILED_PRECONDITION, message, {"outcome": "unknown"})
         token = _running.set(self)
         try:
-            outcome = self._run(codec, arguments)
+            outcome = self._run(codec, _decode_arguments(codec, arguments, defaulted))
+        except UnknownCommand:
+            raise
         except Exception:
             logger.exception("the replicated command %s raised an undeclared exception", codec.path)
             outcome = self._fail(codec)
@@ -142,24 +164,35 @@ class ServiceMachine:
 
     def save(self) -> bytes:
         """Serialize the state and the stored outcomes."""
+        state, _ = self._encode_state()
+        times, failures = (self.time, self._evicted_until), (self._earlier_failures, self._failures)
+        return msgspec.msgpack.encode(
+            (FORMAT, self._name, state, self.applied, *times, self._outcomes, *failures)
+        )
+
+    def _encode_state(self) -> tuple[bytes, tuple[Any, ...]]:
+        """Return the encoded attributes, and the values that loading them would restore."""
         state = _joined(self._plan.encode(tuple(getattr(self.instance, name) for name in self._state)))
         try:
-            self._plan.decode(state)
+            return state, self._plan.decode(state)
         except Exception as error:  # the snapshot would replace the log, but could never be loaded
             problem = self._plan.decoding_error(error, state)
             raise ValueError(
                 f"the state of {self._cls.__name__} does not match its annotations: {problem}"
             ) from error
-        times, failures = (self.time, self._evicted_until), (self._earlier_failures, self._failures)
-        return msgspec.msgpack.encode((FORMAT, state, self.applied, *times, self._outcomes, *failures))
 
     def load(self, state: bytes) -> None:
         """Restore a snapshot. Attributes that it does not contain get their initial values."""
         if state[1:2] != _FORMAT_BYTE:
             raise ValueError("the snapshot was not written by this version of rpcfw.raft.replicated")
-        _, values, applied, time, evicted, outcomes, earlier, failures = msgspec.msgpack.decode(
+        _, name, values, applied, time, evicted, outcomes, earlier, failures = msgspec.msgpack.decode(
             state, type=_Snapshot
         )
+        if name != self._name:
+            raise ValueError(
+                f"the snapshot belongs to the service {name}, not {self._name}; "
+                f'if you renamed the class, keep its name with @rpcfw.service("{name}")'
+            )
         plan = self._state_plan()
         try:
             decoded = plan.decode(values)
@@ -181,9 +214,8 @@ class ServiceMachine:
         fields = [(name, declared, initial[name]) for name, declared in self._state.items()]
         return plan_of_arguments(f"{self._cls.__name__}_state", fields, REQUIRED)
 
-    def _run(self, codec: MethodCodec, arguments: bytes) -> Outcome:
+    def _run(self, codec: MethodCodec, values: tuple[Any, ...]) -> Outcome:
         method = codec.spec
-        values = codec.arguments.decode(arguments)
         function = getattr(self.instance, method.attribute)
         if values and method.parameters[-1].keyword_only:
             pairs = list(zip(method.parameters, values, strict=True))
@@ -237,6 +269,28 @@ def result_of(codec: MethodCodec, outcome: Outcome) -> Any:
         raise codec.errors[kind].decode(value)
     code, message, details = msgspec.msgpack.decode(value)
     raise rpcfw.RpcError(rpcfw.Code(code), message, details)
+
+
+def _decode_arguments(codec: MethodCodec, arguments: bytes, defaulted: list[str]) -> tuple[Any, ...]:
+    """Decode the arguments of a command. Raise `UnknownCommand` if they do not match the method's signature."""
+    plan = codec.arguments
+    try:
+        values: tuple[Any, ...] = plan.decode(arguments)
+        unknown = [
+            name for name in _decode_names(arguments) if name not in plan.names and name not in defaulted
+        ]
+    except (MemoryError, RecursionError):  # these depend on the process, not on the signature
+        raise
+    except Exception as error:
+        problem = str(plan.decoding_error(error, arguments))
+    else:
+        if not unknown:
+            return values
+        problem = f"there is no parameter {unknown[0]!r}"
+    raise UnknownCommand(
+        f"a command does not match the signature of {codec.path}: {problem}; "
+        "run a version of the service that accepts these arguments"
+    )
 
 
 def _rpc_error(code: rpcfw.Code, message: str, details: Any) -> Outcome:
