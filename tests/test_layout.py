@@ -29,6 +29,7 @@ def imports_of(path):
 def test_there_is_no_import_cycle():
     graph = {name: {*imports_of(path)} & MODULES.keys() for name, path in MODULES.items()}
     assert "rpcfw._server.server" in graph["rpcfw"]
+    graph["rpcfw"].remove("rpcfw.raft")  # only for type checkers; Raft is built on the public API
     graphlib.TopologicalSorter(graph).prepare()
 
 

@@ -4,7 +4,9 @@ The submodules are also aliases; see `rpcfw._aliases`.
 """
 
 from rpcfw._aliases import submodule_getter
-from rpcfw.raft import (
+from rpcfw.raft import (  # noqa: F401  # a star import only gets the released names
+    Admin,
+    Diverged,
     JournalDamaged,
     Member,
     MemberOptions,
@@ -13,8 +15,13 @@ from rpcfw.raft import (
     StateMachine,
     Status,
     UnknownCommand,
+    now,
+    random,
+    reads,
+    replicated,
     restore,
     salvage,
+    serve,
 )
 
 __all__ = [
