@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import logging
 from collections import Counter
 from zlib import crc32
 
@@ -62,6 +63,7 @@ async def story(simulation: Simulation) -> None:
 def main() -> None:
     """Run the simulation."""
     argparse.ArgumentParser(prog="python -m examples.replication.shards", description=__doc__).parse_args()
+    logging.getLogger("rpcfw_raft").setLevel(logging.ERROR)  # the table already shows the outage
     simulate(story)
 
 
