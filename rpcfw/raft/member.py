@@ -268,7 +268,7 @@ class Member:
             driver = Driver(node, journal, self._machine, self._send, self._on_applied, self._options)
             self._stale_reads = StaleReads(driver)
             driver.application.state_bytes = len(state or b"")
-            snapshots = Snapshots(driver, journal, peers, self._options)
+            snapshots = Snapshots(driver, journal, self._machine, peers, self._options)
             stack.push_async_callback(snapshots.close)
             tasks = await stack.enter_async_context(asyncio.TaskGroup())
             tasks.create_task(_raise_on_failure(driver.failed))

@@ -53,11 +53,14 @@ class Peers:
     Args:
         connect: creates a client, like `rpcfw.connect`.
         deliver: called with each reply.
-        admission: identifies this member in each call, and checks the replies.
+        admission: identifies this member in each call, and checks the replies. If it is None, calls are anonymous.
     """
 
     def __init__(
-        self, connect: Callable[..., rpcfw.Client], deliver: Callable[[PeerReply], None], admission: Admission
+        self,
+        connect: Callable[..., rpcfw.Client],
+        deliver: Callable[[PeerReply], None],
+        admission: Admission | None = None,
     ) -> None:
         self._admission = admission
         self._connect = connect
@@ -71,7 +74,7 @@ class Peers:
         if link is None:
             link = self._links[to] = _Link(to, self.open(to))
         if len(link.calls) < _MAX_CALLS:
-            link.identify(self._admission.token(to))
+            link.identify(self._token(to))
             call = asyncio.get_running_loop().create_task(self._call(link, message), context=self._context)
             link.calls.add(call)
             call.add_done_callback(link.calls.discard)
@@ -85,9 +88,15 @@ class Peers:
     ) -> PeerReply:
         """Send a snapshot over a separate connection, and return the reply. Raises `RpcError` on failure."""
         async with self.open(to) as client:
-            peer = rpcfw.with_options(client.stub(Peer), metadata={METADATA_KEY: self._admission.token(to)})
+            peer = rpcfw.with_options(client.stub(Peer), metadata={METADATA_KEY: self._token(to)})
             answer = await peer.install_snapshot(message, state)
-        return answer if self._admission.accepts_reply(to, answer) else PeerReply()
+        return answer if self._accepts(to, answer) else PeerReply()
+
+    def _token(self, to: str) -> str:
+        return "" if self._admission is None else self._admission.token(to)
+
+    def _accepts(self, sender: str, answer: PeerReply) -> bool:
+        return self._admission is None or self._admission.accepts_reply(sender, answer)
 
     async def _call(self, link: _Link, message: Message) -> None:
         try:
@@ -97,7 +106,7 @@ class Peers:
                 link.logged_codes.add(error.code)
                 logger.error("call to Raft peer %s failed: %s", link.address, error)
             return
-        if self._admission.accepts_reply(link.address, answer):
+        if self._accepts(link.address, answer):
             self._deliver(answer)
 
     async def close(self) -> None:

@@ -20,7 +20,9 @@ _NO_LEADER_REASON = "an election is in progress, or this member cannot reach the
 class Redirects:
     """Redirects calls that arrive at this member to the current leader."""
 
-    def __init__(self, node: Node, heartbeat_ticks: int, is_removed: Callable[[], bool]) -> None:
+    def __init__(
+        self, node: Node, heartbeat_ticks: int, is_removed: Callable[[], bool] = lambda: False
+    ) -> None:
         self._is_removed = is_removed
         self._node = node
         self._silence_ticks = heartbeat_ticks + 2

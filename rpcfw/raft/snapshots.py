@@ -16,6 +16,7 @@ from rpcfw.raft.contract import PeerReply
 from rpcfw.raft.core import InstallSnapshot
 from rpcfw.raft.driver import TICK_S, Driver
 from rpcfw.raft.journal import Journal
+from rpcfw.raft.machine import StateMachine
 from rpcfw.raft.member_options import MemberOptions
 from rpcfw.raft.peers import Peers
 
@@ -33,7 +34,10 @@ _MAX_POSTPONE_FACTOR = 4
 class Snapshots:
     """Takes, sends and receives the snapshots of one member."""
 
-    def __init__(self, driver: Driver, journal: Journal, peers: Peers, options: MemberOptions) -> None:
+    def __init__(
+        self, driver: Driver, journal: Journal, machine: StateMachine, peers: Peers, options: MemberOptions
+    ) -> None:
+        del machine  # part of the released signature; the driver saves and loads the state machine
         self._driver = driver
         self._journal = journal
         self._peers = peers
