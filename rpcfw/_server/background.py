@@ -76,6 +76,7 @@ class Background:
             self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def _run(self, work: functools.partial[Any], name: str) -> None:
+        await asyncio.sleep(0)  # a protocol may schedule its write of the reply after this task
         try:
             if is_async(work.func) or isinstance(getattr(work.func, "__self__", None), Stub):
                 result = work()
