@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class Queries(NamedTuple):
-    """Metadata queries for one SQL dialect. Every placeholder stands for the table name.
+    """Metadata queries for one SQL dialect. Pass the table name for every placeholder.
 
     Attributes:
         columns: lists the table's name, each column, whether it is in the primary key, and its cast and kind.
