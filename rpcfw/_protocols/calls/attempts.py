@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable
 from typing import Any, Protocol
 
@@ -56,6 +57,8 @@ def deadline_passed(call: Call) -> RpcError:
 
 
 _KEY_ON_THE_WIRE, _MEMORY_ON_THE_WIRE = KEY.encode(), MEMORY.encode()
+_needs_check = re.compile(_MEMORY_ON_THE_WIRE + b"|" + _KEY_ON_THE_WIRE + b"[^\\xc4]").search
+"""Matches all metadata with a cache ID or a string key. Generated keys are binary, and start with the byte 0xc4."""
 
 
 def has_key(metadata: bytes) -> bool:
@@ -76,6 +79,8 @@ def check_server(call: Call, peer: str, memory: str) -> None:
         RpcError: ABORTED if an earlier attempt went to another server, or if the server has restarted since.
             FAILED_PRECONDITION if the caller supplied a string key and the server has no idempotency cache.
     """
+    if not _needs_check(call.metadata_bytes):
+        return
     metadata = call.metadata
     known_to = metadata.get(MEMORY)
     if known_to is not None and known_to != memory:
