@@ -416,3 +416,29 @@ async def test_a_client_follows_a_redirect_only_to_a_confirmed_member(known, con
         client = await stack.enter_async_context(rpcfw.connect(*addresses, cluster=rpcfw.ClusterOptions()))
         (outcome,) = await asyncio.gather(client.stub(Desk).ask(), return_exceptions=True)
         assert outcome == "answered" if follows else isinstance(outcome, rpcfw.RpcError)
+
+
+@dataclasses.dataclass
+class Countdown:
+    """Can only be decoded a limited number of times."""
+
+    left: int
+
+    def __post_init__(self):
+        self.left -= 1
+        if self.left < 0:
+            raise ValueError("decoded too often")
+
+
+async def test_arguments_that_cannot_be_decoded_again_do_not_enter_the_log(tmp_path):
+    @raft.replicated
+    @rpcfw.service
+    class Launches:
+        async def start(self, countdown: Countdown) -> int:
+            return countdown.left
+
+    async with cluster(tmp_path, Launches, size=1) as servers, rpcfw.connect(*servers) as client:
+        with pytest.raises(rpcfw.RpcError, match="decoded too often") as raised:
+            await client.stub(Launches).start(Countdown(2))
+        assert raised.value.code is rpcfw.Code.INVALID_ARGUMENT
+        assert await client.stub(Launches).start(Countdown(3)) == 0

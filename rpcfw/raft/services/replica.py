@@ -58,7 +58,10 @@ class Replica:
 
     async def propose(self, command: bytes) -> tuple[str, bytes]:
         """Replicate a command that another member received, and return its outcome."""
-        return await self._propose(command)
+        self._machine.check(command)
+        outcome = await self._propose(command)
+        await self.confirmed()
+        return outcome
 
     async def read_index(self) -> int:
         """Return the log index that a member must have applied to serve a linearizable read."""
@@ -82,6 +85,11 @@ class Replica:
             metadata = _decode_metadata(call.metadata_bytes or b"\x80")
             values = (*args, *kwargs.values()) if kwargs else args
             arguments = codec.encode_arguments(values)
+            try:
+                codec.arguments.decode(arguments)
+            except Exception:  # the full check explains the error
+                self._machine.check(_encode((name, arguments, b"", 0.0, [])))
+                raise
             defaulted = [each.name for at, each in optional if (values[at] == each.default) is True]
             key = b""
             if metadata.key:
@@ -93,6 +101,9 @@ class Replica:
                 if metadata.redirects:
                     raise
                 outcome = await self._forward(redirect, lambda leader: leader.propose(command))
+            else:
+                if self._machine.unconfirmed:
+                    await self.confirmed()
             return result_of(codec, outcome)
 
         return handle
@@ -139,13 +150,8 @@ class Replica:
         finally:
             await asyncio.gather(*(client.close() for client in self._clients.values()))
 
-    async def _propose(self, command: bytes) -> Outcome:
-        self._machine.check(command)
-        header = HEADER.pack(FORMAT, time.time(), self._rng.getrandbits(64))
-        outcome: Outcome = await self._member.propose(header + command)
-        if self._machine.unconfirmed:
-            await self.confirmed()
-        return outcome
+    def _propose(self, command: bytes) -> Awaitable[Outcome]:
+        return self._member.propose(HEADER.pack(FORMAT, time.time(), self._rng.getrandbits(64)) + command)
 
     async def _forward(self, redirect: rpcfw.Redirect, send: Callable[[Replica], Awaitable[T]]) -> T:
         if redirect.to is None:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import os
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any
 
 import rpcfw
+from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw.auth import Login, StaticTokens, hash_token, requires
 from rpcfw.auth.rules import AccessRule
 from rpcfw.middleware import only_for
@@ -75,30 +77,30 @@ def serve(  # noqa: PLR0913  # independent options
         replica,
         admin,
         lifespan=replica.running(),
-        middleware=[*middleware, _AcceptsReplicated()],
+        middleware=middleware,
         **{"listen": address, **settings},
     )
     server.before_drain(member.hand_over)
     return server
 
 
-class _AcceptsReplicated:
-    """Middleware that lets a server accept replicated methods. Other servers reject them at startup."""
-
-    handles = (Replicated,)
-
-    def __call__(self, handler: rpcfw.Handler) -> rpcfw.Handler:
-        return handler
+class _Served(Replicated, middleware=""):
+    """Replaces `Replicated`, which servers reject at startup. A middleware that accepted it would slow every call."""
 
 
 def _front(service: type, machine: ServiceMachine, replica: Replica) -> object:
     """Return the object to serve: it has the service's methods and markers, but passes calls to `replica`."""
-    methods: dict[str, Any] = {}
-    for name, method in rpcfw.spec_of(service).methods.items():
+    spec = rpcfw.spec_of(service)
+    served = dict(spec.methods)
+    attributes: dict[str, Any] = {}
+    for name, method in spec.methods.items():
         codec = machine.commands.get(name)
         handle = replica.command(codec) if codec else replica.read(method.attribute)
-        methods[method.attribute] = functools.wraps(getattr(service, method.attribute))(handle)
-    return object.__new__(type(service.__name__, (service,), methods))
+        attributes[method.attribute] = functools.wraps(getattr(service, method.attribute))(handle)
+        markers = tuple(_Served() if isinstance(each, Replicated) else each for each in method.markers)
+        served[name] = dataclasses.replace(method, markers=markers)
+    attributes[SERVICE_ATTRIBUTE] = dataclasses.replace(spec, methods=served)
+    return object.__new__(type(service.__name__, (service,), attributes))
 
 
 def _for_clients(list_members: Callable[[], Awaitable[list[str]]]) -> Callable[..., Any]:

@@ -276,9 +276,7 @@ def _decode_arguments(codec: MethodCodec, arguments: bytes, defaulted: list[str]
     plan = codec.arguments
     try:
         values: tuple[Any, ...] = plan.decode(arguments)
-        unknown = [
-            name for name in _decode_names(arguments) if name not in plan.names and name not in defaulted
-        ]
+        unknown = set(_decode_names(arguments)).difference(plan.names, defaulted)
     except (MemoryError, RecursionError):  # these depend on the process, not on the signature
         raise
     except Exception as error:
@@ -286,7 +284,7 @@ def _decode_arguments(codec: MethodCodec, arguments: bytes, defaulted: list[str]
     else:
         if not unknown:
             return values
-        problem = f"there is no parameter {unknown[0]!r}"
+        problem = f"there is no parameter {min(unknown)!r}"
     raise UnknownCommand(
         f"a command does not match the signature of {codec.path}: {problem}; "
         "run a version of the service that accepts these arguments"
