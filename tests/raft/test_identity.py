@@ -108,6 +108,22 @@ def test_a_folder_of_an_earlier_cluster_at_the_same_addresses_harms_nobody(has_i
     assert "but tcp://n3:7000 has the data of" in caplog.text
 
 
+@pytest.mark.parametrize(("kept", "words"), [(["n3"], []), (["n2", "n3"], ["earlier"])])
+def test_an_empty_member_joins_an_earlier_cluster_only_if_most_of_its_folders_remain(kept, words):
+    async def scenario(simulation):
+        cluster = Cluster(simulation)
+        await add(cluster, "earlier")
+        for name in NAMES:
+            restart(simulation, name, None if name in kept else {})
+        await asyncio.sleep(2.0)
+        assert cluster.machines["n1"].words == words
+        assert cluster.members["n1"].status.cluster == (
+            cluster.members["n3"].status.cluster if words else None
+        )
+
+    simulate(scenario)
+
+
 def test_a_folder_of_another_member_is_rejected_at_startup():
     async def scenario(simulation):
         cluster = Cluster(simulation)

@@ -8,6 +8,8 @@ import random
 
 import rpcfw
 from rpcfw.raft import Member
+from rpcfw.raft.core import Entry
+from rpcfw.raft.records import decode
 from rpcfw.testing import Disk, Host, SimStorage, Simulation
 from tests.raft.members import LIMITS, Cluster, Words, address
 
@@ -40,6 +42,9 @@ class MixUps:
         self._other_voters = [address(name) for name in ("o1", "o2", self._reused)]
         self._earlier: dict[str, Disk] = {}
         self._machines: list[Words] = []
+        self._empty = {*names}  # members that have not been seen with a log
+        self._revived: set[str] = set()  # hosts that have served their earlier folder
+        self.replaced: set[str] = set()  # hosts that currently serve a foreign member
         self.is_over = False
 
     async def prepare(self) -> None:
@@ -74,6 +79,13 @@ class MixUps:
 
     async def replace(self, host: Host) -> None:
         """Serve a foreign member at the host's address for up to a second."""
+        self.replaced.add(host.name)
+        try:
+            await self._replace(host)
+        finally:
+            self.replaced.discard(host.name)
+
+    async def _replace(self, host: Host) -> None:
         kind, voters = self._rng.choice(KINDS), [*map(address, self._founders)]
         other = self._simulation.hosts[self._rng.choice([name for name in self._names if name != host.name])]
         if kind == "other member" and other.is_up and other.disk.exists("identity.json"):
@@ -82,9 +94,17 @@ class MixUps:
                     raise AssertionError(f"{host.name} started with the folder of {other.name}")
         elif kind != "earlier cluster" and host.name == self._reused:
             await self._serve(host, self._reused_disk, self._other_voters, self._rng.random())
-        else:
+        elif self._is_detectable(host.name):
+            self._revived.add(host.name)
             voters = voters if host.name in self._founders else []
             await self._serve(host, self._earlier[host.name], voters, self._rng.random())
+
+    def _is_detectable(self, name: str) -> bool:
+        """Return whether every member can recognize the mix-up if this host also serves its earlier folder."""
+        # A majority of earlier folders is the earlier cluster. An empty member joins it, as after a disk loss.
+        hosts = self._simulation.hosts
+        self._empty = {one for one in self._empty if not (hosts[one].is_up and _has_log(hosts[one].disk))}
+        return not self._empty or len(self._revived | {name}) * 2 < len(self._names)
 
     async def _serve(self, host: Host, disk: Disk, voters: list[str], duration_s: float) -> None:
         self._machines.append(Words())
@@ -109,6 +129,17 @@ class MixUps:
     def check(self) -> None:
         """Assert that the foreign members have only their own commands."""
         assert {word for machine in self._machines for word in machine.words} <= {"other"}
+
+
+def _has_log(disk: Disk) -> bool:
+    for name in disk.listdir():
+        if name.startswith("state-"):
+            return True
+        if name.startswith("log-"):
+            with disk.open(name) as file:
+                if any(isinstance(record, Entry) for record in decode(file.read(), name)[0]):
+                    return True
+    return False
 
 
 async def _idle(host: Host) -> None:

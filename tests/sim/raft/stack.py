@@ -32,7 +32,7 @@ from tests.sim.raft.mix_ups import MixUps
 
 FAULTS_S = 10.0
 RECOVERED_S = 20 * 0.15
-"""Election timeouts."""
+"""Twenty election timeouts. Time during a disk stall or a mix-up does not count."""
 KINDS = ("crash", "crash", "partition", "one_way", "pause", "slow", "drift", "lossy")
 POINTS = ("appended", "state saved")
 _TRANSIENT = (rpcfw.Code.UNAVAILABLE, rpcfw.Code.DEADLINE_EXCEEDED, rpcfw.Code.RESOURCE_EXHAUSTED)
@@ -106,6 +106,20 @@ class StoreService:
         return self._store.values.get(key)
 
 
+class Stalls:
+    """The default durations of disk stalls, and the time at which the last stall ends."""
+
+    def __init__(self, simulation: Simulation) -> None:
+        self._simulation = simulation
+        self.until_s = 0.0
+
+    def draw(self, rng: random.Random) -> float:
+        """Return the duration of a stall that starts now."""
+        stall_s = DiskConditions().stall_s.draw(rng)
+        self.until_s = max(self.until_s, self._simulation.elapsed_s + stall_s)
+        return stall_s
+
+
 class Cluster:
     """Members on hosts, by name."""
 
@@ -116,6 +130,12 @@ class Cluster:
         self.members: dict[str, Member] = {}
         self.stores: dict[str, Store] = {}
         self.mix_ups: MixUps | None = None
+        self.stalls = Stalls(simulation)
+
+    def has_fault(self) -> bool:
+        """Return whether a disk is stalled or a member is replaced. Both can outlast the fault schedule."""
+        is_stalled = self.simulation.elapsed_s < self.stalls.until_s
+        return is_stalled or bool(self.mix_ups and self.mix_ups.replaced)
 
     def start(self, name: str, voters: list[str]) -> None:
         """Have a host serve a member, whenever it has power."""
@@ -268,7 +288,7 @@ async def play(simulation: Simulation) -> History:
         await cluster.mix_ups.prepare()
     for name in names:
         host = simulation.host(name)
-        host.disk.conditions = DiskConditions(stall=rng.choice((0, 0.01)))
+        host.disk.conditions = DiskConditions(stall=rng.choice((0, 0.01)), stall_s=cluster.stalls)
         cluster.start(name, founders if name in founders else [])
     history = History()
     clients = [Client(f"c{number}", cluster, history, rng) for number in range(3)]
@@ -284,9 +304,11 @@ async def play(simulation: Simulation) -> History:
     for client in clients:
         client.is_open = False
     await asyncio.gather(*working)
-    end_s = simulation.elapsed_s + RECOVERED_S
+    remaining_s = RECOVERED_S
     while not cluster.has_recovered():
-        assert simulation.elapsed_s < end_s, f"no recovery: {describe(cluster)}"
+        assert remaining_s > 0, f"no recovery: {describe(cluster)}"
+        if not cluster.has_fault():
+            remaining_s -= 0.05
         await asyncio.sleep(0.05)
     async with rpcfw.connect(*addresses) as client:
         for key in "xy":
