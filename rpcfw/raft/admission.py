@@ -12,6 +12,7 @@ from typing import NoReturn
 import msgspec
 
 import rpcfw
+from rpcfw._core.metadata import unpack_metadata
 from rpcfw._core.text.logs import get_logger
 from rpcfw.raft.contract import PeerReply
 from rpcfw.raft.core import Message, Node, RequestVote, TimeoutNow
@@ -23,6 +24,10 @@ METADATA_KEY = "raft-token"
 _MAX_REMEMBERED = 64
 _ADVICE = "check that each member uses its own data directory, and that no address was reused"
 _DECODER = msgspec.json.Decoder(tuple[str, Claim])
+
+
+def _token_in(metadata: bytes) -> str | bytes:
+    return unpack_metadata(metadata).get(METADATA_KEY, "") if metadata else ""
 
 
 class Admission:
@@ -38,6 +43,7 @@ class Admission:
         self._logged: set[tuple[str, str]] = set()
         self._encode = lru_cache(_MAX_REMEMBERED)(self._encode_token)
         self._decode = lru_cache(_MAX_REMEMBERED)(self._decode_token)
+        self._token_in = lru_cache(_MAX_REMEMBERED)(_token_in)
 
     def token(self, to: str) -> str:
         """Return the token for a call to a peer."""
@@ -53,7 +59,7 @@ class Admission:
         """Raise `RpcError` unless the peer call that is being handled comes from a member of this cluster."""
         node, identity, sender = self._node, self._identity, message.sender
         try:
-            token = rpcfw.current_call().metadata.get(METADATA_KEY, "")
+            token = self._token_in(rpcfw.current_call().metadata_bytes)
         except LookupError:
             token = ""
         claim = self._check(sender, token)

@@ -140,6 +140,7 @@ class Identity:
         self._storage = storage
         self._rng = rng
         self._fail = fail
+        self._claim: tuple[object, Claim] | None = None
         self._saving: asyncio.Task[None] | None = None
         self._acknowledged: dict[str, int] = {}  # the term in which each member reported this ID
 
@@ -147,8 +148,11 @@ class Identity:
     def claim(self) -> Claim:
         """The identity to send to a peer."""
         current, log = self.current, self._node.log
-        members = frozenset(log.configuration.members)
-        return Claim(current.member, current.cluster, current.final, log.last_index > 0, members)
+        source = current, log.configuration, log.last_index > 0
+        if self._claim is None or self._claim[0] != source:
+            members = frozenset(log.configuration.members)
+            self._claim = source, Claim(current.member, current.cluster, current.final, source[2], members)
+        return self._claim[1]
 
     @property
     def is_saved(self) -> bool:
