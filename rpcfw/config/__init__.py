@@ -1,0 +1,1 @@
+"""Typed configuration from files, remote stores and the environment, and traffic rules."""
