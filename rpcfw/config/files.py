@@ -1,0 +1,245 @@
+"""Configuration sources on disk: one file, or a folder such as a mounted Kubernetes ConfigMap or Secret.
+
+Both poll by path, which works with renames, swapped symbolic links and network file systems.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import stat
+import tempfile
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from rpcfw._core.text.text_input import TextError, secret_text_of
+from rpcfw.config.source import (
+    MAX_DOCUMENT_BYTES,
+    ConfigError,
+    Variable,
+    dump_document,
+    format_of,
+    merged,
+    parse_document,
+)
+
+POLL_S = 0.2
+"""The interval between checks. A change is reported once two checks in a row agree."""
+SUSPECT_S = 5.0
+"""How long a file that may be half-written must stay unchanged before it is accepted."""
+_LOCK_TIMEOUT_S = 10.0
+_ATTEMPTS = 5
+
+
+class _Content(NamedTuple):
+    data: bytes
+    status: os.stat_result
+
+
+class DiskSource:
+    """A file or a folder of files. The format of a file follows from its extension.
+
+    In a folder, files with a known extension are merged in alphabetical order. Any other file holds one value.
+    """
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        self.name = os.fspath(path)
+        self._path = Path(path).expanduser().absolute()
+        self._accepted: dict[str, _Content] = {}
+
+    def read_now(self) -> dict[str, Any]:
+        """Return the document without waiting for a writer to finish. Raises ConfigError."""
+        return self._accept(self._contents())
+
+    async def read(self) -> dict[str, Any]:
+        """Return the document, after waiting for a file that may be half-written. Raises ConfigError."""
+        for _ in range(_ATTEMPTS):
+            contents = self._contents()
+            waits = [self._wait_s(name, content) for name, content in contents.items()]
+            for _ in range(round(max(waits, default=0) / POLL_S)):
+                await asyncio.sleep(POLL_S)
+                if _data(self._contents()) != _data(contents):
+                    break
+            else:
+                return self._accept(contents)
+        raise ConfigError(self.name, "", "the file is still being written")
+
+    async def changes(self) -> AsyncIterator[None]:
+        """Yield once at the start, and then after each change."""
+        reported = previous = self._version()
+        yield
+        while True:
+            await asyncio.sleep(POLL_S)
+            version = self._version()
+            if version == previous != reported:
+                reported = version
+                yield
+            previous = version
+
+    async def update(self, change: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
+        """Atomically replace the file with `change(document)`. A missing file is created."""
+        path = self._path.resolve()  # keeps a symbolic link intact
+        if path.is_dir():
+            raise ConfigError(self.name, "", "a folder cannot be updated; name a file, or edit the ConfigMap")
+        format = self._format(self.name)
+        with _reporting(self.name):
+            async with _locked(path.parent, self.name):
+                for _ in range(_ATTEMPTS):
+                    before = _read(path) if path.exists() else None
+                    old = before.data if before else b""
+                    document = change(parse_document(old, self.name, format))
+                    data = dump_document(document, self.name, format, old)
+                    if data == old or await asyncio.to_thread(_replace, path, data, before):
+                        return
+        raise ConfigError(self.name, "", "another program keeps changing the file; try again")
+
+    async def close(self) -> None:
+        """Do nothing, because no file stays open."""
+
+    def _paths(self) -> dict[str, Path]:
+        if not self._path.is_dir():
+            return {self.name: self._path}
+        # Kubernetes swaps the link ..data. Resolving it once makes all files come from one version.
+        link = self._path / "..data"
+        folder = link.resolve(strict=True) if link.is_symlink() else self._path
+        return {
+            os.path.join(self.name, path.name): path
+            for path in sorted(folder.iterdir())
+            if (path.name == ".env" or not path.name.startswith((".", "#")))
+            and not path.name.endswith(("~", ".bak", ".tmp", ".swp", ".orig"))
+            and path.is_file()
+        }
+
+    def _version(self) -> object:
+        try:
+            return [(path, _stamp(path.stat())) for path in self._paths().values()]
+        except OSError as error:
+            return error.errno
+
+    def _contents(self) -> dict[str, _Content]:
+        with _reporting(self.name):
+            for _ in range(_ATTEMPTS):  # Kubernetes deletes the old version right after the swap
+                with contextlib.suppress(FileNotFoundError):
+                    paths = self._paths()
+                    contents = {name: _read(path) for name, path in paths.items()}
+                    if paths == self._paths():
+                        return contents
+        raise ConfigError(self.name, "", "no such file or folder")
+
+    def _format(self, name: str) -> str:
+        if format := format_of(name):
+            return format
+        raise ConfigError(name, "", "unknown format; the name must end in .toml, .yaml, .yml, .json or .env")
+
+    def _parse(self, name: str, data: bytes) -> dict[str, Any]:
+        if name == self.name or format_of(name):
+            return parse_document(data, name, self._format(name))
+        try:
+            return {os.path.basename(name): Variable(secret_text_of(data).strip())}
+        except TextError as error:
+            raise ConfigError(name, "", error.reason) from None
+
+    def _accept(self, contents: dict[str, _Content]) -> dict[str, Any]:
+        document: dict[str, Any] = {}
+        for name, content in contents.items():
+            document = merged(document, self._parse(name, content.data))
+        self._accepted = contents
+        return document
+
+    def _wait_s(self, name: str, new: _Content) -> float:
+        """Return how long a file must stay unchanged. Raises ConfigError if it is evidently truncated."""
+        old = self._accepted.get(name)
+        if old is None or old.data == new.data:
+            return 0
+        if not new.data.strip() and format_of(name):
+            raise ConfigError(name, "", "the file is empty; to remove all settings, leave a comment or {}")
+        if new.status.st_ino != old.status.st_ino or new.status.st_ctime_ns != new.status.st_mtime_ns:
+            return 0  # renamed into place
+        if format_of(name) == "json":
+            return 0  # truncated JSON never parses
+        lost_keys = _keys(self._parse(name, old.data)) - _keys(self._parse(name, new.data))
+        is_cut = _ends_line(old.data) and not _ends_line(new.data)
+        if is_cut and format_of(name) and (lost_keys or old.data.startswith(new.data)):
+            raise ConfigError(
+                name, "", "the file looks truncated; if it is complete, end it with a line break"
+            )
+        return SUSPECT_S if is_cut or lost_keys or not new.data else POLL_S
+
+
+def _ends_line(data: bytes) -> bool:
+    return data.rstrip(b"\0").endswith((b"\n", b"\r"))
+
+
+def _keys(document: dict[str, Any]) -> set[tuple[str, ...]]:
+    tables = {key: value for key, value in document.items() if isinstance(value, dict)}
+    return {(key,) for key in document} | {(key, *rest) for key in tables for rest in _keys(tables[key])}
+
+
+def _data(contents: dict[str, _Content]) -> dict[str, bytes]:
+    return {name: content.data for name, content in contents.items()}
+
+
+def _stamp(status: os.stat_result) -> tuple[int, ...]:
+    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+
+@contextlib.contextmanager
+def _reporting(name: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise ConfigError(name, "", error.strerror or str(error)) from error
+
+
+def _read(path: Path) -> _Content:
+    status = path.stat()
+    if not stat.S_ISREG(status.st_mode):  # opening a pipe would block
+        raise OSError("not a regular file")
+    if status.st_size > MAX_DOCUMENT_BYTES:
+        raise OSError(f"{path.name} is larger than the limit of {MAX_DOCUMENT_BYTES} bytes")
+    with path.open("rb") as file:
+        return _Content(file.read(MAX_DOCUMENT_BYTES + 1), os.fstat(file.fileno()))
+
+
+@contextlib.asynccontextmanager
+async def _locked(folder: Path, name: str) -> AsyncIterator[None]:
+    """Exclude other updates. The lock is on the folder, because an update replaces the file."""
+    import fcntl  # not available on Windows
+
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        for _ in range(round(_LOCK_TIMEOUT_S / 0.01)):
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            except BlockingIOError:
+                await asyncio.sleep(0.01)
+        else:
+            raise ConfigError(name, "", f"another update has held the lock for {_LOCK_TIMEOUT_S:g} s")
+        yield
+        await asyncio.to_thread(os.fsync, descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _replace(path: Path, data: bytes, before: _Content | None) -> bool:
+    """Rename new contents into place. Returns False if an editor, which takes no lock, has changed the file."""
+    with tempfile.TemporaryDirectory(dir=path.parent, prefix=".rpcfw-") as folder:
+        draft = Path(folder, path.name)
+        with draft.open("wb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+        if before:
+            for owner in (-1, before.status.st_uid):
+                with contextlib.suppress(PermissionError):
+                    os.chown(draft, owner, before.status.st_gid)
+            draft.chmod(stat.S_IMODE(before.status.st_mode))
+        os.utime(draft, ns=(time.time_ns(),) * 2)  # differs from the ctime, so readers recognize the rename
+        if (_read(path).data if path.exists() else None) != (before.data if before else None):
+            return False
+        draft.replace(path)
+        return True

@@ -1,0 +1,199 @@
+"""The `Source` protocol, and the document formats that all sources share.
+
+This module does no I/O. Its errors never quote a value, because any value may be a secret.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import re
+import tomllib
+from collections import ChainMap
+from collections.abc import AsyncIterator, Callable, MutableMapping
+from typing import Any, Protocol
+
+from dotenv.parser import parse_stream
+from dotenv.variables import parse_variables
+
+from rpcfw._core.text.text_input import TextError, hint_at, json_of, secret_text_of
+
+MAX_DOCUMENT_BYTES = 4 * 1024 * 1024
+_MAX_DEPTH = 64
+_FORMATS = {"toml": "toml", "yaml": "yaml", "yml": "yaml", "json": "json", "env": "env"}
+
+
+class ConfigError(ValueError):
+    """Raised when configuration cannot be read or is invalid.
+
+    Attributes:
+        source: The name of the file, store or other origin of the value.
+        key: The dotted key, or an empty string if the error concerns the whole source.
+        reason: A description of the problem.
+    """
+
+    def __init__(self, source: str, key: str, reason: str) -> None:
+        super().__init__(source, key, reason)
+        self.source, self.key, self.reason = source, key, reason
+
+    def __str__(self) -> str:
+        return ": ".join(part for part in (self.source, self.key, self.reason) if part)
+
+
+class Source(Protocol):
+    """A place that holds one configuration document, which is a nested mapping.
+
+    Attributes:
+        name: The path or URL to show in messages, without a password.
+    """
+
+    name: str
+
+    async def read(self) -> dict[str, Any]:
+        """Return the document. Raises ConfigError if it is unavailable or cannot be parsed."""
+        ...
+
+    def changes(self) -> AsyncIterator[None]:
+        """Yield once when watching has begun, then whenever the document may have changed. Survives outages."""
+        ...
+
+    async def update(self, change: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
+        """Atomically replace the document with `change(document)`. After a conflict, `change` is called again."""
+        ...
+
+    async def close(self) -> None:
+        """Release the source's connections."""
+        ...
+
+
+class Variable(str):
+    """A value from a .env file or a secret file. Its key is interpreted as the name of an environment variable."""
+
+    __slots__ = ()
+
+
+def format_of(name: str) -> str | None:
+    """Return "toml", "yaml", "json" or "env" for a file name or key, or None if it has no known extension."""
+    last = name.rpartition("/")[2].lower()
+    known = _FORMATS.get(last.rpartition(".")[2]) if "." in last else None
+    return known or ("env" if last.startswith(".env.") else None)
+
+
+def parse_document(data: bytes, name: str, format: str) -> dict[str, Any]:
+    """Parse a document from the source `name`. Empty data is an empty document. Raises ConfigError."""
+    if len(data) > MAX_DOCUMENT_BYTES:
+        raise ConfigError(name, "", f"larger than the limit of {MAX_DOCUMENT_BYTES} bytes")
+    try:
+        text = secret_text_of(data)
+        document = _PARSERS[format](text) if text.strip() else {}
+        _check_depth(document, _MAX_DEPTH)
+    except TextError as error:
+        reason = str(error)
+    except RecursionError:
+        reason = "values are nested too deeply"
+    except ValueError:
+        reason = "a number or date is out of range"
+    else:
+        if isinstance(document, dict):
+            return document
+        reason = f"expected keys and values at the top level, got {type(document).__name__}"
+    raise ConfigError(name, "", f"invalid {format.upper()}: {reason}")  # unchained: parsers keep the text
+
+
+def dump_document(document: dict[str, Any], name: str, format: str, previous: bytes = b"") -> bytes:
+    """Serialize a document as UTF-8, keeping the comments and line endings of the `previous` data.
+
+    Raises:
+        ConfigError: Comments would be lost, or the format cannot represent the document.
+    """
+    old, text = parse_document(previous, name, format), secret_text_of(previous)
+    if format == "env":
+        raise ConfigError(name, "", ".env files cannot be updated; use TOML, YAML or JSON")
+    try:
+        if format == "json":
+            text = json.dumps(document, indent=2, ensure_ascii=False) + "\n"
+        elif format == "yaml":
+            text = _yaml().dump(document, text)
+        else:
+            import tomlkit
+
+            table = tomlkit.parse(text)
+            _edit(table, old, document)
+            text = tomlkit.dumps(table)
+        data = (text.replace("\n", "\r\n") if b"\r\n" in previous else text).encode()
+    except TextError as error:
+        raise ConfigError(name, "", str(error)) from None
+    except (TypeError, ValueError):
+        raise ConfigError(name, "", f"a value cannot be written as {format.upper()}") from None
+    if parse_document(data, name, format) != document:
+        raise ConfigError(name, "", f"the change cannot be written as {format.upper()}; edit it by hand")
+    return data
+
+
+def merged(lower: dict[str, Any], higher: dict[str, Any]) -> dict[str, Any]:
+    """Merge two documents without modifying them. Tables are merged, and all other values are replaced."""
+    result = dict(lower)
+    for key, value in higher.items():
+        below = result.get(key)
+        result[key] = merged(below, value) if isinstance(below, dict) and isinstance(value, dict) else value
+    return result
+
+
+def _edit(table: MutableMapping[str, Any], old: dict[str, Any], new: dict[str, Any]) -> None:
+    for key in old.keys() - new.keys():
+        del table[key]
+    for key, value in new.items():
+        if value and isinstance(value, dict) and isinstance(old.get(key), dict):
+            _edit(table[key], old[key], value)
+        elif key not in old or old[key] != value:
+            table[key] = value
+
+
+def _check_depth(value: Any, left: int) -> None:
+    if not left:
+        raise RecursionError
+    for item in value.values() if isinstance(value, dict) else value if isinstance(value, list) else ():
+        _check_depth(item, left - 1)
+
+
+def _parse_toml(text: str) -> Any:
+    try:
+        return tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        place = re.search(r"line (\d+), column (\d+)", str(error))
+        hint = hint_at(text.split("\n")[int(place[1]) - 1], int(place[2]) - 1) if place else ""
+        raise TextError(f"{error}{hint if 'replace' in hint or 'fences' in hint else ''}") from None
+
+
+def _parse_env(text: str) -> Any:
+    variables: dict[str, str] = {}
+    for binding in parse_stream(io.StringIO(text)):
+        original = binding.original.string
+        line = binding.original.line + original[: -len(original.lstrip())].count("\n")
+        if binding.error or (binding.key is not None and binding.value is None):
+            raise TextError("expected NAME=value, with matching quotes", line)
+        if binding.key is not None and binding.value is not None:
+            value = ""
+            for part in parse_variables(binding.value):
+                value += part.resolve(ChainMap[str, Any](variables, os.environ))
+                if len(value) > 64 * 1024:
+                    raise TextError("the value is longer than 64 KiB", line)
+            variables[binding.key] = Variable(value)
+    return variables
+
+
+def _yaml() -> Any:
+    try:
+        from rpcfw.config import yaml_format
+    except ImportError:
+        raise TextError("YAML requires PyYAML; run pip install 'rpcfw[yaml]'") from None
+    return yaml_format
+
+
+_PARSERS: dict[str, Callable[[str], Any]] = {
+    "toml": _parse_toml,
+    "yaml": lambda text: _yaml().parse(text),
+    "json": json_of,
+    "env": _parse_env,
+}
