@@ -21,6 +21,7 @@ PACKAGES = {
         "curl": "curl",
         "dnsmasq": "dnsmasq-base",
         "etcd": "etcd-server",
+        "ip": "iproute2",
         "java": "default-jre-headless",
         "mariadbd": "mariadb-server-core mariadb-client-core",
         "nginx": "nginx",
@@ -47,7 +48,7 @@ NPM_PACKAGES = [
     "typescript@5.9.3",
 ]
 """The npm packages that the tests use, as ``name@version``."""
-CONDA_PACKAGES = ["grpcurl=1.9.3"]
+CONDA_PACKAGES = ["grpcurl=1.9.3", "kubernetes-server=1.34"]
 """The programs from conda-forge that the tests use, as ``name=version``."""
 GRPC_VERSION = "1.51.1"
 """The version of Debian's source package `grpc`, which contains gRPC's interop tests."""
