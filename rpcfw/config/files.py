@@ -19,7 +19,7 @@ from rpcfw._core.text.text_input import TextError, secret_text_of
 from rpcfw.config.source import (
     MAX_DOCUMENT_BYTES,
     ConfigError,
-    Variable,
+    FileValue,
     dump_document,
     format_of,
     merged,
@@ -138,7 +138,7 @@ class DiskSource:
         if name == self.name or format_of(name):
             return parse_document(data, name, self._format(name))
         try:
-            return {os.path.basename(name): Variable(secret_text_of(data).strip())}
+            return {os.path.basename(name): FileValue(secret_text_of(data).strip())}
         except TextError as error:
             raise ConfigError(name, "", error.reason) from None
 

@@ -68,9 +68,11 @@ class Source(Protocol):
 
 
 class Variable(str):
-    """A value from a .env file or a secret file. Its key is interpreted as the name of an environment variable."""
+    """A value from a .env file. Its key is interpreted as the name of an environment variable."""
 
-    __slots__ = ()
+
+class FileValue(Variable):
+    """The contents of a file in a folder of secrets. Its key is a variable's name or a dotted key."""
 
 
 def format_of(name: str) -> str | None:

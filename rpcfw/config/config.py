@@ -1,0 +1,242 @@
+"""`Config`, which follows its sources and swaps validated snapshots atomically. Modelled on go-kratos' config."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import os
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Generic, Self
+
+from pydantic import BaseModel
+
+from rpcfw._core.call import CallContext, detached, serving
+from rpcfw._core.text.logs import get_logger
+from rpcfw.config.files import DiskSource
+from rpcfw.config.opening import open_source
+from rpcfw.config.snapshot import Setting, Snapshot, T
+from rpcfw.config.source import ConfigError, Source
+
+SOURCES_VARIABLE = "RPCFW_CONFIG"
+_RETRY_S = 1.0
+_log = get_logger("rpcfw.config")
+
+
+def default_sources() -> list[str]:
+    """Return the sources in the `RPCFW_CONFIG` variable, one per line. `rpcfw run --config` sets it."""
+    return [line.strip() for line in os.environ.get(SOURCES_VARIABLE, "").splitlines() if line.strip()]
+
+
+class Config(Generic[T]):
+    """Typed settings from files, remote stores and the environment, reloaded when a source changes.
+
+    Stores override files, the environment overrides both, and a later source overrides an earlier one of its kind.
+    Use `async with`, or pass the object as a server's `lifespan`, to read stores and follow changes.
+
+    Args:
+        settings: A pydantic-settings class, or a pydantic model, which does not read the environment.
+        sources: Paths, URLs or `Source` objects. The default is the sources of `rpcfw run --config`.
+        section: The dotted name of the table to read. The default is everything except the `rpcfw` table.
+        overrides: Values from your command line, which override all others.
+
+    Example:
+        ```python
+        config = Config(ShopSettings, "shop.toml")
+        server = rpcfw.Server(Shop(), lifespan=config)
+        print(config.current.page_size)
+        ```
+    """
+
+    def __init__(
+        self,
+        settings: type[T],
+        *sources: str | os.PathLike[str] | Source,
+        section: str | None = None,
+        overrides: dict[str, Any] | None = None,
+    ) -> None:
+        if not (isinstance(settings, type) and issubclass(settings, BaseModel)):
+            raise TypeError(f"Config requires a settings class first, got {type(settings).__name__}")
+        self._settings, self._section, self._overrides = settings, section or "", overrides or {}
+        self._given = sources or tuple(default_sources())
+        self._sources = [_opened(given) for given in self._given]
+        self._reading = [asyncio.Lock() for _ in self._sources]
+        self._read: dict[int, dict[str, Any]] = {}
+        self._applied: dict[int, dict[str, Any]] = {}
+        self._snapshot: Snapshot[T] | None = None
+        self._pinned: dict[int, tuple[CallContext, T]] = {}
+        self._prune_at = 0
+        self._subscribers: dict[asyncio.Lock, Callable[[T], object]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._entering = asyncio.Lock()
+        self._users = 0
+
+    @property
+    def current(self) -> T:
+        """The settings. Within a server call, this stays the version that the call read first."""
+        call = serving()
+        context: Any = call and call.server_context
+        if context is None or context.ended:
+            return self.latest
+        # Not a context variable: the call's tasks and threads must share the version, whichever reads it first.
+        context = context.locate()[0] if hasattr(context, "locate") else context
+        pinned = self._pinned.get(id(context))
+        if pinned is None:
+            if len(self._pinned) > self._prune_at:
+                self._prune()
+            pinned = self._pinned.setdefault(id(context), (context, self.latest))
+        return pinned[1]
+
+    @property
+    def latest(self) -> T:
+        """The newest valid settings, even within a call. Use this in long-lived streams."""
+        return self._loaded().value
+
+    async def get(self) -> T:
+        """Return `current`. Use this as a dependency: `rpcfw.Depends(config.get)`."""
+        return self.current
+
+    def explain(self) -> list[Setting]:
+        """Return each key with its value and source. Secrets are masked."""
+        return self._loaded().explain()
+
+    def subscribe(self, callback: Callable[[T], object]) -> Callable[[], object]:
+        """Call `callback` with the new settings after each change. Returns a function that unsubscribes.
+
+        An async callback runs in the background, for one version at a time. Exceptions are logged.
+        """
+        turn = asyncio.Lock()
+        self._subscribers[turn] = callback
+        return lambda: self._subscribers.pop(turn, None)
+
+    async def reload(self) -> T:
+        """Read all sources now and return the settings. On ConfigError, the previous settings stay in effect."""
+        try:
+            for index in range(len(self._sources)):
+                await self._fetch(index)
+        finally:
+            if not self._users:
+                await self._close_sources()
+        self._apply(self._read)
+        return self.latest
+
+    async def __aenter__(self) -> Self:
+        async with self._entering:
+            self._users += 1
+            if self._users == 1:
+                try:
+                    await self.reload()
+                except BaseException:
+                    self._users = 0
+                    await self._close_sources()
+                    raise
+                for index in range(len(self._sources)):
+                    self._start(self._follow(index))
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        async with self._entering:
+            self._users -= 1
+            if not self._users:
+                for task in self._tasks:
+                    task.cancel()
+                await asyncio.gather(*self._tasks, return_exceptions=True)
+                await self._close_sources()
+                self._prune()
+
+    def _loaded(self) -> Snapshot[T]:
+        if self._snapshot is None:
+            for index, source in enumerate(self._sources):
+                if not isinstance(source, DiskSource):
+                    reason = "not loaded yet; use `async with config`, or pass lifespan=config to the server"
+                    raise ConfigError(source.name, "", reason)
+                self._read[index] = source.read_now()
+            return self._apply(self._read)
+        return self._snapshot
+
+    async def _fetch(self, index: int) -> None:
+        async with self._reading[index]:  # a slow read must not overwrite a newer one
+            self._read[index] = await self._sources[index].read()
+
+    def _apply(self, documents: dict[int, dict[str, Any]]) -> Snapshot[T]:
+        order = sorted(documents, key=lambda index: (not isinstance(self._sources[index], DiskSource), index))
+        layers = [(self._sources[index].name, documents[index]) for index in order]
+        new = Snapshot(self._settings, self._section, layers, ("command line", self._overrides))
+        old, self._snapshot, self._applied = self._snapshot, new, dict(documents)
+        self._prune()
+        if old is not None and old.value != new.value:
+            with detached():
+                self._notify(new.value)
+        return new
+
+    def _notify(self, value: T) -> None:
+        for turn, callback in list(self._subscribers.items()):
+            try:
+                if inspect.iscoroutinefunction(callback):
+                    self._start(_in_turn(functools.partial(callback, value), turn))
+                elif inspect.isawaitable(result := callback(value)):
+                    self._start(_in_turn(functools.partial(asyncio.ensure_future, result), turn))
+            except Exception:
+                _log.exception("a configuration subscriber failed")
+
+    async def _follow(self, index: int) -> None:
+        source, reported = self._sources[index], ""
+        while True:
+            try:
+                async for _ in source.changes():
+                    problem = await self._refresh(index)
+                    if problem and problem != reported:
+                        _log.warning("keeping the previous configuration: %s", problem)
+                    reported = problem
+            except Exception:
+                _log.exception("failed to follow %s; retrying", source.name)
+            await asyncio.sleep(_RETRY_S)
+
+    async def _refresh(self, index: int) -> str:
+        """Apply the changes of one source. Returns the error message if that fails."""
+        try:
+            await self._fetch(index)
+            if self._read[index] != self._applied[index]:
+                try:
+                    self._apply(self._read)
+                except ConfigError:  # an invalid update of another source must not block this one
+                    self._apply(self._applied | {index: self._read[index]})
+                _log.info("loaded the configuration from %s", self._sources[index].name)
+        except ConfigError as error:
+            return str(error)
+        return ""
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        with detached():
+            task = asyncio.create_task(work, name="rpcfw-config")
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def _prune(self) -> None:
+        for key, (context, _) in self._pinned.copy().items():
+            if context.ended:
+                self._pinned.pop(key, None)
+        self._prune_at = 2 * len(self._pinned) + 8
+
+    async def _close_sources(self) -> None:
+        """Close the stores that were opened from a URL, and prepare them to be used again."""
+        for index, (given, source) in enumerate(zip(self._given, self._sources, strict=True)):
+            if source is not given and not isinstance(source, DiskSource):
+                self._sources[index] = _opened(given)
+                await source.close()
+
+
+def _opened(given: str | os.PathLike[str] | Source) -> Source:
+    if isinstance(given, str | os.PathLike):
+        return open_source(given)
+    if not hasattr(given, "changes"):
+        raise TypeError(f"a source must be a path, a URL or a Source, got {type(given).__name__}")
+    return given
+
+
+async def _in_turn(start: Callable[[], Awaitable[object]], turn: asyncio.Lock) -> None:
+    try:
+        async with turn:
+            await start()
+    except Exception:
+        _log.exception("a configuration subscriber failed")
