@@ -6,7 +6,7 @@ import dataclasses
 import inspect
 from collections.abc import Sequence
 from types import CodeType
-from typing import Any
+from typing import Any, cast
 
 from rpcfw._core.call import Middleware
 from rpcfw._core.interface import ServiceSpec, implemented_spec, spec_of, specs_of
@@ -35,6 +35,21 @@ class ServedMethods:
     table: MethodTable
     by_name: dict[str, ServedMethod]
     codes: dict[CodeType, str]
+
+    def extend(self, other: ServedMethods) -> None:
+        """Add the methods of `other`, which must not use references."""
+        own, added = self.table, other.table
+        services, offset = cast(dict[str, Any], own.hello.services), len(own.entries) - 1
+        for name, (version, methods) in added.hello.services.items():
+            if name in services:
+                raise InterfaceError(f"the server already has the service {name}; enable it only once")
+            moved = {
+                key: MethodEntry(one.id + offset, one.fingerprint, one.places) for key, one in methods.items()
+            }
+            services[name] = (version, moved)
+        own.entries.extend(added.entries[1:])
+        own.compiled.extend(added.compiled[1:])
+        self.by_name.update(other.by_name)
 
 
 def serve_methods(
