@@ -93,8 +93,10 @@ nav:
       - cluster/failure-handling.md
       - cluster/retries.md
       - cluster/overload.md
+      - cluster/traffic-rules.md
   - Operations:
       - operations/deployment.md
+      - operations/configuration.md
       - operations/graceful-shutdown.md
       - operations/observability.md
       - operations/security.md
@@ -121,6 +123,7 @@ nav:
       - reference/api.md
       - reference/command-line.md
       - reference/options.md
+      - reference/configuration-keys.md
       - reference/metrics.md
       - reference/wire-format.md
       - reference/deprecated-names.md

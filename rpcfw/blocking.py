@@ -25,6 +25,7 @@ from rpcfw._client.client import DEFAULT_TIMEOUT_S, Client
 from rpcfw._client.client import connect as connect_async
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.replicated import is_replicated
+from rpcfw._client.rules import RuleProvider
 from rpcfw._client.thread_streams import Feed, Pipe
 from rpcfw._core.call import Call, Middleware
 from rpcfw._core.call_route import CallRoute
@@ -428,6 +429,7 @@ def connect(  # noqa: PLR0913  # the arguments of a client
     observers: Sequence[Observer] = (),
     callback_middleware: Sequence[Middleware] = (),
     wait_for_ready: bool = False,
+    rules: RuleProvider | None = None,
 ) -> BlockingClient:
     """Create a blocking client for the given servers. Takes the same arguments as `rpcfw.connect`.
 
@@ -450,5 +452,6 @@ def connect(  # noqa: PLR0913  # the arguments of a client
             observers=observers,
             callback_middleware=callback_middleware,
             wait_for_ready=wait_for_ready,
+            rules=rules,
         )
     )

@@ -10,7 +10,18 @@ from typing import Annotated
 import typer
 
 import rpcfw
-from rpcfw._cli.commands import bench, calls, projects, raft, servers, sim, transactions
+from rpcfw._cli.commands import (
+    bench,
+    calls,
+    config,
+    console,
+    projects,
+    raft,
+    rules,
+    servers,
+    sim,
+    transactions,
+)
 from rpcfw._cli.help_page import Command, Group
 from rpcfw._cli.output import EXIT_CODES, EXIT_CODES_SHORT
 from rpcfw._core.speedups import FORM
@@ -50,6 +61,7 @@ _COMMANDS: dict[str, Callable[..., None]] = {
     "list": calls.list_services,
     "describe": calls.describe,
     "services": calls.services,
+    "console": console.console,
     "bench": bench.bench,
     "registry": servers.registry,
     "new": projects.new,
@@ -58,7 +70,9 @@ _COMMANDS: dict[str, Callable[..., None]] = {
 }
 for _name, _command in _COMMANDS.items():
     app.command(_name, cls=Command, epilog=EXIT_CODES_SHORT)(_command)
+app.add_typer(config.app, name="config")
 app.add_typer(raft.app, name="raft")
+app.add_typer(rules.app, name="rules")
 app.add_typer(sim.app, name="sim")
 app.add_typer(transactions.app, name="transactions")
 

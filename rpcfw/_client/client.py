@@ -21,6 +21,7 @@ from rpcfw._client.cluster.events import EventKind
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.replicated import ReplicatedCaller, is_replicated
+from rpcfw._client.rules import RuleProvider, subscribe
 from rpcfw._client.waiting_channel import MAX_BACKOFF_S, WaitingChannel
 from rpcfw._core.call import Handler, Middleware, chain, check_timeout
 from rpcfw._core.checks.arguments import (
@@ -71,6 +72,7 @@ class Client:
     Attributes:
         is_callers: whether the client was created by application code rather than by rpcfw. Such a client emits a
             `ResourceWarning` if it is never closed.
+        rules: the client's subscription to traffic rules, or None.
     """
 
     def __init__(  # noqa: PLR0913  # independent options
@@ -87,6 +89,7 @@ class Client:
         observers: Sequence[Observer] = (),
         callback_middleware: Sequence[Middleware] = (),
         wait_for_ready: bool = False,
+        rules: RuleProvider | None = None,
     ) -> None:
         check_instance(wait_for_ready, "wait_for_ready", bool, "True, and limit the wait with timeout_s")
         check_middleware(callback_middleware, "callback_middleware")
@@ -109,6 +112,7 @@ class Client:
         if cluster is not None:
             check_instance(cluster, "cluster", ClusterOptions, "ClusterOptions()")
         check_observers(observers)
+        self.rules = subscribe(rules)
         self.timeout_s = timeout_s
         rng = new_rng()
         self._transports = dict(transports or default_transports())
@@ -146,6 +150,8 @@ class Client:
         self._handler = _stack(middleware or (), retry, bottom, rng)
         if client_observers is not None:
             self._handler = client_observers.around_calls(self._handler)
+        if self.rules is not None:
+            self._handler = self.rules.without_timeouts(self._handler)
         self._callbacks = Callbacks(self._shared, timeout_s, middleware or (), callback_middleware, observers)
         self._shared.resources.references = self._callbacks.table_for
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -164,6 +170,8 @@ class Client:
             release = functools.partial(_release, loop, self._sole, self._cluster, self._own_registry)
             # The garbage collector may run in any thread.
             loop.call_soon_threadsafe(release, context=self._context)
+            if (rules := self.rules) is not None:
+                loop.call_soon_threadsafe(lambda: loop.create_task(rules.close()), context=self._context)
         if self.is_callers:
             message = f"unclosed {self!r}: use an `async with` block or await close()"
             warnings.warn(message, ResourceWarning, stacklevel=2, source=self)
@@ -248,6 +256,8 @@ class Client:
             self._loop = loop
             # Use a fresh context, because the client outlives its first call. Simulated loops store the host in it.
             self._context = getattr(loop, "own_context", contextvars.Context)()
+            if self.rules is not None:
+                self.rules.start()
         return loop
 
     async def close(self) -> None:
@@ -263,6 +273,8 @@ class Client:
         if self._own_registry is not None:
             await self._own_registry.close()
         await self._callbacks.close()
+        if self.rules is not None:
+            await self.rules.close()
 
     async def __aenter__(self) -> Self:
         self.attach()
@@ -374,6 +386,7 @@ def connect(  # noqa: PLR0913  # mirrors the arguments of Client
     observers: Sequence[Observer] = (),
     callback_middleware: Sequence[Middleware] = (),
     wait_for_ready: bool = False,
+    rules: RuleProvider | None = None,
 ) -> Client:
     """Create a client for the given servers. No connection is opened until the first call.
 
@@ -402,6 +415,7 @@ def connect(  # noqa: PLR0913  # mirrors the arguments of Client
         callback_middleware: server middleware for the calls that servers make on references from this client.
         wait_for_ready: whether calls wait until their deadline for a server to become reachable, instead of failing
             with UNAVAILABLE. A call without a deadline waits indefinitely.
+        rules: an `rpcfw.config.TrafficRules` object, to change timeouts, retries and routing while the client runs.
 
     Raises:
         ValueError: an endpoint or registry URL is invalid.
@@ -426,6 +440,7 @@ def connect(  # noqa: PLR0913  # mirrors the arguments of Client
         observers=observers,
         callback_middleware=callback_middleware,
         wait_for_ready=wait_for_ready,
+        rules=rules,
     )
 
 

@@ -42,6 +42,7 @@ class ReplicatedCaller:
         self._keys = IdempotencyKeys()
         self._follows_leader = follows_leader
         self.timeout_s = client.timeout_s
+        self.rules = getattr(client, "rules", None)
 
     def __repr__(self) -> str:
         return repr(self._client)

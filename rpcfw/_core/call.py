@@ -176,6 +176,37 @@ class Call(msgspec.Struct, frozen=True, eq=False):
 
 setattr(Call, "server_context", Call.exchange)  # noqa: B010  # a second name for the slot; a property would be slower
 
+
+class CallRules(Protocol):
+    """One version of the traffic rules for a method, as a client's retries and node selection use them."""
+
+    def attempts(self, call: Call) -> int | None:
+        """Return the maximum number of attempts, or None if no rule sets it."""
+        ...
+
+    def lacks_nodes(self, nodes: Sequence[Any], call: RuledCall) -> bool:
+        """Return whether one of the rules leaves none of `nodes` for the call."""
+        ...
+
+    def choose(
+        self, nodes: Sequence[Any], call: RuledCall, balancer: Any, pick: Callable[[Sequence[Any], Any], Any]
+    ) -> Any:
+        """Return the node for a call. `pick` takes candidates and a balancer, and raises RpcError if none fits."""
+        ...
+
+
+class RuledCall(Call, frozen=True, eq=False, kw_only=True):
+    """A client call that carries its traffic rules, so that all of its attempts use the same version.
+
+    Attributes:
+        rules: The rules at the time the call was made.
+        draw: A random number from 0 to 100, which decides whether the call goes to a canary.
+    """
+
+    rules: CallRules
+    draw: float
+
+
 Handler = Callable[[Call], Awaitable[Any]]
 """An async callable that takes a `Call` and returns its result, or an async iterator for a streaming method."""
 

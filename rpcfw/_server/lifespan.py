@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import contextvars
 import inspect
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, TypeAlias
 
@@ -105,16 +105,25 @@ class Lifespan:
     entered and exited in the same task.
 
     Args:
-        source: the context manager.
+        source: the application's context manager, if any.
         on_end: called if the lifespan exits early, for example because a task in its task group failed.
+        outer: further lifespans, which are entered first and exited last.
 
     Attributes:
+        has_source: whether the application has a lifespan.
         context: holds the context variables that the lifespan has set.
     """
 
-    def __init__(self, source: LifespanSource, on_end: Callable[[], object]) -> None:
-        check_lifespan(source)
-        self._source = source
+    def __init__(
+        self,
+        source: LifespanSource | None,
+        on_end: Callable[[], object],
+        outer: Sequence[LifespanSource] = (),
+    ) -> None:
+        self.has_source = source is not None
+        self._source = contextlib.nullcontext() if source is None else source
+        check_lifespan(self._source)
+        self._outer = outer
         self._on_end = on_end
         self._patience_s = PATIENCE_S
         self._leaving = asyncio.Event()
@@ -148,7 +157,9 @@ class Lifespan:
             self._task.result()
 
     async def _live(self, begun: asyncio.Future[None]) -> None:
-        async with entered(self._source, lambda: self._patience_s):
+        async with contextlib.AsyncExitStack() as stack:
+            for source in (*self._outer, self._source):
+                await stack.enter_async_context(entered(source, lambda: self._patience_s))
             begun.set_result(None)
             await self._leaving.wait()
         if not self._leaving.is_set():
@@ -157,6 +168,14 @@ class Lifespan:
     def _ended(self, task: asyncio.Task[None]) -> None:
         if not self._leaving.is_set() and not task.cancelled():
             self._on_end()
+
+
+def lifespan_of(
+    source: LifespanSource | None, middleware: Sequence[Any], on_end: Callable[[], object]
+) -> Lifespan | None:
+    """Combine a server's lifespan with the `server_lifespan` of each middleware. Return None if there is none."""
+    outer = [wrap.server_lifespan for wrap in middleware if hasattr(type(wrap), "server_lifespan")]
+    return None if source is None and not outer else Lifespan(source, on_end, outer)
 
 
 def _name(thing: object) -> str:

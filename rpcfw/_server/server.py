@@ -40,7 +40,7 @@ from rpcfw._protocols.native.server.connections import ServerConnections
 from rpcfw._protocols.native.server.limits import Limits
 from rpcfw._server.background import Background
 from rpcfw._server.drain import ENDING_S, PARTING_S, Drain
-from rpcfw._server.lifespan import PATIENCE_S, Lifespan, LifespanSource
+from rpcfw._server.lifespan import PATIENCE_S, LifespanSource, lifespan_of
 from rpcfw._server.offload import Executors
 from rpcfw._server.process_calls import start_pool
 from rpcfw._server.references.objects import ExportedObjects
@@ -131,7 +131,7 @@ class Server:
         self.grace_s = grace_s
         self._transports = dict(transports or default_transports())
         self._listen = self._listenable(listen)
-        self._lifespan = None if lifespan is None else Lifespan(lifespan, self._begin_drain)
+        self._lifespan = lifespan_of(lifespan, middleware, self._begin_drain)
         self.implementations = implementations
         self.middleware = tuple(middleware)
         check_observers(observers)
@@ -153,7 +153,7 @@ class Server:
         self.instance = f"{new_rng().getrandbits(64):016x}"
         own = services_of([Reflection(self.specs), self.health])
         methods = serve_methods([*served, *own], middleware, self._executors, self.limits.connection)
-        self._codes = methods.codes
+        self._methods = methods
         self._dispatcher.methods = methods.by_name
         self._dispatcher.gate = Gate(middleware)
         self._host = Host(
@@ -279,6 +279,11 @@ class Server:
                 self._host.add(protocol)
         self.protocols = self._drain.protocols = (*self.protocols, *protocols)
 
+    def _add_builtin(self, implementation: Any) -> None:
+        """Serve a service that authenticates its own callers. It bypasses the middleware, and is not registered."""
+        served = services_of([implementation])
+        self._methods.extend(serve_methods(served, (), self._executors, self.limits.connection))
+
     def _wrap_callbacks(self, handler: Handler, peer: str) -> Handler:
         observers = ClientObservers(self._observers)
         return observers.around_calls(
@@ -297,7 +302,7 @@ class Server:
     @property
     def has_lifespan(self) -> bool:
         """Whether the server has a lifespan."""
-        return self._lifespan is not None
+        return self._lifespan is not None and self._lifespan.has_source
 
     async def start(self) -> Self:
         """Enter the lifespan and start listening. Does nothing if the server has already started.
@@ -377,7 +382,7 @@ class Server:
         self._lag.start()
         self._connections.sweep()
         if self.limits.block_threshold_s is not None:
-            self._watchdog = Watchdog(self.limits.block_threshold_s, self._codes)
+            self._watchdog = Watchdog(self.limits.block_threshold_s, self._methods.codes)
             self._watchdog.start()
 
     def before_drain(self, leave: Callable[[], Awaitable[None]]) -> None:

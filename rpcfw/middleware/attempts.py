@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from rpcfw._core.call import Call
+from rpcfw._core.call import Call, RuledCall
 from rpcfw._core.call_route import CallRoute
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.idempotency_keys import AGE, KEY, MEMORY, REDIRECTS, REPLICATED, SPAN
@@ -87,7 +87,8 @@ class Attempts:
         self._call = call
         self._source = source
         self._number = 1
-        self._last = rules.attempts_at(call.method)
+        by_rule = call.rules.attempts(call) if isinstance(call, RuledCall) else None
+        self._last = by_rule or rules.attempts_at(call.method)
         self._began = began  # start time of the latest attempt
         self._first_began = began
         self._is_replicated = any(marker.schema_name == REPLICATED for marker in call.method.markers) and (

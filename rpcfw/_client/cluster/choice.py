@@ -1,7 +1,7 @@
 """Selects the server for a call, taking routers, circuit breakers and earlier attempts into account."""
 
-# The candidates are filtered by the routers, the circuit breakers and the call's earlier attempts, in that order. The
-# balancer then picks one of the remaining nodes.
+# The candidates are filtered by traffic rules, routers, circuit breakers and the call's earlier attempts, in that
+# order. The balancer then picks one of the remaining nodes.
 # This module handles calls that are retried, routed or traced, and all calls while a breaker is not closed. If a call
 # has a `CallRoute`, each decision is recorded there. `known_nodes` provides the candidates.
 
@@ -12,7 +12,7 @@ from typing import Any
 
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.options import ClusterOptions
-from rpcfw._core.call import Call
+from rpcfw._core.call import Call, RuledCall
 from rpcfw.balancer import Balancer
 from rpcfw.errors import Code, Origin, RpcError
 
@@ -27,14 +27,18 @@ class Choice:
         self._options = options
         self._balancer = balancer
 
-    def narrow(self, nodes: Sequence[Node], call: Call, now: float) -> Node:
-        """Select the node that should receive a call.
+    def narrow(self, nodes: Sequence[Node], call: Call, now: float, balancer: Balancer | None = None) -> Node:
+        """Select the node that should receive a call. Traffic rules pass `balancer` after they filtered `nodes`.
 
         Raises:
             RpcError: with code UNAVAILABLE if the routers or circuit breakers exclude every node.
         """
         route = call.route
-        note = route.note if route is not None else None
+        note = None
+        if route is not None:  # calls with routing rules always have a route
+            note = route.note
+            if balancer is None and route.pinned is None and isinstance(call, RuledCall):
+                return self._narrow_by_rules(nodes, call, now)
         for router in self._options.routers:
             routed: Sequence[Any] = router.route(nodes, call)
             if note is not None and len(routed) != len(nodes):
@@ -66,7 +70,8 @@ class Choice:
             if note is not None and len(fresh) != len(nodes):
                 note(now, "cluster", f"preferring untried nodes: {len(fresh)} of {len(nodes)}")
             nodes = fresh or nodes
-        balancer = self._balancer
+        if balancer is None:
+            balancer = self._balancer
         node: Any = nodes[0] if len(nodes) == 1 else balancer.pick(nodes, call)
         if note is not None:
             what = f"{type(balancer).__name__} of {len(nodes)}" if len(nodes) > 1 else "only candidate"
@@ -79,6 +84,12 @@ class Choice:
             )
         found: Node = node
         return found
+
+    def _narrow_by_rules(self, nodes: Sequence[Node], call: RuledCall, now: float) -> Node:
+        node: Node = call.rules.choose(
+            nodes, call, self._balancer, lambda left, balancer: self.narrow(left, call, now, balancer)
+        )
+        return node
 
     def _all_open(self, nodes: Sequence[Node], call: Call, now: float) -> RpcError:
         times = [

@@ -17,7 +17,7 @@ from rpcfw._client.cluster.known_nodes import KnownNodes, PoolOwner
 from rpcfw._client.cluster.missing_methods import Reroute
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.priority import active_priority
-from rpcfw._core.call import Call, Recover
+from rpcfw._core.call import Call, Recover, RuledCall
 from rpcfw._core.call_route import CallRoute, Outcomes
 from rpcfw._core.items import Items
 from rpcfw._core.runtime.deadlines import LATE_S
@@ -125,11 +125,9 @@ class Pool(KnownNodes):
             now = self._loop.time()
             self._refresh_stale()
             nodes: Sequence[Node] = self._ready if call.method.oneway else self._replying
-            if route is not None and route.pinned is not None:
-                # Use the node even if it is ejected, because the call cannot go anywhere else.
-                node = self.nodes.get(route.pinned)
-                nodes = [node] if node is not None and node.peer.up else []
-            elif nodes and self._missing and call.method.path in self._missing:
+            if route is not None:
+                nodes = self._candidates(nodes, call, route, may_wait=in_time)
+            if self._missing and call.method.path in self._missing and nodes and not (route and route.pinned):
                 if (node := self._node_with_method(nodes, call, now)) is not None:
                     return node
                 if in_time and any(node.peer.is_connecting for node in self.nodes.values()):
@@ -150,6 +148,21 @@ class Pool(KnownNodes):
                 is_noted = True
                 route.note(now, "cluster", f"waiting for a node: {route.pinned or self._no_node_reason()}")
             in_time = await self._waiting.changes_before(wait.ends_at) or not wait.is_over()
+
+    def _candidates(
+        self, ready: Sequence[Node], call: Call, route: CallRoute, *, may_wait: bool
+    ) -> Sequence[Node]:
+        """Return the candidates for a call that has a route. The result is empty if the call should wait."""
+        if route.pinned is not None:
+            # Use the node even if it is ejected, because the call cannot go anywhere else.
+            node = self.nodes.get(route.pinned)
+            return [node] if node is not None and node.peer.up else []
+        if may_wait and isinstance(call, RuledCall) and len(ready) < len(self.nodes):
+            # Do not ignore a rule only because its nodes have not finished their first handshake.
+            is_starting = any(not node.peer.up and not node.peer.attempted for node in self.nodes.values())
+            if is_starting and call.rules.lacks_nodes(ready, call):
+                return []
+        return ready
 
     def _node_with_method(self, ready: Sequence[Node], call: Call, now: float) -> Node | None:
         """Select a node that is not known to lack the call's method. Ejected and standby nodes are a last resort."""

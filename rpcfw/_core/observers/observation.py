@@ -240,9 +240,7 @@ class ObservedHandler(RetryableHandler):
         seen = self._begin(call)
         metadata = seen.call.metadata_bytes
         # Copy the call, so that this attempt's metadata does not leak into a retry.
-        given = Call(
-            call.method, call.arguments, call.deadline, metadata, call.reply_metadata, None, call.route, seen
-        )
+        given = msgspec.structs.replace(call, metadata_bytes=metadata, exchange=None, traffic=seen)
         try:
             result = await self._handler(given)
         except BaseException as error:

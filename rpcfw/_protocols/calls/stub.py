@@ -76,7 +76,9 @@ class Stub(core.Stub):
 
     def __init__(self, client: Caller) -> None:
         self._client = client
-        self._handler = client.handler
+        # A traffic rule replaces the default timeout, but not one that was set by `with_options`.
+        rules = getattr(client, "rules", None)
+        self._handler: Handler = client.handler if rules is None else rules.with_timeouts(client.handler)
         self._loop: AbstractEventLoop | AskedLoop | None = None
         self._thread = NO_THREAD
         self._named_calls = 0
@@ -123,6 +125,7 @@ class Stub(core.Stub):
         stub = copy.copy(self)
         if timeout_s is not None:
             stub._timeout_s = timeout_s if timeout_s > 0 else _PASSED_S
+            stub._handler = self._client.handler
         if metadata is not None:
             stub._metadata = add_metadata(self._metadata, metadata)
         if reply_metadata is not None:

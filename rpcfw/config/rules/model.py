@@ -29,13 +29,15 @@ def _check_target(target: str) -> str:
 
 def _check_format(number: int) -> int:
     if number != FORMAT:
-        raise ValueError(f"the rules have format {number}, but this version of rpcfw only reads format {FORMAT}")
+        raise ValueError(
+            f"the rules have format {number}, but this version of rpcfw only reads format {FORMAT}"
+        )
     return number
 
 
 def _reject_bool(value: object) -> object:
     if isinstance(value, bool):
-        raise ValueError(f"expected a number, got {value}")  # noqa: TRY004  # pydantic only reports ValueError
+        raise ValueError(f"expected a number, got {value}")  # pydantic only reports ValueError
     return value
 
 

@@ -1,0 +1,146 @@
+"""`rpcfw rules`, which shows and edits the traffic rules in a configuration source."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+
+import typer
+
+from rpcfw._cli.help_page import Command, Group
+from rpcfw._cli.options import JsonOption, TimeoutOption
+from rpcfw._cli.output import EXIT_CODES_SHORT, CommandError, Exit, put, put_table, reporting, to_json
+
+if TYPE_CHECKING:
+    from rpcfw.config.source import Source
+
+T = TypeVar("T")
+Location = Annotated[
+    str, typer.Argument(metavar="SOURCE", help="A file, or an etcd, Redis or ZooKeeper URL.")
+]
+Target = Annotated[
+    str, typer.Argument(metavar="TARGET", help="A service (shop.Orders) or a method (shop.Orders/place).")
+]
+Kind = Annotated[
+    str,
+    typer.Argument(
+        metavar="RULE",
+        help="timeout_s, retries, rate_limit, balancer, weight, disabled, canary, route or by_tag.",
+    ),
+]
+Key = Annotated[
+    str | None,
+    typer.Option(
+        "--for", metavar="KEY", help="The instance's address (weight, disabled) or the route's name."
+    ),
+]
+
+app = typer.Typer(
+    cls=Group, help="Show and edit traffic rules.", no_args_is_help=True, pretty_exceptions_enable=False
+)
+
+
+@app.command(cls=Command, epilog=EXIT_CODES_SHORT)
+def show(source: Location, *, timeout: TimeoutOption = 10.0, as_json: JsonOption = False) -> None:
+    """List the rules in a source."""
+    from rpcfw.config.rules.editing import list_rules, read_rules
+
+    with reporting(as_json=as_json):
+        rules = list_rules(_with_source(source, timeout, read_rules))
+        if as_json:
+            put(to_json([rule._asdict() for rule in rules]))
+        elif rules:
+            rows = [[rule.target, rule.kind, rule.key or "", to_json(rule.value)] for rule in rules]
+            put_table(["Target", "Rule", "For", "Value"], rows)
+        else:
+            put("no rules")
+
+
+@app.command("set", cls=Command, epilog=EXIT_CODES_SHORT)
+def set_(
+    source: Location,
+    target: Target,
+    kind: Kind,
+    values: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="VALUE...", help="A value, or fields such as percent=10 labels.tag=canary, or JSON."
+        ),
+    ],
+    *,
+    key: Key = None,
+    timeout: TimeoutOption = 10.0,
+) -> None:
+    """Add or replace a rule. Running clients and servers follow the change."""
+    from rpcfw.config.rules.editing import set_rule
+
+    with reporting():
+        value = _value_of(values)
+        _with_source(source, timeout, lambda opened: set_rule(opened, target, kind, value, key))
+        put(f"set {kind} of {target}")
+
+
+@app.command(cls=Command, epilog=EXIT_CODES_SHORT)
+def unset(
+    source: Location, target: Target, kind: Kind, *, key: Key = None, timeout: TimeoutOption = 10.0
+) -> None:
+    """Remove a rule."""
+    from rpcfw.config.rules.editing import unset_rule
+
+    with reporting():
+        if not _with_source(source, timeout, lambda opened: unset_rule(opened, target, kind, key)):
+            which = kind if key is None else f"{kind} for {key}"
+            raise CommandError(f"{target} has no rule {which}; run rpcfw rules show to list the rules")
+        put(f"removed {kind} of {target}")
+
+
+def _with_source(location: str, timeout_s: float | None, use: Callable[[Source], Awaitable[T]]) -> T:
+    from rpcfw.config.opening import open_source
+    from rpcfw.config.source import ConfigError
+
+    async def run() -> T:
+        source = open_source(location)
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await use(source)
+        except TimeoutError:
+            raise CommandError(
+                f"{source.name} did not reply within {timeout_s} s", Exit.UNREACHABLE
+            ) from None
+        finally:
+            await source.close()
+
+    try:
+        return asyncio.run(run())
+    except ConfigError as error:
+        raise CommandError(str(error), Exit.USAGE if error.key else Exit.FAILED) from None
+
+
+def _value_of(words: list[str]) -> Any:
+    """Convert the VALUE arguments. Labels, metadata and versions stay text even if they look like numbers."""
+    if len(words) == 1 and (words[0].lstrip().startswith("{") or "=" not in words[0]):
+        return _json_or_text(words[0])
+    table: dict[str, Any] = {}
+    for word in words:
+        name, has_value, text = word.partition("=")
+        field, _, inner = name.partition(".")
+        if not has_value or bool(inner) != (field in ("labels", "metadata")):
+            raise CommandError(
+                f"expected a field such as percent=10 or labels.tag=canary, got {word!r}", Exit.USAGE
+            )
+        if inner:
+            table.setdefault(field, {})[inner] = text
+        elif field in ("addresses", "methods"):
+            table.setdefault(field, []).extend(text.split(","))
+        else:
+            table[field] = text if field == "version" else _json_or_text(text)
+    return table
+
+
+def _json_or_text(text: str) -> Any:
+    with contextlib.suppress(ValueError, RecursionError):
+        return json.loads(text)
+    return text

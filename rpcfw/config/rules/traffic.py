@@ -1,0 +1,125 @@
+"""`TrafficRules`, which connects stored rules to clients, and applies their rate limits on servers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import AsyncGenerator, Awaitable
+from typing import Any
+
+from rpcfw._core.call import Call, Handler
+from rpcfw.config.config import Config, default_sources
+from rpcfw.config.rules.calls import Subscription
+from rpcfw.config.rules.follower import Follower
+from rpcfw.config.rules.model import RateLimitRule, Rules
+from rpcfw.config.source import Source
+from rpcfw.middleware.rate import RateLimit, per_caller
+
+_SECTION = "rpcfw.rules"
+
+
+class TrafficRules:
+    """Timeouts, retries, routing and rate limits that you can change while clients and servers are running.
+
+    Pass the object to clients as `rules`, and to servers as middleware. They can share it. The sources are followed
+    for as long as one of them is open.
+
+    Args:
+        sources: The files, folders or store URLs that hold the `[rpcfw.rules]` table, as for `Config`.
+
+    Raises:
+        ConfigError: A URL is invalid, or a file is missing or invalid.
+
+    Example:
+        ```python
+        rules = rpcfw.config.TrafficRules("etcd://127.0.0.1:2379/shop/config.json")
+        client = rpcfw.connect("zeroconf://", rules=rules)
+        server = rpcfw.serve(Shop(), middleware=[rules])
+        ```
+    """
+
+    def __init__(self, *sources: str | os.PathLike[str] | Source) -> None:
+        self._sources = sources or tuple(default_sources())
+        self._new_config()  # report invalid arguments now, rather than on the first call
+        # The rules in files apply even if a store is down from the start.
+        files = [one for one in self._sources if isinstance(one, str | os.PathLike) and "://" not in str(one)]
+        self._initial = Config(Rules, *files, section=_SECTION).latest if files else Rules()
+        # Connections belong to an event loop, and each blocking client has its own.
+        self._followers: dict[asyncio.AbstractEventLoop, Follower] = {}
+        self._limits: dict[Follower, _Limits] = {}
+
+    def for_client(self) -> Subscription:
+        """Return a client's subscription to the rules. `rpcfw.connect` calls this."""
+        return Subscription(self._acquire)
+
+    @contextlib.asynccontextmanager
+    async def server_lifespan(self) -> AsyncGenerator[None, None]:
+        """Follow the rules while a server runs. `Server` enters this before it starts listening."""
+        follower = self._acquire()
+        try:
+            await follower.wait()
+            yield
+        finally:
+            await follower.release()
+
+    def __call__(self, handler: Handler) -> Handler:
+        """Wrap a server's handler in the rate limits."""
+
+        def limit(call: Call) -> Awaitable[Any]:
+            if call.server_context is None:
+                raise TypeError(
+                    "TrafficRules is server middleware; on a client, use connect(..., rules=rules)"
+                )
+            # Inside `only_for`, the server does not enter the lifespan, so the first call starts the follower.
+            follower = self._followers.get(asyncio.get_running_loop()) or self._acquire()
+            if not follower.is_ready:
+                return limit_when_ready(follower, call)
+            limiter = self._limits[follower].of(call, follower.rules)
+            return handler(call) if limiter is None else limiter(handler)(call)
+
+        async def limit_when_ready(follower: Follower, call: Call) -> Any:
+            await follower.wait()
+            return await limit(call)
+
+        return limit
+
+    def _new_config(self) -> Config[Rules]:
+        return Config(Rules, *self._sources, section=_SECTION)
+
+    def _acquire(self) -> Follower:
+        loop = asyncio.get_running_loop()
+
+        def forget(ended: Follower) -> None:
+            if self._limits.pop(ended, None) is not None:
+                del self._followers[loop]
+
+        follower = self._followers.get(loop)
+        if follower is None:
+            follower = self._followers[loop] = Follower(self._new_config(), self._initial, forget)
+            self._limits[follower] = _Limits()
+        follower.users += 1
+        return follower
+
+
+class _Limits:
+    """The rate limiters of each service and method. A limiter keeps its tokens until its own rule changes."""
+
+    def __init__(self) -> None:
+        self._version: Rules | None = None
+        self._limiters: dict[str, tuple[RateLimitRule, RateLimit]] = {}
+
+    def of(self, call: Call, version: Rules) -> RateLimit | None:
+        """Return the limiter of the call's method, or otherwise that of its service."""
+        if version is not self._version:
+            before, self._version, self._limiters = self._limiters, version, {}
+            for target, table in version.services.items():
+                if (rule := table.rate_limit) is None:
+                    continue
+                known = before.get(target)
+                if known is None or known[0] != rule:
+                    key = per_caller if rule.per_caller else None
+                    known = rule, RateLimit(rule.rate_per_s, rule.burst, key=key)
+                self._limiters[target] = known
+        found = self._limiters.get(call.method.path) or self._limiters.get(call.method.service)
+        return None if found is None else found[1]
