@@ -98,17 +98,14 @@ class EtcdRegistry:
             ValueError: If the URL is invalid.
         """
         parts, options = split_options(url, "etcd", _OPTIONS)
-        user, _, hosts = parts.netloc.rpartition("@")
-        tls = tls_context(url, options) if options.keys() & {*TLS_OPTIONS} else None
-        scheme = "https" if tls is not None else "http"
-        members = [_member(url, member) for member in (hosts or "127.0.0.1").split(",")]
+        urls, tls, login = _connection(url, parts.netloc, options)
         return cls(
-            [f"{scheme}://{member}" for member in members],
+            urls,
             prefix=parts.path,
             lease_s=seconds(url, "lease_s", options.get("lease_s", str(LEASE_S))),
             timeout_s=seconds(url, "timeout_s", options.get("timeout_s", str(TIMEOUT_S))),
             tls=tls,
-            login=_login(url, user),
+            login=login,
         )
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
@@ -183,6 +180,23 @@ class EtcdRegistry:
 
     def _set_problem(self, problem: str) -> None:
         self.problem = problem
+
+
+def open_gateway(url: str, netloc: str, options: dict[str, str], timeout_s: float) -> Gateway:
+    """Create a connection from the parts of an `etcd://` URL, or raise `ValueError` if they are invalid."""
+    urls, tls, login = _connection(url, netloc, options)
+    return _gateway(urls, timeout_s, tls, login)
+
+
+def _connection(
+    url: str, netloc: str, options: dict[str, str]
+) -> tuple[list[str], ssl.SSLContext | None, tuple[str, str] | None]:
+    """Return the member URLs, the SSL context and the credentials of a URL."""
+    user, _, hosts = netloc.rpartition("@")
+    tls = tls_context(url, options) if options.keys() & {*TLS_OPTIONS} else None
+    scheme = "https" if tls is not None else "http"
+    members = [_member(url, member) for member in (hosts or "127.0.0.1").split(",")]
+    return [f"{scheme}://{member}" for member in members], tls, _login(url, user)
 
 
 def _gateway(

@@ -85,6 +85,7 @@ class TxnResponse(msgspec.Struct, frozen=True):
 
     header: ResponseHeader = ResponseHeader()
     responses: list[_RangeInTxn] = []
+    succeeded: bool = False
 
 
 class WatchResponse(msgspec.Struct, frozen=True):

@@ -12,7 +12,7 @@ import random
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING
-from urllib.parse import urlencode, urlunsplit
+from urllib.parse import SplitResult, urlencode, urlunsplit
 
 from rpcfw._core.endpoint import without_password
 from rpcfw._core.runtime.rng import new_rng
@@ -42,7 +42,8 @@ log = get_logger("rpcfw.registry")
 _TLS: dict[str, str] = dict(zip(TLS_OPTIONS, ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile"), strict=True))
 """Maps the TLS options to their redis-py names."""
 _SENTINEL = ("sentinel", "sentinel_user", "sentinel_password")
-_OPTIONS = frozenset({"lease_s", "timeout_s", "prefix", *_TLS, *_SENTINEL})
+CONNECTION_OPTIONS = frozenset({"timeout_s", *_TLS, *_SENTINEL})
+_OPTIONS = CONNECTION_OPTIONS | {"lease_s", "prefix"}
 
 
 class RedisRegistry:
@@ -92,26 +93,8 @@ class RedisRegistry:
         """
         scheme = "rediss" if url.startswith("rediss:") else "redis"
         parts, options = split_options(url, scheme, _OPTIONS)
-        shown = without_password(url)
-        database = parts.path.strip("/")
-        if database and not (database.isascii() and database.isdigit()):
-            raise ValueError(f"{shown!r}: the path must be a database number, as in redis://127.0.0.1:6379/0")
-        if scheme == "redis" and (tls := [name for name in _TLS if name in options]):
-            raise ValueError(f"{shown!r}: {tls[0]} requires TLS; use the rediss:// scheme")
-        if scheme == "rediss":
-            # Check the files now: redis-py only reads them when it connects, and its errors do not name them.
-            check_tls_files(url, options)
-        if "sentinel" not in options and (orphans := [name for name in _SENTINEL if name in options]):
-            raise ValueError(
-                f"{shown!r}: {orphans[0]} requires Sentinel; add sentinel=NAME with the name of the primary"
-            )
-        if "sentinel" not in options and "," in parts.netloc.rpartition("@")[2]:
-            raise ValueError(
-                f"{shown!r}: multiple hosts require Sentinel; add sentinel=NAME with the name of the primary"
-            )
-        query = {_TLS.get(name, name): options[name] for name in (*_TLS, *_SENTINEL) if name in options}
         return cls(
-            urlunsplit((scheme, parts.netloc or "127.0.0.1", parts.path, urlencode(query), "")),
+            client_url(url, parts, options),
             prefix=options.get("prefix", "rpcfw"),
             lease_s=seconds(url, "lease_s", options.get("lease_s", str(LEASE_S))),
             timeout_s=seconds(url, "timeout_s", options.get("timeout_s", str(TIMEOUT_S))),
@@ -258,6 +241,30 @@ class RedisRegistry:
 
     def _set_problem(self, problem: str) -> None:
         self.problem = problem
+
+
+def client_url(url: str, parts: SplitResult, options: dict[str, str]) -> str:
+    """Convert the parts of a URL to a URL for redis-py, or raise `ValueError` if they are invalid."""
+    scheme = parts.scheme
+    shown = without_password(url)
+    database = parts.path.strip("/")
+    if database and not (database.isascii() and database.isdigit()):
+        raise ValueError(f"{shown!r}: the path must be a database number, as in redis://127.0.0.1:6379/0")
+    if scheme == "redis" and (tls := [name for name in _TLS if name in options]):
+        raise ValueError(f"{shown!r}: {tls[0]} requires TLS; use the rediss:// scheme")
+    if scheme == "rediss":
+        # Check the files now: redis-py only reads them when it connects, and its errors do not name them.
+        check_tls_files(url, options)
+    if "sentinel" not in options and (orphans := [name for name in _SENTINEL if name in options]):
+        raise ValueError(
+            f"{shown!r}: {orphans[0]} requires Sentinel; add sentinel=NAME with the name of the primary"
+        )
+    if "sentinel" not in options and "," in parts.netloc.rpartition("@")[2]:
+        raise ValueError(
+            f"{shown!r}: multiple hosts require Sentinel; add sentinel=NAME with the name of the primary"
+        )
+    query = {_TLS.get(name, name): options[name] for name in (*_TLS, *_SENTINEL) if name in options}
+    return urlunsplit((scheme, parts.netloc or "127.0.0.1", parts.path, urlencode(query), ""))
 
 
 def _server(url: str, prefix: str, timeout_s: float) -> RedisServer:

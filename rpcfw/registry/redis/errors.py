@@ -37,24 +37,24 @@ def is_read_only(error: Exception) -> bool:
     return isinstance(error, ReadOnlyError) or "READONLY" in str(error)
 
 
-def unavailable(name: str, prefix: str, error: RedisError | OSError) -> StoreUnavailable:
+def unavailable(name: str, prefix: str, error: RedisError | OSError, keys: str = "") -> StoreUnavailable:
     """Convert an error from the Redis server `name` to `StoreUnavailable`.
 
-    The key prefix is used to suggest a fix for permission errors.
+    The key prefix, or the pattern `keys`, is used to suggest a fix for permission errors.
     """
     if isinstance(error, NoPermissionError) or _IN_SCRIPT.search(str(error)):
-        return forbidden(name, prefix, str(error))
+        return forbidden(name, prefix, str(error), keys)
     return StoreUnavailable(f"redis at {name}{_describe(error)}")
 
 
-def forbidden(name: str, prefix: str, message: str) -> PermissionMissing:
+def forbidden(name: str, prefix: str, message: str, keys: str = "") -> PermissionMissing:
     """Create the exception for a missing command, channel or key permission, based on the Redis error message."""
     if _COMMAND.search(message):
         missing, rule = "commands", COMMANDS
     elif _CHANNEL.search(message):
         missing, rule = "the changes channel", f"&{channel_of(prefix)}"
     else:
-        missing, rule = "the keys", f"~{prefix}:*"
+        missing, rule = "the keys", f"~{keys}" if keys else f"~{prefix}:*"
     message = message.removeprefix("ERR ").partition(" script: ")[0].rstrip(".")
     return PermissionMissing(
         f"redis at {name} denied access to {missing}: {message}; grant access with: ACL SETUSER NAME {rule}"

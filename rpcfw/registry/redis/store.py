@@ -40,9 +40,11 @@ class RedisServer:
         url: The URL, as described in `RedisRegistry`.
         prefix: The prefix for all keys.
         timeout_s: The timeout for one request.
+        keys: The key pattern to suggest in permission errors, if it is not `prefix:*`.
     """
 
-    def __init__(self, url: str, *, prefix: str, timeout_s: float) -> None:
+    def __init__(self, url: str, *, prefix: str, timeout_s: float, keys: str = "") -> None:
+        self._keys = keys
         self._clients = open_clients(url, timeout_s)
         self._prefix = prefix
         self._timeout_s = timeout_s
@@ -173,7 +175,7 @@ class RedisServer:
         except TimeoutError:
             raise StoreUnavailable(f"redis at {self._clients.name} did not respond in time") from None
         except (RedisError, OSError) as error:
-            raise unavailable(self._clients.name, self._prefix, error) from error
+            raise unavailable(self._clients.name, self._prefix, error, self._keys) from error
 
 
 class Changes:

@@ -108,21 +108,18 @@ class ZooKeeperRegistry:
             ValueError: If the URL is invalid.
         """
         parts, options = split_options(url, "zookeeper", _OPTIONS)
-        user, _, hosts = parts.netloc.rpartition("@")
-        name, _, password = (unquote(part) for part in user.partition(":"))
         lease_s = seconds(url, "lease_s", options.get("lease_s", str(LEASE_S)))
         timeout_s = seconds(url, "timeout_s", options.get("timeout_s", str(TIMEOUT_S)))
         tls = tls_context(url, options) if options.keys() & {*TLS_OPTIONS} else None
         try:
-            if user and not (name and password):
-                raise ValueError("missing user or password; use zookeeper://USER:PASSWORD@HOST")
+            hosts, login = hosts_and_login(parts.netloc)
             return cls(
-                (hosts or "127.0.0.1").split(","),
+                hosts,
                 layout=_layout(unquote(parts.path), options),
                 lease_s=lease_s,
                 timeout_s=timeout_s,
                 tls=tls,
-                login=(name, password) if user else None,
+                login=login,
             )
         except ValueError as error:
             raise ValueError(f"{without_password(url)!r}: {error}") from None
@@ -185,6 +182,15 @@ class ZooKeeperRegistry:
         task.cancel()
         self._hub.forget(service)
         self._problems.report(service, "")
+
+
+def hosts_and_login(netloc: str) -> tuple[list[str], tuple[str, str] | None]:
+    """Return the server addresses and the credentials of a URL, or raise `ValueError` if they are invalid."""
+    user, _, hosts = netloc.rpartition("@")
+    name, _, password = (unquote(part) for part in user.partition(":"))
+    if user and not (name and password):
+        raise ValueError("missing user or password; use zookeeper://USER:PASSWORD@HOST")
+    return [_address(host) for host in (hosts or "127.0.0.1").split(",")], (name, password) if user else None
 
 
 def _address(text: str) -> str:

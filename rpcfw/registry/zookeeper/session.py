@@ -17,7 +17,14 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from kazoo.client import KazooClient
-from kazoo.exceptions import KazooException, NoAuthError, NoNodeError, RolledBackError
+from kazoo.exceptions import (
+    BadVersionError,
+    KazooException,
+    NoAuthError,
+    NodeExistsError,
+    NoNodeError,
+    RolledBackError,
+)
 from kazoo.retry import KazooRetry
 from kazoo.security import CREATOR_ALL_ACL, READ_ACL_UNSAFE
 
@@ -89,6 +96,26 @@ class Session:
         """Return a node's data, or `None` if the node does not exist."""
         node = await self._ask(path, lambda zk: zk.get_async(path))
         return None if node is None else node[0] or b""
+
+    async def watched_data(self, path: str) -> tuple[bytes, int] | None:
+        """Return a node's data and version, or `None` if it does not exist. Report its next change or its creation."""
+        if await self._ask(path, lambda zk: zk.exists_async(path, self._watcher)) is None:
+            return None
+        node = await self._ask(path, lambda zk: zk.get_async(path))
+        return None if node is None else (node[0] or b"", node[1].version)
+
+    async def replace(self, path: str, data: bytes, version: int | None) -> bool:
+        """Write a persistent node if it has this version, or create it if `version` is `None`. Return the success."""
+        try:
+            if version is None:
+                return (
+                    await self._ask(path, lambda zk: zk.create_async(path, data, makepath=True)) is not None
+                )
+            return await self._ask(path, lambda zk: zk.set_async(path, data, version)) is not None
+        except StoreUnavailable as error:
+            if isinstance(error.__cause__, BadVersionError | NodeExistsError):
+                return False
+            raise
 
     async def owner(self, path: str) -> int | None:
         """Return the ID of the session that created an ephemeral node, or `None` if the node does not exist."""

@@ -1,0 +1,62 @@
+"""A configuration document in etcd. Requires the `rpcfw[etcd]` extra."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Any, Self
+
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw.config.stores.store import Stored, StoreSource, key_of, parsing
+from rpcfw.registry.etcd import open_gateway
+from rpcfw.registry.etcd.gateway import Gateway, RangeResponse, TxnResponse, base64_of
+from rpcfw.registry.remote import Backoff, StoreUnavailable
+from rpcfw.registry.store_connection import TLS_OPTIONS
+
+_WATCH_S = 60.0
+"""The lifetime of a watch. Replacing it ends a watch on a member that has silently failed."""
+
+
+class EtcdSource(StoreSource):
+    """The document at a URL such as `etcd://host:2379/shop/config.json`, whose key is `shop/config.json`."""
+
+    def __init__(self, url: str, key: str, gateway: Gateway) -> None:
+        super().__init__(url, key)
+        self._gateway = gateway
+        self._target = {"key": base64_of(key)}
+
+    @classmethod
+    def from_url(cls, url: str) -> Self:
+        """Create the source, with the same credentials and TLS options as `EtcdRegistry`."""
+        with parsing(url, frozenset(TLS_OPTIONS)) as (parts, options, timeout_s):
+            return cls(url, key_of(parts.path), open_gateway(url, parts.netloc, options, timeout_s))
+
+    async def _get(self) -> Stored | None:
+        found = await self._gateway.ask("kv/range", self._target, RangeResponse)
+        return next((Stored(entry.value, entry.mod_revision) for entry in found.kvs), None)
+
+    async def _put(self, data: bytes, version: Any) -> bool:
+        request = {
+            "compare": [{**self._target, "target": "MOD", "result": "EQUAL", "mod_revision": version or 0}],
+            "success": [{"request_put": {**self._target, "value": base64_of(data)}}],
+        }
+        return (await self._gateway.ask("kv/txn", request, TxnResponse)).succeeded
+
+    async def _disconnect(self) -> None:
+        await self._gateway.close()
+
+    def _start_watching(self) -> list[asyncio.Task[None]]:
+        return [asyncio.create_task(self._watch(), name=f"rpcfw watch of {self.name}")]
+
+    async def _watch(self) -> None:
+        # The watch starts at the current revision, so compaction cannot affect it. Its first message confirms that it
+        # was created, which triggers a check for the changes made before.
+        backoff = Backoff(new_rng())
+        while True:
+            with contextlib.suppress(StoreUnavailable, TimeoutError):
+                async with asyncio.timeout(_WATCH_S), self._gateway.watch(self._target) as stream:
+                    while not (await stream.next()).canceled:
+                        self._notify()
+                        backoff.reset()
+            self._notify()
+            await asyncio.sleep(backoff.next_s())

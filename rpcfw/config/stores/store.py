@@ -1,0 +1,171 @@
+"""The logic that all remote stores share: following a key, and updating it with compare-and-swap.
+
+A store's notifications only trigger a check of the key, and the key is also checked periodically. A lost notification
+therefore delays a change but never hides it, whether the cause is a restart, a compaction or an expired session.
+"""
+
+from __future__ import annotations
+
+import abc
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Callable, Iterator
+from typing import Any, NamedTuple
+from urllib.parse import SplitResult, unquote
+
+from rpcfw._core.endpoint import without_password
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.text.logs import get_logger
+from rpcfw.config.source import ConfigError, dump_document, format_of, parse_document
+from rpcfw.registry.remote import TIMEOUT_S, Backoff, StoreUnavailable, end_all, seconds, split_options
+
+log = get_logger("rpcfw.config")
+
+MAX_BYTES = 1_000_000
+"""The maximum size of a stored document. ZooKeeper closes the connection at 1 MiB."""
+POLL_S = 0.5
+"""The interval between checks if the store sends no notifications, or is unavailable."""
+_MAX_CONFLICTS = 30
+
+
+class Stored(NamedTuple):
+    """The value of a key, and a version that changes with it."""
+
+    data: bytes
+    version: Any
+
+
+@contextlib.contextmanager
+def parsing(url: str, options: frozenset[str]) -> Iterator[tuple[SplitResult, dict[str, str], float]]:
+    """Yield the parts, the options and the timeout of a URL. Invalid values in the block raise `ConfigError`."""
+    name = without_password(url)
+    try:
+        parts, given = split_options(url, url.partition("://")[0].lower(), options | {"timeout_s"})
+        yield parts, given, seconds(url, "timeout_s", given.get("timeout_s", str(TIMEOUT_S)))
+    except ValueError as error:
+        raise ConfigError(name, "", str(error).removeprefix(f"{name!r}: ")) from error
+
+
+def key_of(path: str) -> str:
+    """Return the key in the path of a URL, or raise `ValueError` if there is none."""
+    if not path.strip("/"):
+        raise ValueError("the URL has no key; add one after the address, such as /shop/config.json")
+    return unquote(path.removeprefix("/"))
+
+
+class StoreSource(abc.ABC):
+    """A `Source` whose document is the value of one key. It connects on first use."""
+
+    _check_s = 5.0
+    """The interval between checks while the store is available."""
+
+    def __init__(self, url: str, key: str) -> None:
+        self.name = without_password(url)
+        self._key = key
+        self._format = format_of(key) or "json"
+        self._followers: set[asyncio.Event] = set()
+        self._tasks: list[asyncio.Task[None]] | None = None
+        self._failed_reads = 0
+        self._was_read = False
+        self._is_closed = False
+
+    async def read(self) -> dict[str, Any]:
+        """Return the document, which is empty if the key does not exist."""
+        try:
+            stored = await self._get()
+        except StoreUnavailable as error:
+            self._failed_reads += 1
+            raise ConfigError(self.name, "", str(error)) from error
+        self._note_presence(exists=stored is not None)
+        return self._parse(stored)
+
+    async def update(self, change: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
+        """Replace the document with `change(document)`. After a concurrent write, `change` is called again."""
+        backoff = Backoff(new_rng())
+        try:
+            for _ in range(_MAX_CONFLICTS):
+                stored = await self._get()
+                previous = b"" if stored is None else stored.data
+                data = dump_document(change(self._parse(stored)), self.name, self._format, previous)
+                self._check_size(len(data))
+                if await self._put(data, None if stored is None else stored.version):
+                    return
+                await asyncio.sleep(backoff.next_s())
+        except StoreUnavailable as error:
+            raise ConfigError(self.name, "", str(error)) from error
+        raise ConfigError(
+            self.name, "", f"other writers changed the key during {_MAX_CONFLICTS} attempts; try again"
+        )
+
+    async def changes(self) -> AsyncGenerator[None, None]:
+        """Yield at the start, after each change, and when an outage begins or ends."""
+        if self._tasks is None:
+            self._tasks = self._start_watching()
+        notified, seen = asyncio.Event(), None
+        self._followers.add(notified)
+        try:
+            while not self._is_closed:
+                notified.clear()
+                try:
+                    # A failed read counts as a change, so that the consumer reads again.
+                    state: object = (await self._version(), self._failed_reads)
+                    wait_s = self._check_s
+                except StoreUnavailable:
+                    state, wait_s = StoreUnavailable, POLL_S
+                failed_reads = self._failed_reads
+                if state != seen and not self._is_closed:
+                    seen = state
+                    yield
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(wait_s if failed_reads == self._failed_reads else POLL_S):
+                        await notified.wait()
+        finally:
+            self._followers.discard(notified)
+
+    async def close(self) -> None:
+        """Close the connection and end all `changes()` iterators. Safe to call more than once."""
+        self._is_closed = True
+        self._notify()
+        await end_all(self._tasks or ())
+        await self._disconnect()
+
+    def _notify(self, *_: object) -> None:
+        for notified in self._followers:
+            notified.set()
+
+    def _note_presence(self, *, exists: bool) -> None:
+        if not exists and not self._was_read:
+            log.warning("%s: the key %r does not exist yet", self.name, self._key)
+        self._was_read = True
+
+    def _parse(self, stored: Stored | None) -> dict[str, Any]:
+        if stored is None:
+            return {}
+        self._check_size(len(stored.data))
+        return parse_document(stored.data, self.name, self._format)
+
+    def _check_size(self, size: int) -> None:
+        if size > MAX_BYTES:
+            raise ConfigError(
+                self.name, "", f"the document exceeds {MAX_BYTES:,} bytes; split it into several keys"
+            )
+
+    def _start_watching(self) -> list[asyncio.Task[None]]:
+        """Start the tasks that call `_notify`."""
+        return []
+
+    async def _version(self) -> object:
+        """Return a value that changes whenever the document does."""
+        return await self._get()  # versions alone may repeat after the store has lost its data
+
+    @abc.abstractmethod
+    async def _get(self) -> Stored | None:
+        """Return the key's value, or `None` if it does not exist."""
+
+    @abc.abstractmethod
+    async def _put(self, data: bytes, version: Any) -> bool:
+        """Write the key if it has this version, or create it if `version` is `None`. Return the success."""
+
+    @abc.abstractmethod
+    async def _disconnect(self) -> None:
+        """Close the connection."""
