@@ -16,7 +16,7 @@ import signal
 import sys
 import textwrap
 import traceback
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
 from rpcfw._cli.grpc_details import readable
@@ -116,6 +116,9 @@ def suggestion(name: str, known: Iterable[str]) -> str:
     return f"; did you mean {' or '.join(near[:3])}?" if near else ""
 
 
+_message_formats: list[Callable[[str], str]] = []
+
+
 def say(*lines: str) -> None:
     """Print lines on stderr, escaping control characters and line breaks."""
     say_text("\n".join(map(as_line, lines)))
@@ -124,7 +127,16 @@ def say(*lines: str) -> None:
 def say_text(text: str) -> None:
     """Print multi-line text on stderr. Does nothing if stderr is closed."""
     with contextlib.suppress(OSError):
-        print(as_text(text), file=sys.stderr, flush=True)
+        if _message_formats:
+            sys.stderr.write(f"{_message_formats[-1](text)}\n")  # in one write, like a log record
+            sys.stderr.flush()
+        else:
+            print(as_text(text), file=sys.stderr, flush=True)
+
+
+def format_messages(convert: Callable[[str], str]) -> None:
+    """Convert all further messages on stderr, so that they have the format of a server's log."""
+    _message_formats.append(convert)
 
 
 def put(*lines: str) -> None:
@@ -195,6 +207,12 @@ def table_of(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> Table:
     for row in rows:
         table.add_row(*(Text(as_line(cell)) for cell in row))
     return table
+
+
+def describe_error(error: Exception) -> str:
+    """Return the description of an error, including its details, as a command would print it."""
+    data = _classify(error)[1]
+    return "\n".join([_in_words(error, data), *_detail_lines(data)])
 
 
 def _classify(error: Exception) -> tuple[Exit, dict[str, Any]]:

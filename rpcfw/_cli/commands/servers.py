@@ -22,6 +22,14 @@ def run(  # noqa: PLR0913  # one parameter per option
             metavar="TARGET", help="A file or module, or an object in it: app.py, shop.server, app.py:Shop."
         ),
     ],
+    config: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--config",
+            metavar="SOURCE",
+            help="A configuration file, folder or store URL; may be repeated. Default: $RPCFW_CONFIG",
+        ),
+    ] = None,
     listen: Annotated[
         list[str] | None,
         typer.Option(
@@ -60,8 +68,9 @@ def run(  # noqa: PLR0913  # one parameter per option
         ),
     ] = None,
     workers: Annotated[
-        int, typer.Option("--workers", "-w", min=1, metavar="N", help="Number of worker processes.")
-    ] = 1,
+        int | None,
+        typer.Option("--workers", "-w", min=1, metavar="N", help="Number of worker processes. Default: 1"),
+    ] = None,
     worker_timeout: Annotated[
         float | None,
         typer.Option(
@@ -124,6 +133,13 @@ def run(  # noqa: PLR0913  # one parameter per option
         str,
         typer.Option("--metrics", metavar="HOST:PORT", help="Serve /metrics for Prometheus on this address."),
     ] = "",
+    log_level: Annotated[
+        str | None,
+        typer.Option(metavar="LEVEL", help="debug, info, warning, error or critical. Default: info"),
+    ] = None,
+    log_format: Annotated[
+        str | None, typer.Option(metavar="FORMAT", help="text or json. Default: text")
+    ] = None,
     reload: Annotated[
         bool,
         typer.Option("--reload", help="Restart when a source file changes. For development only."),
@@ -167,8 +183,12 @@ def run(  # noqa: PLR0913  # one parameter per option
     registers once it accepts calls, and deregisters before it shuts down. All workers
     are registered as one server.
 
+    Options override RPCFW_* environment variables, which override the sources in --config.
+    Changes to traffic rules and the log level apply without a restart.
+
     Examples:
       rpcfw run app.py
+      rpcfw run app.py --config rpcfw.toml --log-format json
       rpcfw run app.py --reload --dev
       rpcfw run app.py --http --cors-origin http://localhost:5173
       rpcfw run app.py --grpc
@@ -180,31 +200,38 @@ def run(  # noqa: PLR0913  # one parameter per option
     """
     with reporting(debug=debug):
         from rpcfw._cli.replication import ReplicationOptions
-        from rpcfw._cli.serve.protocols import ProtocolOptions
-        from rpcfw._cli.serve.registrations import RegistrationOptions, labels_of
+        from rpcfw._cli.run_options import resolve
+        from rpcfw._cli.serve.registrations import labels_of
         from rpcfw._cli.serve.run import RunOptions
         from rpcfw._cli.serve.run import run as run_here
 
-        registration = RegistrationOptions(
-            register or (), advertise or (), weight, labels_of(label or ()), probes
+        server = {
+            "listen": listen or None,
+            "workers": workers,
+            "worker_timeout_s": worker_timeout,
+            "grace_s": grace,
+            "dev": dev or None,
+            "uvloop": uvloop,
+            "http": http or None,
+            "http_listen": http_listen,
+            "grpc": grpc or None,
+            "grpc_listen": grpc_listen,
+            "cors_origins": cors_origin or None,
+            "allowed_hosts": allowed_host or None,
+            "registries": register or None,
+            "advertise": advertise or None,
+            "weight": weight,
+            "labels": labels_of(label or ()) or None,
+            "probes": probes or None,
+            "metrics": metrics or None,
+        }
+        replication = None if data is None else ReplicationOptions(data, peers, join, peer_secret_file)
+        chosen, workers = resolve(
+            RunOptions(target, debug=debug, reload=reload, replication=replication),
+            config or (),
+            {"server": server, "log": {"level": log_level, "format": log_format}},
         )
-        protocols = ProtocolOptions(
-            http, http_listen, cors_origin or (), allowed_host or (), grpc, grpc_listen
-        )
-        chosen = RunOptions(
-            target,
-            listen or [],
-            grace,
-            dev,
-            uvloop,
-            debug,
-            registration,
-            metrics,
-            reload,
-            worker_timeout,
-            protocols,
-            None if data is None else ReplicationOptions(data, peers, join, peer_secret_file),
-        )
+        worker_timeout = chosen.worker_timeout_s
         if data is None and (peers or join or peer_secret_file):
             raise CommandError("--peers, --join and --peer-secret-file require --data", Exit.USAGE)
         if data is not None and (workers > 1 or reload or worker_timeout is not None):

@@ -23,7 +23,7 @@ from rpcfw._cli.notation import DEFAULT_ENDPOINT
 from rpcfw._cli.output import CommandError, Exit, put, say
 from rpcfw._cli.replication import ReplicationOptions, check_not_replicated
 from rpcfw._cli.serve.app_loader import Opened, load_to_serve, origin_of
-from rpcfw._cli.serve.log import start_logging
+from rpcfw._cli.serve.log import start_logging, use_json_messages
 from rpcfw._cli.serve.metrics import observe, page, serve_metrics_to_supervisor
 from rpcfw._cli.serve.protocols import ProtocolOptions
 from rpcfw._cli.serve.registrations import RegistrationOptions, Registrations
@@ -59,6 +59,10 @@ class RunOptions:
         worker_timeout_s: Replace a worker whose event loop is blocked for this long. None disables the timeout.
         protocols: The additional protocols to serve.
         replication: The options for a replicated service, or None.
+        log_level: The level of the root logger, or None to keep it.
+        log_format: "text" or "json", or None to keep the application's format.
+        configuration: If configuration is in use, the `flags` from the command line and the server's `limits`.
+            Other configured values may contain passwords, which must not appear in a worker's command line.
     """
 
     target: str
@@ -73,6 +77,9 @@ class RunOptions:
     worker_timeout_s: float | None = None
     protocols: ProtocolOptions = dataclasses.field(default_factory=ProtocolOptions)
     replication: ReplicationOptions | None = None
+    log_level: str | None = None
+    log_format: str | None = None
+    configuration: dict[str, Any] | None = None
 
 
 OnServing = Callable[[rpcfw.Server, str], None]
@@ -118,6 +125,8 @@ def serve(
         probes: Serves liveness and readiness probes.
     """
     prepare_process()
+    if options.log_format == "json":
+        use_json_messages()
     factory = loop_factory(options.uvloop)
     threads = set(threading.enumerate())
     try:
@@ -127,6 +136,8 @@ def serve(
         if any(not thread.daemon for thread in set(threading.enumerate()) - threads):
             shutdown.end(Exit.FAILED)  # the module has started a thread that would keep the process alive
         raise
+    if options.log_level or options.log_format:
+        start_logging(options.log_level, options.log_format)  # the application's startup code may log
     try:
         with asyncio.Runner(loop_factory=factory) as runner:
             runner.run(serve_opened(opening, options, on_serving, shutdown, claim=claim, probes=probes))
@@ -189,7 +200,7 @@ async def serve_opened(
     shutdown.begin()
     async with opening as opened:
         server = await _server(opened.served, options, claim)
-        start_logging()  # does nothing if the user's code has set up logging
+        start_logging(options.log_level, options.log_format)
         gc.collect()
         gc.freeze()  # exclude startup objects from future garbage collections
         registrations = Registrations(server, options.registration or RegistrationOptions())
@@ -197,6 +208,7 @@ async def serve_opened(
         async with (
             serve_metrics_to_supervisor(options.metrics) if claim else page(options.metrics),
             registrations,
+            _following(server, options),
         ):
             if not server.endpoints:
                 await _start(server)
@@ -216,6 +228,14 @@ async def serve_opened(
                 raise
 
 
+def _following(server: rpcfw.Server, options: RunOptions) -> AbstractAsyncContextManager[None]:
+    if options.configuration is None:
+        return contextlib.nullcontext()
+    from rpcfw._cli.configured import following
+
+    return following(server, options.configuration["flags"])
+
+
 async def _server(
     served: rpcfw.Server | list[Any], options: RunOptions, claim: ClaimPorts | None
 ) -> rpcfw.Server:
@@ -223,9 +243,14 @@ async def _server(
         if options.replication is not None:
             advertised = options.registration.advertise if options.registration else ()
             served = options.replication.server(served, [*advertised, *options.listen])
+        arguments: dict[str, Any] = {}
+        if options.configuration is not None:
+            from rpcfw._cli.configured import server_arguments
+
+            arguments = server_arguments(served, options.configuration["limits"], options.target)
         if not isinstance(served, rpcfw.Server):
             check_not_replicated(served)
-            served = rpcfw.serve(*served, listen=[DEFAULT_ENDPOINT], grace_s=GRACE_S)
+            served = rpcfw.serve(*served, listen=[DEFAULT_ENDPOINT], grace_s=GRACE_S, **arguments)
         if options.metrics:
             observe(served)
         served.reconfigure(listen=options.listen, grace_s=options.grace_s, dev=options.dev)

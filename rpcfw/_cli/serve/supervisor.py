@@ -64,7 +64,7 @@ def run_workers(options: RunOptions, count: int) -> None:
         hangups = None if options.reload else Hangups()
         registration = options.registration or RegistrationOptions()
         if registration.register:
-            start_logging()  # logs problems with the registries
+            start_logging(options.log_level, options.log_format)  # logs problems with the registries
         protocols = options.protocols.with_reserved_ports(lambda endpoint: _reserved(endpoint, count, held))
         options = dataclasses.replace(options, registration=None, protocols=protocols)
         supervisor = Supervisor(options, count, registration, held)

@@ -1,0 +1,75 @@
+"""Loads the configuration of `rpcfw run`, and applies its changes while the server runs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+from collections.abc import AsyncIterator, Sequence
+from typing import Any
+
+import rpcfw
+from rpcfw._cli.output import CommandError, Exit
+from rpcfw._core.text.logs import get_logger
+from rpcfw.config.config import SOURCES_VARIABLE, Config, default_sources
+from rpcfw.config.options import Options, ServerTable
+from rpcfw.config.rules.traffic import TrafficRules
+from rpcfw.config.source import ConfigError
+
+log = get_logger("rpcfw.config")
+
+
+def load(sources: Sequence[str], flags: dict[str, Any]) -> dict[str, Any]:
+    """Return the server and log options that are set anywhere, and publish the sources in `RPCFW_CONFIG`."""
+    try:
+        options = asyncio.run(Config(Options, *sources, section="rpcfw", overrides=flags).reload())
+    except ConfigError as error:
+        raise CommandError(str(error), Exit.USAGE) from error
+    if sources:
+        os.environ[SOURCES_VARIABLE] = "\n".join(sources)  # for the application and the workers
+    return options.model_dump(include={"server", "log"}, exclude_unset=True)
+
+
+def server_arguments(served: object, limits: dict[str, Any], target: str) -> dict[str, Any]:
+    """Return the configured arguments of `rpcfw.serve`.
+
+    Raises CommandError if `served` is a server that was created with other limits than the configured ones.
+    """
+    table = ServerTable.model_validate({"limits": limits}).limits
+    wanted = table.build()
+    if not isinstance(served, rpcfw.Server):
+        return {"limits": wanted, "middleware": [TrafficRules()] if default_sources() else []}
+    for name in sorted(table.model_fields_set):
+        if getattr(wanted, name) != getattr(served.limits, name):
+            raise CommandError(
+                f"rpcfw.server.limits.{name} cannot be applied, because {target} has its own server; create it with "
+                'limits=Config(Options, section="rpcfw").current.server.limits.build(), or remove the setting',
+                Exit.USAGE,
+            )
+    return {}
+
+
+@contextlib.asynccontextmanager
+async def following(server: rpcfw.Server, flags: dict[str, Any]) -> AsyncIterator[None]:
+    """Apply changes of the log level, and report the changes that cannot be applied."""
+    root = logging.getLogger()
+    has_rules = any(isinstance(middleware, TrafficRules) for middleware in server.middleware)
+    async with Config(Options, section="rpcfw", overrides=flags) as config:
+        first = config.latest
+        has_level = False
+
+        def apply(new: Options) -> None:
+            nonlocal has_level
+            had_level, has_level = has_level, "level" in new.log.model_fields_set
+            if has_level or had_level:  # otherwise, the level is the application's choice
+                root.setLevel(new.log.level.upper())
+            changed = [f"server.{name}" for name, value in new.server if value != getattr(first.server, name)]
+            if changed := changed + ["log.format"] * (new.log.format != first.log.format):
+                log.warning("restart `rpcfw run` to apply the change of %s", ", ".join(changed))
+            if not has_rules and any(rules.rate_limit for rules in new.rules.services.values()):
+                log.warning("rate limit rules require rpcfw.config.TrafficRules() in the server's middleware")
+
+        apply(first)
+        config.subscribe(apply)
+        yield

@@ -1,0 +1,57 @@
+"""Creates a client from the `[rpcfw.client]` table."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import AsyncIterator, Sequence
+from typing import Any
+
+from rpcfw._client import client
+from rpcfw.config.config import Config, default_sources
+from rpcfw.config.options import Options
+from rpcfw.config.rules.routing import new_balancer
+from rpcfw.config.rules.traffic import TrafficRules
+from rpcfw.config.source import ConfigError, Source
+from rpcfw.middleware.retry import Retry
+
+
+@contextlib.asynccontextmanager
+async def connect(
+    *sources: str | os.PathLike[str] | Source, servers: Sequence[Any] = (), **arguments: Any
+) -> AsyncIterator[client.Client]:
+    """Open a client with the options in `[rpcfw.client]`. It follows the traffic rules in the same sources.
+
+    Args:
+        sources: Paths, URLs or `Source` objects, as for `Config`.
+        servers: The endpoints or the registry to use instead of the configured ones.
+        arguments: Arguments of `rpcfw.connect`, which override the configuration.
+
+    Raises:
+        ConfigError: A source is unavailable or invalid, or no server is configured.
+
+    Example:
+        ```python
+        async with rpcfw.config.connect("rpcfw.toml") as client:
+            order = await client.stub(Orders).get(7)
+        ```
+    """
+    table = (await Config(Options, *sources, section="rpcfw").reload()).client
+    servers = [servers] if isinstance(servers, str) else servers or table.servers
+    if not servers:
+        raise ConfigError("", "rpcfw.client.servers", "not set; list the endpoints or a registry URL")
+    configured: dict[str, Any] = {
+        "timeout_s": table.timeout_s,
+        "wait_for_ready": table.wait_for_ready,
+        "options": table.options.build(),
+    }
+    if "cluster" in table.model_fields_set:
+        configured["cluster"] = table.cluster.build()
+    if table.balancer is not None:
+        configured["balancer"] = new_balancer(table.balancer)
+    if table.retries is not None:
+        configured["retry"] = Retry(table.retries + 1)
+    if sources or default_sources():
+        configured["rules"] = TrafficRules(*sources)
+    async with client.connect(*servers, **configured | arguments) as opened:
+        yield opened

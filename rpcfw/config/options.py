@@ -1,0 +1,171 @@
+"""The settings classes of rpcfw's own options: the `rpcfw` table and the `RPCFW_*` environment variables.
+
+The tables for limits, connections and clusters are derived from the classes that they configure.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import typing
+from types import NoneType, UnionType
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Self
+
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    create_model,
+    model_validator,
+)
+from pydantic_settings import BaseSettings, NoDecode, SettingsConfigDict
+
+from rpcfw._client.client import DEFAULT_TIMEOUT_S
+from rpcfw._client.cluster.options import ClusterOptions
+from rpcfw._core.call import MAX_TIMEOUT_S
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.text.text_input import json_of
+from rpcfw._protocols.native.client.options import ConnectionOptions
+from rpcfw._protocols.native.server.limits import Limits
+from rpcfw.config.rules.model import BalancerName, Count, Number, Rules
+
+
+def _lower(value: object) -> object:
+    return value.lower() if isinstance(value, str) else value
+
+
+def _none(value: object) -> object:
+    return None if _lower(value) == "none" else value  # TOML and the environment have no null
+
+
+def _list(value: object) -> object:
+    if not isinstance(value, str):
+        return value
+    return json_of(value) if value.lstrip().startswith("[") else value.split()
+
+
+def _endpoint(url: str) -> str:
+    Endpoint.parse(url)
+    return url
+
+
+_Words = Annotated[list[str], NoDecode, BeforeValidator(_list)]
+_Endpoints = Annotated[list[Annotated[str, AfterValidator(_endpoint)]], NoDecode, BeforeValidator(_list)]
+_Timeout = Annotated[Annotated[Number, Field(gt=0, le=MAX_TIMEOUT_S)] | None, BeforeValidator(_none)]
+_SCALARS: dict[object, Any] = {bool: bool, int: Count, float: Number}
+
+
+class _Table(BaseModel):
+    model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False)
+
+
+class DerivedTable(_Table):
+    """A table with the fields, defaults and checks of an options class such as `Limits`."""
+
+    target: ClassVar[Any]
+
+    def build(self) -> Any:
+        """Return the options object, such as `Limits`."""
+        values = {name: getattr(self, name) for name in self.model_fields_set}
+        return self.target(**{k: v.build() if isinstance(v, DerivedTable) else v for k, v in values.items()})
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        self.build()
+        return self
+
+
+def _derive(target: Any) -> type[DerivedTable]:
+    """Create the table for a dataclass, without its deprecated fields and those that hold code."""
+    hints = typing.get_type_hints(target)
+    fields: dict[str, Any] = {}
+    for field in dataclasses.fields(target):
+        hint = hints[field.name]
+        kind, *others = typing.get_args(hint) if isinstance(hint, UnionType) else (hint,)
+        if dataclasses.is_dataclass(kind):
+            annotation: Any = _derive(kind)
+            default = annotation()
+        elif kind in _SCALARS and field.repr:
+            annotation, default = _SCALARS[kind], field.default
+        else:
+            continue
+        if NoneType in others:
+            annotation = Annotated[annotation | None, BeforeValidator(_none)]
+        fields[field.name] = (annotation, default)
+    table = create_model(target.__name__, __base__=DerivedTable, **fields)
+    table.target = target
+    return table
+
+
+if TYPE_CHECKING:
+    _Limits = DerivedTable
+    _Connections = DerivedTable
+    _Cluster = DerivedTable
+else:
+    _Limits, _Connections, _Cluster = map(_derive, (Limits, ConnectionOptions, ClusterOptions))
+
+
+class ServerTable(_Table):
+    """`[rpcfw.server]`: the options of `rpcfw run`."""
+
+    listen: _Endpoints = []
+    workers: Annotated[Count, Field(ge=1)] = 1
+    worker_timeout_s: _Timeout = None
+    grace_s: Annotated[Number, Field(ge=0)] | None = None
+    dev: bool = False
+    uvloop: bool | None = None
+    http: bool = False
+    http_listen: str | None = None
+    grpc: bool = False
+    grpc_listen: str | None = None
+    cors_origins: _Words = []
+    allowed_hosts: _Words = []
+    registries: _Words = []
+    advertise: _Words = []
+    weight: Annotated[Count, Field(ge=0)] | None = None
+    labels: dict[str, str] = {}
+    probes: str = ""
+    metrics: str = ""
+    limits: _Limits = _Limits()
+
+
+class ClientTable(_Table):
+    """`[rpcfw.client]`: the options of `rpcfw.config.connect`."""
+
+    servers: _Words = []
+    timeout_s: _Timeout = DEFAULT_TIMEOUT_S
+    retries: Annotated[Count, Field(ge=0)] | None = None
+    balancer: BalancerName | None = None
+    wait_for_ready: bool = False
+    options: _Connections = _Connections()
+    cluster: _Cluster = _Cluster()
+
+
+class LogTable(_Table):
+    """`[rpcfw.log]`: the logging of `rpcfw run`."""
+
+    level: Annotated[Literal["debug", "info", "warning", "error", "critical"], BeforeValidator(_lower)] = (
+        "info"
+    )
+    format: Annotated[Literal["text", "json"], BeforeValidator(_lower)] = "text"
+
+
+class Options(BaseSettings):
+    """rpcfw's own options, for use with `Config`.
+
+    Example:
+        ```python
+        options = Config(Options, "rpcfw.toml", section="rpcfw").current
+        server = rpcfw.serve(Shop(), limits=options.server.limits.build())
+        ```
+    """
+
+    model_config = SettingsConfigDict(
+        env_prefix="RPCFW_", env_nested_delimiter="__", env_ignore_empty=True, frozen=True
+    )
+
+    server: ServerTable = ServerTable()
+    client: ClientTable = ClientTable()
+    log: LogTable = LogTable()
+    rules: Rules = Rules()

@@ -1,0 +1,139 @@
+"""`rpcfw run` with configuration sources, environment variables and log options."""
+
+import json
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from rpcfw._cli.run_options import resolve
+from rpcfw._cli.serve.run import RunOptions
+
+APP = """
+import logging, sys, warnings
+import pydantic, rpcfw
+
+log = logging.getLogger("app")
+
+@rpcfw.service("test.App")
+class App:
+    async def debugs(self) -> bool:
+        return log.isEnabledFor(logging.DEBUG)
+
+    async def imported(self) -> list[str]:
+        return sorted({"rpcfw.config", "pydantic_settings"} & sys.modules.keys())
+
+    async def greeting(self) -> str:
+        from rpcfw.config.config import Config
+
+        return Config(pydantic.create_model("Settings", greeting=(str, ""))).current.greeting
+
+    async def fail(self) -> None:
+        warnings.warn("careful")
+        try:
+            raise ValueError("茶\\nsecond line")
+        except ValueError:
+            log.exception("größe\\n\\u2028%s", "🍵")
+
+def own():
+    return rpcfw.serve(App())
+"""
+ANY_PORT = ("--listen", "tcp://127.0.0.1:0")
+
+
+@pytest.fixture(autouse=True)
+def app(folder, monkeypatch):
+    (folder / "app.py").write_text(APP, encoding="utf-8")
+    monkeypatch.setenv("RPCFW_CONFIG", "")  # restores the variable, which the command sets
+
+
+def save(text):
+    Path("draft").write_text(text)
+    os.utime("draft", (1, 1))
+    os.replace("draft", "rpcfw.toml")
+
+
+def test_flags_override_the_environment_which_overrides_files(monkeypatch):
+    save(
+        "[rpcfw.server]\nworkers = 4\ngrace_s = 1\nhttp = true\nmetrics = ':1'\n[rpcfw.log]\nlevel = 'ERROR'\n"
+    )
+    monkeypatch.setenv("RPCFW_SERVER__WORKERS", "3")
+    monkeypatch.setenv("RPCFW_SERVER__GRACE_S", "0")
+    monkeypatch.setenv("RPCFW_SERVER__LISTEN", "tcp://127.0.0.1:1 tcp://127.0.0.1:2")
+    monkeypatch.setenv("RPCFW_SERVER__METRICS", "")
+    monkeypatch.setenv("RPCFW_TOKEN", "unrelated")
+    flags = {"server": {"workers": 1, "http": None}, "log": {"level": None}}
+    options, workers = resolve(RunOptions("app.py"), ["rpcfw.toml"], flags)
+    assert (workers, options.grace_s, options.protocols.http, options.metrics) == (1, 0, True, ":1")
+    assert options.listen == ["tcp://127.0.0.1:1", "tcp://127.0.0.1:2"]
+    assert (options.log_level, options.log_format) == ("error", None)
+    assert resolve(RunOptions("app.py", reload=True), ["rpcfw.toml"], {"server": {}, "log": {}})[1] == 1
+
+
+def test_variables_apply_without_a_source(monkeypatch):
+    monkeypatch.setenv("RPCFW_LOG__LEVEL", "debug")
+    assert resolve(RunOptions("app.py"), [], {"server": {}, "log": {}})[0].log_level == "debug"
+
+
+@pytest.mark.parametrize(
+    ("text", "arguments", "message"),
+    [
+        ("[rpcfw.server]\nworker = 2", (), "workers"),
+        ("[rpcfw.server]\nworkers = 0", (), "rpcfw.toml: rpcfw.server.workers"),
+        ("[rpcfw.server.limits]\nmax_running = -1", (), "max_running"),
+        ("", ("--log-level", "loud"), "invalid --log-level 'loud'; use one of debug"),
+        ("", ("--config", "missing.toml"), "missing.toml: no such file"),
+    ],
+)
+def test_invalid_options_are_usage_errors(rpcfw, text, arguments, message):
+    save(text)
+    done = rpcfw("run", "app.py", "--config", "rpcfw.toml", *arguments)
+    assert done.code == 2
+    assert message in done.err
+
+
+@pytest.mark.slow
+def test_limits_that_cannot_reach_the_applications_server_are_rejected(start):
+    running = start("run", "app.py:own", RPCFW_SERVER__LIMITS__THREADS="3")
+    assert running.code() == 2
+    assert "rpcfw.server.limits.threads cannot be applied" in running.text
+
+
+@pytest.mark.slow
+def test_workers_follow_the_log_level_and_rules_and_report_other_changes(start, rpcfw):
+    fixed = "greeting = 'hi'\n[rpcfw.server]\nworkers = 2\nlimits.connection.max_message_bytes = 20000\n"
+    save(fixed)
+    running = start("run", "app.py", "--config", "rpcfw.toml", *ANY_PORT)
+    endpoint, _ = running.serving()
+    running.serving()
+
+    def call(method):
+        done = rpcfw("call", f"test.App.{method}", "--json", RPCFW_ENDPOINT=endpoint)
+        return done.out.strip() or done.err
+
+    assert (call("greeting"), call("debugs")) == ('"hi"', "false")
+    rule = "[rpcfw.rules.services.'test.App/greeting']\nrate_limit = {rate_per_s = 0.001, burst = 1}\n"
+    save(f"{fixed}grace_s = 3\n[rpcfw.log]\nlevel = 'debug'\n{rule}")
+    for _ in range(2):
+        running.wait_for("restart `rpcfw run` to apply the change of server.grace_s")
+    assert call("debugs") == "true"
+    assert any("RESOURCE_EXHAUSTED" in call("greeting") for _ in range(1000))
+    running.signal(signal.SIGTERM)
+    assert running.code() == 0
+
+
+@pytest.mark.slow
+def test_json_logs_are_one_object_per_line_and_need_no_configuration(start, rpcfw):
+    running = start("run", "app.py", "--log-format", "json", *ANY_PORT, RPCFW_TOKEN="unrelated")
+    endpoint, _ = running.serving()
+    assert json.loads(rpcfw("call", "test.App.imported", "--json", RPCFW_ENDPOINT=endpoint).out) == []
+    rpcfw("call", "test.App.fail", RPCFW_ENDPOINT=endpoint)
+    running.signal(signal.SIGTERM)
+    assert running.code() == 0
+    assert running.text.isascii()
+    lines = [line for line in running.lines if not line.startswith("serving")]  # that line is on stdout
+    records = {record["logger"]: record for record in map(json.loads, lines)}
+    assert records["app"]["message"] == "größe\n\u2028🍵"
+    assert records["app"]["exception"].endswith("ValueError: 茶\nsecond line")
+    assert records.keys() >= {"rpcfw.run", "py.warnings"}
