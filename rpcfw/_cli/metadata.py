@@ -68,6 +68,18 @@ def read_metadata(pairs: Sequence[str], token_file: Path | None = None) -> Typed
     return TypedMetadata(values, options)
 
 
+def read_secret_token(file: Path | None, option: str) -> str:
+    """Return the token that a server or the console requires, or "" if there is no file. Raises CommandError."""
+    if file is None:
+        return ""
+    from rpcfw.telemetry.statistics import check_token
+
+    try:
+        return check_token(_read(file, f"{option} {file}"))
+    except ValueError as error:
+        raise CommandError(f"{option} {file}: {error}", Exit.USAGE) from None
+
+
 def _token(file: Path | None) -> tuple[dict[str, str], list[str]]:
     """Read the bearer token from a file or the environment, and return ``(metadata, command line options)``."""
     if file is None:

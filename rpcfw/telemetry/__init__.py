@@ -1,6 +1,6 @@
 """Observers for metrics, tracing and access logging. Pass them to a server or client as `observers=[...]`.
 
-`AccessLog` has no extra dependencies. For the others, install `rpcfw[metrics]` or `rpcfw[tracing]`.
+`AccessLog` and `Statistics` have no extra dependencies. For the others, install `rpcfw[metrics]` or `rpcfw[tracing]`.
 
 Example:
     ```python
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from rpcfw.telemetry.opentelemetry_metrics import OpenTelemetryMetrics as OpenTelemetryMetrics
     from rpcfw.telemetry.page import MetricsPage as MetricsPage
     from rpcfw.telemetry.prometheus import PrometheusMetrics as PrometheusMetrics
+    from rpcfw.telemetry.statistics import Statistics as Statistics
     from rpcfw.telemetry.tracing import Tracing as Tracing
 
 __all__ = [
@@ -29,6 +30,7 @@ __all__ = [
     "MetricsPage",
     "OpenTelemetryMetrics",
     "PrometheusMetrics",
+    "Statistics",
     "Tracing",
 ]
 
@@ -40,6 +42,7 @@ _OPTIONAL = {
         "opentelemetry",
         "pip install opentelemetry-sdk",
     ),
+    "Statistics": ("rpcfw.telemetry.statistics", "msgspec", "pip install rpcfw"),
     "Tracing": ("rpcfw.telemetry.tracing", "opentelemetry", "pip install 'rpcfw[tracing]'"),
 }
 

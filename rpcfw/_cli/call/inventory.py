@@ -204,6 +204,8 @@ class LiveInventory:
     RpcError if the registry does not support listing services. An unreachable registry is retried.
     """
 
+    max_entries = MAX_SERVERS
+
     def __init__(
         self,
         registry: Registry,
@@ -264,7 +266,9 @@ class LiveInventory:
         loop = asyncio.get_running_loop()
         while True:
             self._updated.clear()
-            listed = in_order(registration for snapshot in self._listed.values() for registration in snapshot)
+            listed = in_order(
+                (one for snapshot in self._listed.values() for one in snapshot), self.max_entries
+            )
             await self._update_pollers({one.endpoint.address: one.endpoint for one in listed})
             yield [entry_of(one, self._states.get(one.endpoint.address)) for one in listed]
             until = loop.time() + POLL_S
@@ -323,10 +327,10 @@ def _changed(before: ServerState, after: ServerState) -> bool:
     return flags[0] != flags[1]
 
 
-def in_order(registrations: Any) -> list[Registration]:
-    """Sort registrations by service and address, and limit the list to `MAX_SERVERS`."""
+def in_order(registrations: Any, limit: int = MAX_SERVERS) -> list[Registration]:
+    """Sort registrations by service and address, and return the first `limit`."""
     found: list[Registration] = sorted(registrations, key=lambda one: (one.service, str(one.endpoint)))
-    return found[:MAX_SERVERS]
+    return found[:limit]
 
 
 def entry_of(registration: Registration, state: ServerState | None) -> Entry:

@@ -53,7 +53,7 @@ def show(access: Access, names: Sequence[str], *, as_json: bool, timeout_s: floa
     url, transports = access.url, transports_of(*access.tls, access.url)
 
     async def take() -> list[Entry]:
-        registry = await _registry_at(access, timeout_s)
+        registry = await registry_at(access, timeout_s)
         try:
             return await take_inventory(registry, names, timeout_s, shown(url), transports)
         finally:
@@ -62,7 +62,7 @@ def show(access: Access, names: Sequence[str], *, as_json: bool, timeout_s: floa
     try:
         entries = asyncio.run(take())
     except RpcError as error:
-        raise _named(error, url) from error
+        raise named_error(error, url) from error
     if as_json:
         put(to_json([entry.document() for entry in entries]))
     elif entries:
@@ -76,10 +76,10 @@ def watch_on(access: Access, names: Sequence[str], *, as_json: bool, timeout_s: 
     try:
         asyncio.run(_watch_on(access, names, as_json, timeout_s))
     except RpcError as error:
-        raise _named(error, access.url) from error
+        raise named_error(error, access.url) from error
 
 
-async def _registry_at(access: Access, timeout_s: float) -> Registry:
+async def registry_at(access: Access, timeout_s: float) -> Registry:
     """Connect to the service registry at a URL.
 
     If the URL points to an ordinary server, return an in-memory registry that lists only that server's services.
@@ -92,7 +92,7 @@ async def _registry_at(access: Access, timeout_s: float) -> Registry:
 
 async def _watch_on(access: Access, names: Sequence[str], as_json: bool, timeout_s: float) -> None:
     url, transports = access.url, transports_of(*access.tls, access.url)
-    registry = await _registry_at(access, timeout_s)
+    registry = await registry_at(access, timeout_s)
     try:
         async with LiveInventory(registry, names, timeout_s, shown(url), transports) as live:
             screen = _json_lines if as_json else _on_terminal if sys.stdout.isatty() else _on_change
@@ -198,12 +198,12 @@ def _nothing(url: str, names: Sequence[str]) -> str:
     return f"{what} is registered at {shown(url)}"
 
 
-def _named(error: RpcError, url: str) -> Exception:
+def named_error(error: RpcError, url: str, command: str = "services") -> Exception:
     """Convert a registry's UNIMPLEMENTED error to a usage error. Other errors are returned unchanged."""
     if error.code is not Code.UNIMPLEMENTED:
         return error
     return CommandError(
         f"{shown(url)} does not support listing services; specify the service names: "
-        "rpcfw services SERVICE --registry URL",
+        f"rpcfw {command} SERVICE --registry URL",
         Exit.USAGE,
     )

@@ -45,6 +45,7 @@ _LoneServerOption = Annotated[
         help="Like --registry, but also accepts a single server.",
     ),
 ]
+REGISTRY_OPTIONS = {"registry": _RegistryOption, "endpoint": _LoneServerOption}
 
 
 @asks_server()
@@ -198,7 +199,7 @@ def describe(  # noqa: PLR0913  # one parameter per option
         describe_services(chosen, server.access(place), as_json=json, as_schema=schema, timeout_s=timeout)
 
 
-@asks_server(registry=_RegistryOption, endpoint=_LoneServerOption)
+@asks_server(**REGISTRY_OPTIONS)
 def services(  # one parameter per option
     names: Annotated[
         list[str] | None,

@@ -140,6 +140,10 @@ def run(  # noqa: PLR0913  # one parameter per option
     log_format: Annotated[
         str | None, typer.Option(metavar="FORMAT", help="text or json. Default: text")
     ] = None,
+    statistics_token_file: Annotated[
+        str,
+        typer.Option(metavar="FILE", help="Provide call statistics to an rpcfw console that has this token."),
+    ] = "",
     reload: Annotated[
         bool,
         typer.Option("--reload", help="Restart when a source file changes. For development only."),
@@ -227,7 +231,13 @@ def run(  # noqa: PLR0913  # one parameter per option
         }
         replication = None if data is None else ReplicationOptions(data, peers, join, peer_secret_file)
         chosen, workers = resolve(
-            RunOptions(target, debug=debug, reload=reload, replication=replication),
+            RunOptions(
+                target,
+                debug=debug,
+                reload=reload,
+                replication=replication,
+                statistics_token_file=statistics_token_file,
+            ),
             config or (),
             {"server": server, "log": {"level": log_level, "format": log_format}},
         )

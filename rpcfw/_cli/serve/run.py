@@ -16,9 +16,11 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import rpcfw
+from rpcfw._cli.metadata import read_secret_token
 from rpcfw._cli.notation import DEFAULT_ENDPOINT
 from rpcfw._cli.output import CommandError, Exit, put, say
 from rpcfw._cli.replication import ReplicationOptions, check_not_replicated
@@ -63,6 +65,8 @@ class RunOptions:
         log_format: "text" or "json", or None to keep the application's format.
         configuration: If configuration is in use, the `flags` from the command line and the server's `limits`.
             Other configured values may contain passwords, which must not appear in a worker's command line.
+        statistics_token_file: The file with the token for statistics, or empty to disable them.
+        sockets: In a worker with statistics, the private folder that it shares with the other workers.
     """
 
     target: str
@@ -80,6 +84,8 @@ class RunOptions:
     log_level: str | None = None
     log_format: str | None = None
     configuration: dict[str, Any] | None = None
+    statistics_token_file: str = ""
+    sockets: str = ""
 
 
 OnServing = Callable[[rpcfw.Server, str], None]
@@ -207,6 +213,7 @@ async def serve_opened(
         registrations.check([str(endpoint) for endpoint in server.listen])
         async with (
             serve_metrics_to_supervisor(options.metrics) if claim else page(options.metrics),
+            _statistics(server, options),
             registrations,
             _following(server, options),
         ):
@@ -226,6 +233,17 @@ async def serve_opened(
             except BaseException:
                 await server.close()
                 raise
+
+
+def _statistics(server: rpcfw.Server, options: RunOptions) -> AbstractAsyncContextManager[None]:
+    """Enable statistics if requested. In a worker, share the server's statistics with the other workers."""
+    if not options.statistics_token_file:
+        return contextlib.nullcontext()
+    from rpcfw.telemetry.statistics import Statistics, shared_with_workers
+
+    token = read_secret_token(Path(options.statistics_token_file), "--statistics-token-file")
+    server.reconfigure(observers=[Statistics(token)])
+    return shared_with_workers(server, options.sockets)
 
 
 def _following(server: rpcfw.Server, options: RunOptions) -> AbstractAsyncContextManager[None]:

@@ -121,7 +121,8 @@ class Supervisor:
         self._count = count
         self._held = held
         self._metrics = options.metrics
-        self._sockets = held.enter_context(sockets()) if options.metrics else Path()
+        has_sockets = options.metrics or options.statistics_token_file
+        self._sockets = held.enter_context(sockets()) if has_sockets else Path()
         self._workers: set[WorkerProcess] = set()
         self._served: set[int] = set()
         self._failed_starts = 0
@@ -333,7 +334,8 @@ class Supervisor:
     async def _start(self, number: int, suffix: str = "") -> WorkerProcess:
         path = str(self._sockets / f"{number}{suffix}") if self._metrics else ""
         async with self._starting:
-            worker = await WorkerProcess.start(number, dataclasses.replace(self._options, metrics=path))
+            options = dataclasses.replace(self._options, metrics=path, sockets=str(self._sockets))
+            worker = await WorkerProcess.start(number, options)
         self._workers.add(worker)
         if self._stopping.is_set():
             worker.order(Order(drain_s=self._grace_s))

@@ -1,0 +1,65 @@
+"""Defines the options and help text of `rpcfw console`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from rpcfw._cli.access import ServerOptions, asks_server, split_url
+from rpcfw._cli.commands.calls import REGISTRY_OPTIONS
+from rpcfw._cli.options import DebugOption
+from rpcfw._cli.output import reporting
+
+
+@asks_server(**REGISTRY_OPTIONS)
+def console(  # noqa: PLR0913  # one parameter per option
+    names: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[URL] [SERVICE...]", help="The services to show. Default: all registered services"
+        ),
+    ] = None,
+    *,
+    server: ServerOptions,
+    listen: Annotated[
+        str, typer.Option("--listen", "-l", metavar="HOST:PORT", help="Where to serve the page.")
+    ] = "127.0.0.1:7500",
+    allowed_host: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME", help="Accept this name in the Host header; may be repeated."),
+    ] = None,
+    rules: Annotated[
+        str | None, typer.Option(metavar="SOURCE", help="The file or URL that holds the traffic rules.")
+    ] = None,
+    admin_token_file: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Users who enter this token can call methods and edit rules."),
+    ] = None,
+    statistics_token_file: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="The token that the servers require for their statistics."),
+    ] = None,
+    debug: DebugOption = False,
+) -> None:
+    """Serve a web page that shows the services in a registry.
+
+    The page shows health, call statistics, documentation and traffic rules. It is
+    read-only unless you pass --admin-token-file.
+
+    Examples:
+      rpcfw console --registry zeroconf://
+      rpcfw console --registry etcd://10.0.0.5:2379 --statistics-token-file stats.token
+      rpcfw console --rules rpcfw.toml --admin-token-file admin.token
+    """
+    with reporting(debug=debug):
+        from rpcfw._cli.console.command import ConsoleOptions, run
+
+        place, wanted = split_url(names or ())
+        access = server.access(place, prefers_registry=True)
+        run(
+            ConsoleOptions(
+                access, wanted, listen, allowed_host or (), rules, admin_token_file, statistics_token_file
+            )
+        )

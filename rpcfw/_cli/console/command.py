@@ -1,0 +1,114 @@
+"""Runs `rpcfw console`: serves the page and its API until the process receives a stop signal."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import signal
+from collections.abc import Sequence
+from pathlib import Path
+
+import rpcfw
+from rpcfw._cli.access import Access
+from rpcfw._cli.call.services import named_error, registry_at
+from rpcfw._cli.console.api import Console, Credentials
+from rpcfw._cli.console.fleet import TIMEOUT_S, Fleet
+from rpcfw._cli.metadata import read_secret_token
+from rpcfw._cli.output import CommandError, Exit, put, say
+from rpcfw._cli.serve.run import prepare_process
+from rpcfw._cli.targets import transports_of
+from rpcfw._core.endpoint import without_password
+from rpcfw._protocols.http.exchange import Exchange
+from rpcfw.config.opening import open_source
+from rpcfw.config.source import ConfigError
+from rpcfw.http import Http
+
+_TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
+_HEADERS = {
+    "content-security-policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
+    "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
+    "require-trusted-types-for 'script'",
+    "x-content-type-options": "nosniff",
+    "referrer-policy": "no-referrer",
+    "cache-control": "no-cache",
+}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ConsoleOptions:
+    """The options of `rpcfw console`."""
+
+    access: Access
+    names: Sequence[str] = ()
+    listen: str = "127.0.0.1:0"
+    allowed_hosts: Sequence[str] = ()
+    rules: str | None = None
+    admin_token_file: Path | None = None
+    statistics_token_file: Path | None = None
+
+
+class _Site(Http):
+    """The HTTP protocol with the files of the page. It checks the Host header on every address."""
+
+    def __init__(self, listen: str, allowed_hosts: Sequence[str]) -> None:
+        super().__init__(listen, allowed_hosts=["localhost", *allowed_hosts], docs=False)
+        files = [file for file in Path(__file__).with_name("static").iterdir() if file.suffix in _TYPES]
+        self._files = {f"/{file.name}": (_TYPES[file.suffix], file.read_bytes()) for file in files}
+        self._files["/"] = self._files["/index.html"]
+
+    def handle(self, exchange: Exchange) -> None:
+        """Send a file of the page, or pass the request to the API."""
+        if exchange.method not in ("GET", "HEAD") or exchange.path not in self._files:
+            super().handle(exchange)
+        elif self.policy.allows(exchange):
+            media_type, body = self._files[exchange.path]
+            exchange.respond(200, [("content-type", f"{media_type}; charset=utf-8"), *_HEADERS.items()], body)
+
+
+def run(options: ConsoleOptions) -> None:
+    """Serve the console until SIGTERM or Ctrl-C."""
+
+    async def main() -> None:
+        serving = asyncio.ensure_future(serve(options))
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, serving.cancel)
+        with contextlib.suppress(asyncio.CancelledError):
+            await serving
+
+    prepare_process()
+    try:
+        asyncio.run(main())
+    except rpcfw.RpcError as error:
+        raise named_error(error, options.access.url, "console") from error
+
+
+async def serve(options: ConsoleOptions) -> None:
+    """Print the console's address, and serve it until cancelled. Raises CommandError if an option is invalid."""
+    access = options.access
+    admin = read_secret_token(options.admin_token_file, "--admin-token-file")
+    statistics = read_secret_token(options.statistics_token_file, "--statistics-token-file")
+    if admin and (admin == statistics or f"Bearer {admin}" in access.metadata.values()):
+        problem = "--admin-token-file needs a token of its own, because the other tokens are sent to services"
+        raise CommandError(problem, Exit.USAGE)
+    transports = transports_of(*access.tls, access.url)
+    async with contextlib.AsyncExitStack() as stack:
+        try:
+            site = _Site(options.listen, options.allowed_hosts)
+            source = None if options.rules is None else open_source(options.rules)
+        except (ValueError, ImportError, ConfigError) as error:
+            raise CommandError(str(error), Exit.USAGE) from None
+        if source is not None:
+            stack.push_async_callback(source.close)
+        registry = await registry_at(access, TIMEOUT_S)
+        stack.push_async_callback(registry.close)
+        fleet = Fleet(registry, options.names, without_password(access.url), transports, statistics)
+        console = Console(source, Credentials(admin, access.metadata, transports))
+        await stack.enter_async_context(fleet)
+        await stack.enter_async_context(rpcfw.Server(console, listen=[], protocols=[site], grace_s=0))
+        put(f"console: {site.endpoints[0]}/")
+        if not admin:
+            say("read-only; to call methods and edit rules, pass --admin-token-file FILE")
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(console.follow_rules())
+            await console.follow_fleet(fleet)

@@ -1,0 +1,149 @@
+"""Follows the instances in a registry, polls their health and statistics, and summarizes them for the page."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import rpcfw
+from rpcfw._cli.call.inventory import Entry, LiveInventory, ServerState, StatusClients
+from rpcfw._cli.console.rates import Rate, Window, total
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._protocols.calls.stub import make_stub, with_options
+from rpcfw.registry import Registration, Registry
+from rpcfw.telemetry.statistics import STATISTICS, StatisticsService
+from rpcfw.transport import Transport
+
+MAX_ENTRIES = 5000
+TIMEOUT_S = 1.5
+_UNIDENTIFIED_SHARE = 0.2
+"""Callers and servers are polled at different times, so a smaller difference between their rates is ignored."""
+
+
+class _Pollers(StatusClients):
+    """Status clients that also read statistics. All servers are queried at once, so none can delay another."""
+
+    def __init__(self, transports: Mapping[str, Transport] | None, token: str) -> None:
+        super().__init__(TIMEOUT_S, transports)
+        self._slots = asyncio.Semaphore(2 * MAX_ENTRIES)
+        self._token = token
+        self.windows: dict[str, dict[str, Window]] = {}
+        self.hints: dict[str, str] = {}
+
+    async def ask(self, endpoint: Endpoint, listed: Iterable[Registration] = ()) -> ServerState:
+        """Query a server's status, and update its statistics or the hint that explains why they are missing."""
+        state, address = await super().ask(endpoint, listed), endpoint.address
+        windows: dict[str, Window] = {}
+        if state.reason:
+            hint = ""
+        elif STATISTICS not in state.services:
+            hint = "Statistics are off. Start the server with rpcfw run --statistics-token-file FILE."
+        elif not self._token:
+            hint = "To see statistics, start the console with --statistics-token-file FILE."
+        else:
+            hint = await self._read(address, windows)
+        self.windows[address], self.hints[address] = windows, hint
+        return state
+
+    async def _read(self, address: str, windows: dict[str, Window]) -> str:
+        stub, metadata = make_stub(StatisticsService, self._clients[address]), bearer(self._token)
+        try:
+            reports = await with_options(stub, timeout_s=TIMEOUT_S, metadata=metadata).read()
+        except rpcfw.RpcError as error:
+            return f"Statistics are unavailable: {error.message:.200}."
+        for report in filter(None, reports):  # a restarted server has a new ID, and so a new window
+            windows[report.server] = self.windows.get(address, {}).get(report.server) or Window()
+            windows[report.server].add(report)
+        return "Statistics are incomplete because a worker does not respond." if None in reports else ""
+
+    async def forget(self, address: str) -> None:
+        """Close the connection to a server and discard its statistics."""
+        self.windows.pop(address, None)
+        self.hints.pop(address, None)
+        await super().forget(address)
+
+
+def bearer(token: str) -> dict[str, str]:
+    """Return the metadata that sends a bearer token."""
+    return {"authorization": f"Bearer {token}"}
+
+
+class Fleet(LiveInventory):
+    """A live inventory that includes call statistics."""
+
+    max_entries = MAX_ENTRIES
+
+    def __init__(
+        self,
+        registry: Registry,
+        names: Sequence[str],
+        where: str,
+        transports: Mapping[str, Transport] | None,
+        token: str,
+    ) -> None:
+        super().__init__(registry, names, TIMEOUT_S, where, transports)
+        self._clients = self._polled = _Pollers(transports, token)
+
+    def summary(self, entries: Sequence[Entry]) -> dict[str, Any]:
+        """Return the services with their instances and methods, and the calls between them."""
+        instances: dict[str, list[dict[str, Any]]] = defaultdict(list)
+        methods: dict[str, dict[str, Rate]] = {}
+        processes: dict[str, tuple[Window, set[str]]] = {}
+        counted: set[tuple[str, str]] = set()  # a server can be listed at several addresses
+        for entry in entries:
+            service, address = entry.registration.service, entry.registration.endpoint.address
+            windows, own = self._polled.windows.get(address, {}), Rate()
+            for server, window in windows.items():
+                processes.setdefault(window.process, (window, set()))[1].add(service)
+                by_method = methods.setdefault(service, defaultdict(Rate))
+                for path, rate in window.incoming.items():
+                    if path.startswith(f"{service}/"):
+                        own.add(rate)
+                        if (server, service) not in counted:
+                            by_method[path.partition("/")[2]].add(rate)
+                counted.add((server, service))
+            hint = self._polled.hints.get(address, "")
+            instances[service].append(
+                {**entry.document(), "rate": own.document() if windows else None, "hint": hint}
+            )
+        totals = {service: total(rates.values()) for service, rates in methods.items()}
+        services = [
+            {
+                "name": name,
+                "instances": listed,
+                "rate": totals[name].document() if name in totals else None,
+                "methods": [
+                    {"name": key, "rate": rate.document()}
+                    for key, rate in sorted(methods.get(name, {}).items())
+                ],
+            }
+            for name, listed in instances.items()
+        ]
+        limit = f"only the first {MAX_ENTRIES:,} instances are shown" if len(entries) >= MAX_ENTRIES else ""
+        calls = _calls(processes.values(), totals)
+        return {
+            "registry": self._where,
+            "problem": self.problem or limit,
+            "services": services,
+            "calls": calls,
+        }
+
+
+def _calls(processes: Iterable[tuple[Window, set[str]]], served: Mapping[str, Rate]) -> list[dict[str, Any]]:
+    """Return the edges of the call graph. A caller is named after the services of its process, or is "" if unknown."""
+    edges: dict[tuple[str, str], Rate] = defaultdict(Rate)
+    identified: dict[str, float] = defaultdict(float)
+    for window, services in processes:
+        for path, rate in window.outgoing.items():
+            callee = path.partition("/")[0]
+            edges[" + ".join(sorted(services)), callee].add(rate)
+            identified[callee] += rate.calls
+    for service, rate in served.items():
+        if (rest := rate.calls - identified[service]) > _UNIDENTIFIED_SHARE * rate.calls:
+            edges["", service] = Rate(rest)
+    return [
+        {"caller": one, "callee": other, "rate": rate.document()}
+        for (one, other), rate in sorted(edges.items())
+    ]

@@ -1,0 +1,89 @@
+// The entry point: receives the state of the fleet, and selects the view by the URL's fragment.
+
+import { session, setToken, unlock } from "./api.js";
+import { h, patch, serviceUrl } from "./dom.js";
+import { graphView } from "./graph.js";
+import { methodsView } from "./methods.js";
+import { rulesView } from "./rules.js";
+import { instancesView, servicesView } from "./services.js";
+
+const $ = (selector) => document.querySelector(selector);
+let state, update, events, leaving;
+
+function viewOf(page, encoded, tab) {
+  if (page === "graph") return graphView();
+  if (page === "rules") return rulesView(state);
+  if (page !== "service" || !encoded) return servicesView();
+  const name = new URLSearchParams(`name=${encoded}`).get("name");
+  const [nodes, updateTab] = tab === "methods" ? methodsView(name, leaving.signal) : instancesView(name);
+  const link = (to, text) => h("a", { href: serviceUrl(name, to), "aria-current": to === tab && "page" }, text);
+  return [[h("h1", {}, name), h("nav", { "aria-label": "Service" }, link("", "Instances"), link("methods", "Documentation")), ...nodes], updateTab];
+}
+
+function show() {
+  if (location.hash.startsWith("#token=")) {
+    unlock(location.hash.slice("#token=".length)).catch(askForToken);
+    history.replaceState(null, "", "#/");
+  }
+  if (!state) return;
+  leaving?.abort();
+  leaving = new AbortController();
+  const [, page, name, tab = ""] = location.hash.split("/"), [nodes, updateView] = viewOf(page, name, tab);
+  const current = ["graph", "rules"].includes(page) ? `#/${page}` : "#/";
+  for (const link of $("header nav").children) link.ariaCurrent = link.hash === current ? "page" : null;
+  $("main").replaceChildren(...nodes);
+  document.title = `${$("h1").textContent} · rpcfw console`;
+  update = updateView;
+  refresh();
+}
+
+function refresh() {
+  if (!state) return;
+  patch($("#registry"), state.registry);
+  patch($("#problem"), state.problem && `The list may be incomplete or out of date: ${state.problem}`);
+  patch($("#lock"), !state.writable ? "Read-only" : session.token ? "Lock" : "Unlock");
+  Object.assign($("#lock"), { hidden: false, disabled: !state.writable });
+  update(state);
+}
+
+function connect() {
+  events?.close();
+  if (document.hidden) return; // browsers allow six connections per host, so background tabs give up theirs
+  const own = (events = new EventSource("events"));
+  own.onmessage = ({ data }) => {
+    state = JSON.parse(data);
+    document.body.classList.remove("stale");
+    (update ? refresh : show)();
+  };
+  own.onerror = () => {
+    own.close();
+    document.body.classList.add("stale");
+    patch($("#problem"), "The connection to the console was lost. Reconnecting…");
+    setTimeout(connect, 1000);
+  };
+}
+
+function askForToken(error) {
+  patch($("dialog .notice"), error?.message);
+  $("dialog form").reset();
+  $("dialog").showModal();
+}
+
+function setTheme(theme) {
+  document.documentElement.dataset.theme = theme;
+  patch($("#theme"), theme === "dark" ? "Light theme" : "Dark theme");
+}
+
+$("#theme").onclick = () => setTheme((localStorage.theme = document.documentElement.dataset.theme === "dark" ? "light" : "dark"));
+$("#lock").onclick = () => (session.token ? setToken("") : askForToken());
+$("dialog [type=button]").onclick = () => $("dialog").close();
+$("dialog form").onsubmit = (event) => {
+  event.preventDefault();
+  unlock($("dialog input").value.trim()).then(() => $("dialog").close(), askForToken);
+};
+addEventListener("token", refresh);
+addEventListener("hashchange", () => { show(); $("main").focus({ preventScroll: true }); });
+document.addEventListener("visibilitychange", connect);
+setTheme(localStorage.theme ?? (matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light"));
+show();
+connect();

@@ -1,0 +1,69 @@
+// Builds and updates elements. Strings always become text nodes, so data from a service is never parsed as markup.
+
+const SVG_TAGS = new Set(["svg", "g", "path", "rect", "text", "title"]);
+const PAGE_ROWS = 50;
+
+/** Create an element from "tag.class.class". Attributes named "on..." are event handlers. */
+export function h(selector, attributes = {}, ...children) {
+  const [tag, ...classes] = selector.split(".");
+  const node = SVG_TAGS.has(tag) ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
+  if (classes.length) node.classList.add(...classes);
+  for (const [name, value] of Object.entries(attributes)) {
+    if (name.startsWith("on")) node[name] = value;
+    else if (value !== false && value != null) node.setAttribute(name, value === true ? "" : value);
+  }
+  node.append(...children.flat(2).filter((child) => child != null && child !== false));
+  return node;
+}
+
+/** Make the children of `parent` equal to `wanted`. Nodes are reused, which preserves focus and selected text. */
+export function patch(parent, ...wanted) {
+  const nodes = [...h("div", {}, ...wanted).childNodes];
+  nodes.forEach((node, index) => {
+    const old = parent.childNodes[index];
+    if (!old) parent.append(node);
+    else if (old.nodeName !== node.nodeName || old.dataset?.key !== node.dataset?.key) old.replaceWith(node);
+    else if (node.nodeType === Node.TEXT_NODE) old.data === node.data || (old.data = node.data);
+    else {
+      for (const name of old.getAttributeNames()) if (!node.hasAttribute(name)) old.removeAttribute(name);
+      for (const { name, value } of node.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+      old.onclick = node.onclick;
+      patch(old, ...node.childNodes);
+    }
+  });
+  while (parent.childNodes.length > nodes.length) parent.lastChild.remove();
+}
+
+export const number = (value) => value.toLocaleString("en", { maximumFractionDigits: value < 1 ? 2 : value < 100 ? 1 : 0 });
+export const badge = (tone, text) => h(`span.badge.${tone}`, {}, text);
+export const empty = (text) => h("p.card.empty", {}, text);
+export const field = (label, control) => h("label", {}, label, control);
+export const serviceUrl = (name, tab = "") => `#/service/${encodeURIComponent(name)}/${tab}`;
+
+/** Return a table with a filter and pages, and a function that updates its rows. A column is [title, cell, class]. */
+export function table(title, columns, keyOf, textOf = keyOf) {
+  let rows = [], nothing = "", page = 0;
+  const body = h("div.stack");
+  const turn = (to) => { page = to; draw(); };
+  const label = `Filter ${title.toLowerCase()}`;
+  const filter = h("input", { type: "search", placeholder: label, "aria-label": label, oninput: () => turn(0) });
+  function draw() {
+    const wanted = filter.value.trim().toLowerCase();
+    const found = rows.filter((row) => textOf(row).toLowerCase().includes(wanted));
+    page = Math.max(0, Math.min(page, Math.ceil(found.length / PAGE_ROWS) - 1));
+    const first = page * PAGE_ROWS, shown = found.slice(first, first + PAGE_ROWS);
+    filter.hidden = !rows.length;
+    if (!found.length) return patch(body, empty(rows.length ? `Nothing matches “${filter.value}”.` : nothing));
+    const cells = (row) => columns.map(([, cell, kind]) => h("td", { class: kind }, cell(row)));
+    patch(body,
+      h("div.card", {}, h("table", { "aria-label": title },
+        h("thead", {}, h("tr", {}, columns.map(([name, , kind]) => h("th", { class: kind, scope: "col" }, name)))),
+        h("tbody", {}, shown.map((row) => h("tr", { "data-key": keyOf(row) }, cells(row)))))),
+      found.length > PAGE_ROWS && h("div.row", {},
+        h("button", { disabled: !page, onclick: () => turn(page - 1) }, "Previous"),
+        h("button", { disabled: first + PAGE_ROWS >= found.length, onclick: () => turn(page + 1) }, "Next"),
+        h("span.muted", {}, `${number(first + 1)}–${number(first + shown.length)} of ${number(found.length)}`)));
+  }
+  const node = h("section.stack", {}, h("div.row", {}, h("h2", {}, title), filter), body);
+  return [node, (newRows, ifEmpty) => { rows = newRows; nothing = ifEmpty; draw(); }];
+}

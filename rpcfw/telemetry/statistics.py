@@ -1,0 +1,184 @@
+"""`Statistics` counts calls for `rpcfw console`, and serves the counts to callers that have its token.
+
+Counts are totals per process. The console computes rates from the difference between two reports.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import hmac
+import os
+import secrets
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+import rpcfw
+from rpcfw._core.interface import CallKind
+from rpcfw._core.observers.observer import Observer, Side
+from rpcfw.auth.credentials import bearer_token
+from rpcfw.errors import Code, RpcError
+from rpcfw.telemetry.calls import CallMetrics
+from rpcfw.telemetry.outcomes import OTHER
+from rpcfw.transport.forks import close_on_fork
+
+STATISTICS = "rpcfw.Statistics"
+BOUNDS_S = tuple(0.00002 * 1.25**step for step in range(70))
+"""The bounds of the duration histograms, from 20 microseconds to 97 seconds. Reports refer to them by index."""
+_HIDDEN = (OTHER, f"{STATISTICS}/", "rpcfw.Health/", "rpcfw.Reflection/")
+_WORKER_TIMEOUT_S = 0.5
+_MIN_TOKEN_CHARS = 16
+
+_process = secrets.token_hex(8)
+_outgoing = CallMetrics(Side.CLIENT)
+"""Shared by all clients of the process, so that they need no reference to the server's `Statistics`."""
+_outgoing.buckets_s = BOUNDS_S
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Totals:
+    """The finished calls of one method. `buckets` maps an index of `BOUNDS_S` to a number of unary calls."""
+
+    calls: int
+    errors: int
+    buckets: dict[int, int]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Report:
+    """The incoming calls of a server and the outgoing calls of its process, by method path, at loop time `at`."""
+
+    server: str
+    process: str
+    at: float
+    incoming: dict[str, Totals]
+    outgoing: dict[str, Totals]
+
+
+class Statistics(Observer):
+    """An observer that provides call rates, latencies and errors to `rpcfw console`.
+
+    On a server, it adds the service `rpcfw.Statistics`, which requires the token and bypasses your middleware. On a
+    client, it needs no token, and adds the client's calls to the reports of the servers in the same process.
+
+    Args:
+        token: The secret that the console must send, at least 16 characters long.
+
+    Example:
+        ```python
+        server = rpcfw.serve(Orders(), observers=[Statistics(token)])
+        stock = rpcfw.connect("etcd://10.0.0.5:2379", observers=[Statistics()])
+        ```
+    """
+
+    def __init__(self, token: str | None = None) -> None:
+        self._token = None if token is None else check_token(token)
+
+    def attach(self, owner: Any) -> Observer:
+        """Return the observer for a server or client. Raises ValueError for a server if there is no token."""
+        if not isinstance(owner, rpcfw.Server):
+            return _outgoing
+        if self._token is None:
+            raise ValueError("Statistics requires a token on a server; use Statistics(token)")
+        service = StatisticsService(self._token, owner.instance)
+        owner._add_builtin(service)
+        return service.incoming
+
+
+def check_token(token: object) -> str:
+    """Return a token without surrounding whitespace. Raises ValueError if it is easy to guess or cannot be sent."""
+    text = token.strip() if isinstance(token, str) else ""
+    if len(text) < _MIN_TOKEN_CHARS or not all("!" <= character <= "~" for character in text):
+        raise ValueError(
+            f"the token must be a string of at least {_MIN_TOKEN_CHARS} ASCII characters without spaces; "
+            "generate one with: openssl rand -hex 16"
+        )
+    return text
+
+
+def require_token(token: str) -> None:
+    """Raise RpcError unless the current call has `token` as its bearer token."""
+    sent = bearer_token(rpcfw.current_call()) or ""
+    if not hmac.compare_digest(sent.encode(errors="replace"), token.encode()):
+        raise RpcError(Code.UNAUTHENTICATED, "the token is missing or wrong", executed=False)
+
+
+class _Incoming(CallMetrics):
+    def __init__(self, service: StatisticsService) -> None:
+        super().__init__(Side.SERVER)
+        self.buckets_s, self.service = BOUNDS_S, service
+
+
+@rpcfw.service(STATISTICS)
+class StatisticsService:
+    """The built-in service that reports a server's call statistics."""
+
+    def __init__(self, token: str, instance: str) -> None:
+        self.incoming = _Incoming(self)
+        self._token, self._instance = token, instance
+        self._socket: Path | None = None
+
+    @rpcfw.idempotent
+    async def read(self) -> list[Report | None]:
+        """Return one report per worker process, or None for a worker that does not respond."""
+        require_token(self._token)
+        others = set(self._socket.parent.glob("*.statistics")) - {self._socket} if self._socket else set()
+        answers = await asyncio.gather(*map(_read_worker, others))
+        return [self._report(), *(report for answer in answers for report in answer)]
+
+    def _report(self) -> Report:
+        now, process = asyncio.get_running_loop().time(), f"{_process}-{os.getpid()}"
+        return Report(self._instance, process, now, _totals(self.incoming), _totals(_outgoing))
+
+
+@contextlib.asynccontextmanager
+async def shared_with_workers(server: rpcfw.Server, folder: str) -> AsyncIterator[None]:
+    """Exchange reports with the other workers of a server, through Unix sockets in a private folder."""
+    service = next((each.service for each in server._observers if isinstance(each, _Incoming)), None)
+    if service is None or not folder:
+        yield
+        return
+
+    def send(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(msgspec.msgpack.encode(service._report()))
+        writer.close()
+
+    path = service._socket = Path(folder, f"{os.getpid()}.statistics")
+    listener = await asyncio.start_unix_server(send, path)
+    close_on_fork(listener.sockets[0])
+    try:
+        yield
+    finally:
+        listener.close()
+        path.unlink(missing_ok=True)  # noqa: ASYNC240  # a local temporary folder
+
+
+async def _read_worker(path: Path) -> list[Report | None]:
+    try:
+        async with asyncio.timeout(_WORKER_TIMEOUT_S):
+            reader, writer = await asyncio.open_unix_connection(path)
+            with contextlib.closing(writer):
+                return [msgspec.msgpack.decode(await reader.read(), type=Report)]
+    except (ConnectionRefusedError, FileNotFoundError):  # the worker has exited
+        return []
+    except (OSError, msgspec.MsgspecError):
+        return [None]
+
+
+def _totals(metrics: CallMetrics) -> dict[str, Totals]:
+    found = {}
+    for path, counts in list(metrics.methods.items()):
+        if path.startswith(_HIDDEN):
+            continue
+        durations, errors = counts.all_successes(), 0
+        for (code, declared), outcome in list(counts.failures.items()):
+            durations.merge(outcome)
+            errors += 0 if declared or code is Code.CANCELLED else outcome.count
+        is_unary = counts.method is not None and counts.method.kind is CallKind.UNARY
+        buckets = {index: count for index, count in enumerate(durations.buckets) if count and is_unary}
+        found[path] = Totals(durations.count, errors, buckets)
+    return found
