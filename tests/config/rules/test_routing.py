@@ -169,3 +169,45 @@ async def test_first_call_waits_for_the_instance_that_a_rule_selects():
         async with connect("mem://a", url, rules=TrafficRules(store), cluster=options) as client:
             assert await client.stub(Stock).name() == "b"
         await asyncio.wait_for(relayed.wait(), 30)
+
+
+@virtual_time
+async def test_enabled_instance_gets_calls_again_after_the_balancer_changes():
+    await (store := Store()).set("weight", 200, "mem://a")
+    async with fleet(store, "a", "b") as (stub, _, _):
+        await store.set("disabled", True, "mem://a")
+        assert await spread(stub) == {"b": 30}
+        await store.set("disabled", False, "mem://a")
+        await store.set("balancer", "smooth_weighted")
+        assert await spread(stub) == {"a": 20, "b": 10}
+
+
+@virtual_time
+async def test_no_call_fails_or_mixes_versions_during_1000_reloads():
+    def version(number):
+        rules = {"timeout_s": 100 + number, "disabled": {f"mem://{'ba'[number % 2]}": True}}
+        return {"rpcfw": {"rules": {"services": {"shop.Stock": rules}}}}
+
+    def pause(handler):
+        async def handle(call):
+            number = round(call.remaining_s(asyncio.get_running_loop())) - 100
+            await asyncio.sleep(0.025)
+            return number, await handler(call)
+
+        return handle
+
+    async def load():
+        while not seen or seen[-1][0] < 1000:
+            seen.append(await stub.name())
+
+    seen = []
+    await (store := Store()).update(lambda _: version(0))
+    async with fleet(store, "a", "b", middleware=[pause]) as (stub, _, client), asyncio.TaskGroup() as group:
+        await client.ready(Stock, 2)
+        for _ in range(3):
+            group.create_task(load())
+        for number in range(1, 1001):
+            await asyncio.sleep(0.01)
+            await store.update(lambda _, number=number: version(number))
+    assert len(seen) > 1000
+    assert all(name == "ab"[number % 2] for number, name in seen)
