@@ -156,12 +156,12 @@ class DiskSource:
             return 0
         if not new.data.strip() and format_of(name):
             raise ConfigError(name, "", "the file is empty; to remove all settings, leave a comment or {}")
-        if new.status.st_ino != old.status.st_ino or new.status.st_ctime_ns != new.status.st_mtime_ns:
-            return 0  # renamed into place
         if format_of(name) == "json":
             return 0  # truncated JSON never parses
         lost_keys = _keys(self._parse(name, old.data)) - _keys(self._parse(name, new.data))
         is_cut = _ends_line(old.data) and not _ends_line(new.data)
+        if new.status.st_ino != old.status.st_ino or new.status.st_ctime_ns != new.status.st_mtime_ns:
+            return SUSPECT_S if (is_cut and lost_keys) or not new.data else 0  # probably renamed into place
         if is_cut and format_of(name) and (lost_keys or old.data.startswith(new.data)):
             raise ConfigError(
                 name, "", "the file looks truncated; if it is complete, end it with a line break"

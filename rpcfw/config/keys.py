@@ -79,6 +79,8 @@ class KeyMatcher:
 
     def match(self, value: Any, hint: Any, key: Key, *, hidden: bool = False) -> Any:
         """Return `value`, of the type `hint`, with rewritten keys. Raises ConfigError for an unknown key."""
+        if value is None and (get_origin(hint) is dict or hasattr(hint, "__pydantic_fields__")):
+            value = {}  # a YAML table whose entries are all commented out
         hint = _unwrapped(hint)
         arguments, origin = get_args(hint), get_origin(hint)
         if isinstance(value, dict):

@@ -22,6 +22,8 @@ T = TypeVar("T", bound=BaseModel)
 Layer = tuple[str, dict[str, Any]]
 """The name of a source, and its document."""
 _MASK = "***"
+_QUOTED_ERRORS = ("int_", "float_", "bool_", "finite_", "greater_", "less_", "literal_", "enum")
+"""The types of pydantic errors that quote the value. They concern fields that do not hold free text."""
 _CREDENTIAL = re.compile(r"(?i)((?:password|pwd|secret|token|api_?key)=)[^&;\s]+")
 
 
@@ -53,6 +55,7 @@ class Snapshot(Generic[T]):
         for name, values in above:
             self._add(name, values, is_strict=False)
         self._add(*overrides)
+        self._secrets.discard("")
         self.value = self._validate()
 
     def explain(self) -> list[Setting]:
@@ -76,7 +79,7 @@ class Snapshot(Generic[T]):
             source = os.path.join(name, variable) if is_file else name
             spellings = [variable, prefix + variable] if is_file else [variable]
             if values := self._as_variable(source, spellings, value):
-                self._add(source, values, is_strict=False)
+                self._add(source, values)
                 continue
             if key.startswith("rpcfw_") and "__" not in key:
                 continue  # such as RPCFW_CORE
@@ -139,11 +142,11 @@ class Snapshot(Generic[T]):
             given = first["input"]
             if first["type"] == "missing":
                 reason = "this setting is required"
-            elif isinstance(given, str | int | float) and len(str(given)) < 80 and str(given) not in reason:
-                reason += "" if str(given) in self._secrets else f", got {given!r}"
+            elif first["type"].startswith(_QUOTED_ERRORS) and isinstance(given, str | int | float):
+                reason += "" if str(given) in self._secrets or len(str(given)) > 80 else f", got {given!r}"
         except Exception as error:  # pydantic passes on most exceptions from validators
             reason = f"{type(error).__name__}: {error}"
-        for secret in sorted(filter(None, self._secrets), key=len, reverse=True):
+        for secret in sorted(self._secrets, key=len, reverse=True):
             # A short secret is only replaced as a whole word, to keep the message readable.
             edge = r"\b" if len(secret) < 4 else ""
             for form in (secret, repr(secret)[1:-1]):

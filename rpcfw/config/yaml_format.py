@@ -10,7 +10,7 @@ from typing import Any
 
 import yaml
 
-from rpcfw._core.text.text_input import TextError
+from rpcfw._core.text.text_input import TextError, hint_at
 
 _MAX_EXPANDED_SIZE = 8_000_000
 _NODE_SIZE = 40
@@ -24,6 +24,8 @@ def parse(text: str) -> Any:
     except yaml.MarkedYAMLError as error:
         problem = re.sub(r"""(alias|handle) ['"].*""", r"\1; put the value in quotes", error.problem or "")
         problem = problem.replace(r"'\t' that cannot start any token", "TAB; indent with spaces")
+        if suspect := re.search(r"^```|(?<=:)\xa0|\xa0(?=:)|^ *\xa0", text, re.MULTILINE):
+            problem += hint_at(suspect[0].lstrip(" ") + ".", 0)
         raise TextError(problem, error.problem_mark.line + 1 if error.problem_mark else 0) from None
     except yaml.YAMLError:
         raise TextError("the text contains a control character") from None

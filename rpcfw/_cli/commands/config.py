@@ -1,0 +1,54 @@
+"""`rpcfw config`, which shows the effective configuration."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import Annotated
+
+import typer
+
+from rpcfw._cli.help_page import Command, Group
+from rpcfw._cli.options import JsonOption
+from rpcfw._cli.output import EXIT_CODES_SHORT, CommandError, Exit, put, put_table, reporting, to_json
+
+app = typer.Typer(
+    cls=Group, help="Inspect configuration.", no_args_is_help=True, pretty_exceptions_enable=False
+)
+
+
+@app.command(cls=Command, epilog=EXIT_CODES_SHORT)
+def show(
+    sources: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[SOURCE]...", help="Files, folders or store URLs. Default: RPCFW_CONFIG."),
+    ] = None,
+    settings: Annotated[
+        str | None,
+        typer.Option("--settings", metavar="MODULE:NAME", help="Your settings class, instead of rpcfw's."),
+    ] = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Validate the configuration, and print each value with its source. Secrets are masked."""
+    from pydantic import BaseModel
+
+    from rpcfw._cli.serve.app_loader import load
+    from rpcfw.config.config import Config
+    from rpcfw.config.options import Options
+    from rpcfw.config.source import ConfigError
+
+    with reporting(as_json=as_json):
+        model = Options if settings is None else load(settings) if ":" in settings else None
+        if not (isinstance(model, type) and issubclass(model, BaseModel)):
+            raise CommandError(f"--settings {settings} is not a settings class; use MODULE:NAME", Exit.USAGE)
+        try:
+            config = Config(model, *sources or (), section="rpcfw" if model is Options else None)
+            asyncio.run(config.reload())
+        except ConfigError as error:
+            raise CommandError(str(error), Exit.USAGE) from None
+        found = config.explain()
+        if as_json:
+            put(to_json([setting._asdict() for setting in found]))
+        else:
+            rows = [[key, json.dumps(value, ensure_ascii=False), source] for key, value, source in found]
+            put_table(["Key", "Value", "Source"], rows)
