@@ -38,7 +38,7 @@ class Choice:
         if route is not None:  # calls with routing rules always have a route
             note = route.note
             if balancer is None and route.pinned is None and isinstance(call, RuledCall):
-                return self._narrow_by_rules(nodes, call, now)
+                return self._narrow_by_rules(nodes, call)
         for router in self._options.routers:
             routed: Sequence[Any] = router.route(nodes, call)
             if note is not None and len(routed) != len(nodes):
@@ -85,9 +85,12 @@ class Choice:
         found: Node = node
         return found
 
-    def _narrow_by_rules(self, nodes: Sequence[Node], call: RuledCall, now: float) -> Node:
+    def _narrow_by_rules(self, nodes: Sequence[Node], call: RuledCall) -> Node:
         node: Node = call.rules.choose(
-            nodes, call, self._balancer, lambda left, balancer: self.narrow(left, call, now, balancer)
+            nodes,
+            call,
+            self._balancer,
+            lambda left, balancer: self.narrow(left, call, left[0].now(), balancer),
         )
         return node
 
