@@ -28,6 +28,7 @@ BUILT_IN: Mapping[str, str] = MappingProxyType(
         "dns": "rpcfw.registry.dns:DnsRegistry",
         "etcd": "rpcfw.registry.etcd:EtcdRegistry",
         "file": "rpcfw.registry.file:FileRegistry",
+        "kubernetes": "rpcfw.registry.kubernetes:KubernetesRegistry",
         "redis": "rpcfw.registry.redis:RedisRegistry",
         "rediss": "rpcfw.registry.redis:RedisRegistry",
         "static": "rpcfw.registry.static:StaticRegistry",

@@ -20,6 +20,9 @@ class Registry(Protocol):
     connection to a server is lost, and once per second while a listed server is unavailable or no server is listed.
     The method must not block, and it must rate-limit its own requests.
 
+    A registry that only removes servers deliberately, never because a lease expired, may set `authoritative = True`.
+    Clients then ignore `ClusterOptions.stale_node_grace_s` and stop calling a removed server immediately.
+
     Example:
         ```python
         async for registrations in registry.watch("shop.Orders"):

@@ -36,8 +36,8 @@ class Registration:
         instance: An ID for the server process, which changes on restart.
         started_at: The server's start time as a Unix timestamp, or 0 if unknown. It is mainly for display. Only the
             zeroconf registry uses it, to choose between duplicate registrations.
-        priority: The server's priority. Clients call the reachable servers with the lowest value. Only the DNS registry
-            supports priorities; other registries discard them.
+        priority: The server's priority. Clients call the reachable servers with the lowest value. Only the DNS and
+            Kubernetes registries support priorities; other registries discard them.
 
     Example:
         ```python

@@ -99,7 +99,7 @@ def test_a_fault_in_what_another_distribution_brings_names_its_entry_point(
     ("url", "message"),
     [
         ("zerconf://", "did you mean zeroconf://?"),
-        ("nacos://10.0.0.1", "supported schemes: dns://, etcd://, file://, redis://"),
+        ("nacos://10.0.0.1", "supported schemes: dns://, etcd://, file://, kubernetes://, redis://"),
         ("shop", "'shop' is not a registry"),
         ("tcp://10.0.0.1:7000", "tcp:// is the address of a single server"),
         ("memory://shop", "pass a MemoryRegistry(store) object instead of a URL"),

@@ -67,6 +67,8 @@ class Cluster(RetryableHandler):
         *,
         wait_for_ready: bool = False,
     ) -> None:
+        if getattr(source, "authoritative", False):  # an optional attribute of registries
+            options = dataclasses.replace(options, stale_node_grace_s=0.0)
         self.wait_for_ready = wait_for_ready
         self.options = options
         self.balancer = balancer

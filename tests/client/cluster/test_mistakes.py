@@ -157,7 +157,7 @@ MISTAKES: list[tuple[Callable[[], Any], str]] = [
     ),
     (lambda: to_any("127.0.0.1:7000"), "; did you mean tcp://127.0.0.1:7000?"),
     (lambda: to_any("zerconf://"), "did you mean zeroconf://?"),
-    (lambda: to_any("zerconf://"), "dns://, etcd://, file://, redis://"),
+    (lambda: to_any("zerconf://"), "dns://, etcd://, file://, kubernetes://, redis://"),
     (lambda: to_any("tpc://127.0.0.1:7000"), "did you mean tcp://?"),
     (lambda: to_any("http://127.0.0.1:7000"), "grpcs:// for a server, or dns://"),
     (lambda: rpcfw.Client(URL), f"got '{URL}'; for a single endpoint, use connect('{URL}')"),

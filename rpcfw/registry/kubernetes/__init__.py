@@ -1,0 +1,230 @@
+"""Service discovery through the EndpointSlices of a Kubernetes Service. Requires the `rpcfw[kubernetes]` extra.
+
+This module reads the settings and keeps one watch running per Service. The `api` module sends the requests, and the
+`slices` module converts the responses to registrations.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import functools
+import math
+import os
+import re
+from collections.abc import AsyncGenerator
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from typing import Any
+
+from rpcfw._core.endpoint import without_password
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw.errors import Code, RpcError
+from rpcfw.registry.kubernetes.slices import EndpointSlice, KubernetesOptions, registrations
+from rpcfw.registry.refusal import RefusedRegistration
+from rpcfw.registry.registration import Registration
+from rpcfw.registry.remote import Backoff, Problems, end_all, seconds, split_options
+from rpcfw.registry.snapshots import SnapshotHub
+from rpcfw.registry.store_connection import TLS_OPTIONS
+
+try:
+    from rpcfw.registry.kubernetes.api import ApiError, ApiServer
+except ModuleNotFoundError as missing:
+    raise ImportError(
+        f"the Kubernetes registry requires {missing.name}; install it with: pip install 'rpcfw[kubernetes]'"
+    ) from missing
+
+__all__ = ["KubernetesOptions", "KubernetesRegistry"]
+
+SERVICE_ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
+_LABELS = (*TLS_OPTIONS, "hostname")
+_OPTIONS = frozenset({"scheme", "family", "api_server", "service_account", "timeout_s", "watch_s", *_LABELS})
+
+
+class KubernetesRegistry:
+    """A read-only registry that watches the pods of a Kubernetes Service.
+
+    Ready pods have priority 0, and terminating pods that still serve have priority 1. Other pods are not listed.
+
+    Args:
+        namespace: The Service's namespace. If empty, the service account's namespace is used.
+        name: The Service's name. It may contain `{service}`, which is replaced as in `DnsRegistry`.
+        options: The port, the scheme and other settings.
+        api_server: The API server's URL. Defaults to the address in the pod's environment.
+        service_account: The directory that contains `token`, `ca.crt` and `namespace`. Defaults to the pod's.
+
+    Raises:
+        ValueError: If a setting is invalid, or the service account is missing.
+
+    Example:
+        ```python
+        client = rpcfw.connect(KubernetesRegistry("shop", "orders", KubernetesOptions(scheme="grpc")))
+        ```
+    """
+
+    authoritative = True
+    """Makes clients stop calling a server as soon as it is no longer listed. See `Registry`."""
+
+    def __init__(
+        self,
+        namespace: str,
+        name: str,
+        options: KubernetesOptions | None = None,
+        *,
+        api_server: str = "",
+        service_account: str | os.PathLike[str] = "",
+    ) -> None:
+        _check_name("Service name", name.replace("{service}", "service"))
+        self._options = options = options or KubernetesOptions()
+        self._url = _api_url(api_server)
+        account = Path(service_account or SERVICE_ACCOUNT)
+        if self._url.startswith("https:"):
+            _read_account(account / "token")
+            _read_account(account / "ca.crt")
+        self._name, self._namespace = name, namespace or _read_account(account / "namespace")
+        _check_name("namespace", self._namespace)
+        self._api = ApiServer(
+            self._url,
+            self._namespace,
+            account,
+            timeout_s=options.timeout_s,
+            watch_s=math.ceil(options.watch_s),
+        )
+        self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
+        self._problems = Problems(lambda _: None)
+        self._following: dict[str, asyncio.Task[None]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._known: dict[str, list[Registration]] = {}
+
+    @classmethod
+    def from_url(cls, url: str) -> KubernetesRegistry:
+        """Create a registry from a URL like `kubernetes://shop/orders:rpc`, or raise `ValueError` if it is invalid.
+
+        The query accepts `api_server`, `service_account`, the fields of `KubernetesOptions`, and the labels `ca`,
+        `cert`, `key` and `hostname`.
+        """
+        parts, query = split_options(url, "kubernetes", _OPTIONS)
+        name, _, port = parts.path.strip("/").partition(":")
+        labels = {label: query.pop(label) for label in _LABELS if label in query}
+        access = {key: query.pop(key, "") for key in ("api_server", "service_account")}
+        options: dict[str, Any] = {
+            key: seconds(url, key, text) if key.endswith("_s") else text for key, text in query.items()
+        }
+        try:
+            return cls(parts.netloc, name, KubernetesOptions(port, labels=labels, **options), **access)
+        except ValueError as error:
+            raise ValueError(f"{without_password(url)!r}: {error}") from None
+
+    @property
+    def problem(self) -> str:
+        """The current error, including an unknown Service or port. Empty if there is none."""
+        return self._problems.first
+
+    def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
+        """Return a context manager that raises `RpcError` with `FAILED_PRECONDITION`, as this registry is read-only."""
+        return RefusedRegistration(
+            f"cannot register {registration.endpoint.address} because the Kubernetes registry is read-only; "
+            f"Kubernetes lists the pods that match the selector of the Service {self._name}"
+        )
+
+    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
+        """Yield a service's registrations whenever they change. See `Registry.watch`."""
+        return self._hub.watch(service)
+
+    async def services(self) -> frozenset[str]:
+        """Raise `RpcError` with `UNIMPLEMENTED`, because Kubernetes does not know which services a pod offers."""
+        raise RpcError(
+            Code.UNIMPLEMENTED,
+            "the Kubernetes registry does not support listing services; query a pod directly",
+            executed=False,
+        )
+
+    async def close(self) -> None:
+        """Stop all watches. Safe to call more than once."""
+        self._hub.close()
+        await end_all(self._tasks)
+
+    def _first_watcher(self, service: str) -> None:
+        name = self._name_for(service)
+        if name not in self._following:
+            task = self._following[name] = asyncio.create_task(self._follow(name), name=f"watch {name}")
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        elif name in self._known:
+            self._publish(name)
+
+    def _last_watcher(self, service: str) -> None:
+        self._hub.forget(service)
+        name = self._name_for(service)
+        if name not in map(self._name_for, self._hub.watched()):
+            self._following.pop(name).cancel()
+            self._known.pop(name, None)
+            self._problems.report(name, "")
+            self._problems.report(f"watch {name}", "")
+
+    async def _follow(self, name: str) -> None:
+        loop, backoff = asyncio.get_running_loop(), Backoff(new_rng())
+        report = functools.partial(self._problems.report, f"watch {name}")
+        while True:
+            started, pause_s = loop.time(), 0.0
+            try:
+                await self._api.follow(name, functools.partial(self._changed, name), lambda: report(""))
+            except ApiError as error:
+                report(f"failed to watch {self._namespace}/{name} at {self._url}: {error}")
+                pause_s = error.retry_after_s
+            if loop.time() - started > 10:
+                backoff.reset()
+            await asyncio.sleep(pause_s + backoff.next_s())
+
+    def _changed(self, name: str, slices: list[EndpointSlice]) -> None:
+        problem = "" if slices else "no EndpointSlices; check that it exists and has a selector"
+        try:
+            self._known[name] = registrations(slices, self._options, f"{name}.{self._namespace}.svc")
+        except LookupError as error:
+            self._known[name], problem = [], str(error)
+        self._problems.report(name, problem and f"the Service {self._namespace}/{name} has {problem}")
+        self._publish(name)
+
+    def _publish(self, name: str) -> None:
+        for service in self._hub.watched():
+            if self._name_for(service) == name:
+                entries = (dataclasses.replace(entry, service=service) for entry in self._known[name])
+                self._hub.publish(service, entries)
+
+    def _name_for(self, service: str) -> str:
+        return self._name.replace("{service}", re.sub("[^a-z0-9]+", "-", service.lower()).strip("-"))
+
+
+def _check_name(kind: str, name: str) -> None:
+    if not re.fullmatch("[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?", name):
+        raise ValueError(
+            f"invalid {kind} {name!r}; use up to 63 lowercase letters, digits and "
+            "hyphens, as in kubernetes://NAMESPACE/SERVICE"
+        )
+
+
+def _api_url(url: str) -> str:
+    if not url:
+        host = os.environ.get("KUBERNETES_SERVICE_HOST", "").strip("[]")
+        if not host:
+            raise ValueError(
+                "KUBERNETES_SERVICE_HOST is not set; outside a pod, run `kubectl proxy` and add "
+                "api_server=http://127.0.0.1:8001"
+            )
+        host = f"[{host}]" if ":" in host else host
+        url = f"https://{host}:{os.environ.get('KUBERNETES_SERVICE_PORT') or 443}"
+    if not re.fullmatch(r"https?://[^/?#@\s]+(/[^?#\s]*)?", url):
+        raise ValueError(
+            f"api_server must be a URL like https://10.0.0.1:6443, got {without_password(url)!r}"
+        )
+    return url.rstrip("/")
+
+
+def _read_account(path: Path) -> str:
+    try:
+        return path.read_text("utf-8-sig").strip()
+    except (OSError, UnicodeError) as error:
+        raise ValueError(
+            f"failed to read {path} ({error}); set automountServiceAccountToken: true in the pod, "
+            "or add service_account=DIRECTORY"
+        ) from None
