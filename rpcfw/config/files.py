@@ -238,7 +238,7 @@ def _replace(path: Path, data: bytes, before: _Content | None) -> bool:
                 with contextlib.suppress(PermissionError):
                     os.chown(draft, owner, before.status.st_gid)
             draft.chmod(stat.S_IMODE(before.status.st_mode))
-        os.utime(draft, ns=(time.time_ns(),) * 2)  # differs from the ctime, so readers recognize the rename
+        os.utime(draft, ns=(time.time_ns(), time.time_ns()))  # unlike the ctime, which marks a rename
         if (_read(path).data if path.exists() else None) != (before.data if before else None):
             return False
         draft.replace(path)
