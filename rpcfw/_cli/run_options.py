@@ -37,6 +37,8 @@ def resolve(
             choices = ", ".join(_LOG_CHOICES[key])
             raise CommandError(f"invalid --log-{key} {value!r}; use one of {choices}", Exit.USAGE)
         flags["log"][key] = value.lower()
+    if flags["log"].get("format") == "json":
+        use_json_messages()  # an invalid configuration is also reported as JSON
     given, configuration = flags, None
     if sources or any(value and _VARIABLES.match(name) for name, value in os.environ.items()):
         from rpcfw._cli.configured import load

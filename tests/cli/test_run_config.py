@@ -95,9 +95,9 @@ def test_invalid_options_are_usage_errors(rpcfw, text, arguments, message):
 
 @pytest.mark.slow
 def test_limits_that_cannot_reach_the_applications_server_are_rejected(start):
-    running = start("run", "app.py:own", RPCFW_SERVER__LIMITS__THREADS="3")
+    running = start("run", "app.py:own", "--log-format", "json", RPCFW_SERVER__LIMITS__THREADS="3")
     assert running.code() == 2
-    assert "rpcfw.server.limits.threads cannot be applied" in running.text
+    assert "rpcfw.server.limits.threads cannot be applied" in json.loads(running.text)["message"]
 
 
 @pytest.mark.slow
@@ -132,8 +132,7 @@ def test_json_logs_are_one_object_per_line_and_need_no_configuration(start, rpcf
     running.signal(signal.SIGTERM)
     assert running.code() == 0
     assert running.text.isascii()
-    lines = [line for line in running.lines if not line.startswith("serving")]  # that line is on stdout
-    records = {record["logger"]: record for record in map(json.loads, lines)}
+    records = {record["logger"]: record for record in map(json.loads, running.lines)}
     assert records["app"]["message"] == "größe\n\u2028🍵"
     assert records["app"]["exception"].endswith("ValueError: 茶\nsecond line")
     assert records.keys() >= {"rpcfw.run", "py.warnings"}

@@ -66,7 +66,7 @@ class RunOptions:
         configuration: If configuration is in use, the `flags` from the command line and the server's `limits`.
             Other configured values may contain passwords, which must not appear in a worker's command line.
         statistics_token_file: The file with the token for statistics, or empty to disable them.
-        sockets: In a worker with statistics, the private folder that it shares with the other workers.
+        sockets: In a worker, the private folder that it shares with the other workers.
     """
 
     target: str
@@ -222,7 +222,7 @@ async def serve_opened(
             shutdown.watch(server, has_lifespan=opened.has_lifespan)
             try:
                 with probes.checking(registrations.checks()) if probes else contextlib.nullcontext():
-                    on_serving(server, _announce(server))
+                    on_serving(server, _announce(server, say if options.log_format == "json" else put))
                     await registrations.register()
                     if claim is None and not shutdown.is_requested:  # a supervisor notifies for its workers
                         notify(READY)
@@ -237,12 +237,13 @@ async def serve_opened(
 
 def _statistics(server: rpcfw.Server, options: RunOptions) -> AbstractAsyncContextManager[None]:
     """Enable statistics if requested. In a worker, share the server's statistics with the other workers."""
-    if not options.statistics_token_file:
+    if not options.statistics_token_file and "rpcfw.telemetry.statistics" not in sys.modules:
         return contextlib.nullcontext()
     from rpcfw.telemetry.statistics import Statistics, shared_with_workers
 
-    token = read_secret_token(Path(options.statistics_token_file), "--statistics-token-file")
-    server.reconfigure(observers=[Statistics(token)])
+    if options.statistics_token_file:
+        token = read_secret_token(Path(options.statistics_token_file), "--statistics-token-file")
+        server.reconfigure(observers=[Statistics(token)])
     return shared_with_workers(server, options.sockets)
 
 
@@ -289,11 +290,11 @@ async def _start(server: rpcfw.Server) -> None:
         raise CommandError(str(error), Exit.USAGE) from error
 
 
-def _announce(server: rpcfw.Server) -> str:
+def _announce(server: rpcfw.Server, write: Callable[[str], None]) -> str:
     """Print the services and endpoints, and return an example command."""
     names = ", ".join(f"{spec.name} {spec.version}" for spec in server.specs) or "nothing"
     for endpoint in server.endpoints:
-        put(f"serving {names} at {endpoint.address} (pid {os.getpid()})")
+        write(f"serving {names} at {endpoint.address} (pid {os.getpid()})")
     return hint_of(server)
 
 
