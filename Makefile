@@ -19,7 +19,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo: env-http ## search servers are stopped, restarted and killed while every call succeeds (ARGS=--stay then serves HTTP)
+demo: env-http ## search servers are stopped, restarted and killed while every call succeeds (ARGS=--stay keeps the console up)
 	@$(BIN)/python -m examples.search.demo $(ARGS)
 shop: env-shop ## a shop with three services and a web application (ARGS=--stay keeps it running)
 	@$(BIN)/python -m examples.shop $(ARGS)

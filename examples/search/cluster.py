@@ -33,11 +33,13 @@ class SharedOptions:
         registry: URL of the registry that the servers register with.
         index_file: path of the shared index file.
         max_files: maximum number of files to index, or None to index all of them.
+        statistics_token_file: the file with the token that the console sends, or None to disable statistics.
     """
 
     registry: str
     index_file: Path
     max_files: int | None
+    statistics_token_file: Path | None = None
 
 
 class SearchProcess:
@@ -60,6 +62,8 @@ class SearchProcess:
         self._options += ["--index", str(setting.index_file), "--attached"]
         if setting.max_files is not None:
             self._options += ["--files", str(setting.max_files)]
+        if setting.statistics_token_file is not None:
+            self._options += ["--statistics-token-file", str(setting.statistics_token_file)]
         self._process: Process | None = None
         self._listening = asyncio.Event()
         self._reader: asyncio.Task[None] | None = None

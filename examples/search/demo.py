@@ -3,14 +3,15 @@
     python -m examples.search.demo [--registry URL] [--seconds 4] [--callers 8] [--files N] [--stay]
 
 This module connects the other parts: `discovery` selects the registry, `cluster` runs the processes, `traffic` sends
-the calls, `course` runs the scenario, `screen` draws the live table, `report` prints the results
-and `demo_http` calls the service with curl.
+the calls, `course` runs the scenario, `screen` draws the live table, `report` prints the results,
+`web_console` runs `rpcfw console` and `demo_http` calls the service with curl.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import dataclasses
 import os
 import random
@@ -39,8 +40,10 @@ from examples.search.screen import screen
 from examples.search.stubs import SearchStub
 from examples.search.timeline import Timeline
 from examples.search.traffic import Attempts, Traffic
+from examples.search.web_console import keep_calling, web_console
 from examples.search.workload import questions_about
 from rpcfw.breaker import ConsecutiveFailures, Recovery
+from rpcfw.config import TrafficRules
 from rpcfw.middleware import Retry
 
 WEIGHTS = {"a": 300, "b": 100, "c": 100, "d": 100}
@@ -61,7 +64,7 @@ class DemoOptions:
         seconds: how long to run each balancer.
         callers: number of concurrent callers.
         max_files: maximum number of files to index, or None to index all of them.
-        stay: whether to keep an HTTP server running at the end.
+        stay: whether to keep the servers, the web console and an HTTP server running at the end.
     """
 
     registry: str | None
@@ -73,18 +76,29 @@ class DemoOptions:
 
 async def demonstrate(options: DemoOptions, console: Console) -> bool:
     """Run the demo and print its results. Return True if no call failed."""
-    with tempfile.TemporaryDirectory(prefix="rpcfw-demo-") as folder:
-        async with meeting_place(options.registry) as found:
-            report.print_part(console, "[1/4]", f"Service registry: {found.url}")
-            console.print(f"  {found.why}", markup=False, soft_wrap=True)
-            setting = SharedOptions(found.url, Path(folder, "index"), options.max_files)
-            async with running(WEIGHTS, setting) as servers:
-                await start(servers, console)
-                smooth = await ask(options, found.url, servers, console)
-        if smooth:
-            report.print_commands(console, commands_to_try(registry_to_try(found)))
+    async with contextlib.AsyncExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rpcfw-demo-")))
+        cluster = await stack.enter_async_context(contextlib.AsyncExitStack())
+        found = await cluster.enter_async_context(meeting_place(options.registry))
+        report.print_part(console, "[1/4]", f"Service registry: {found.url}")
+        console.print(f"  {found.why}", markup=False, soft_wrap=True)
+        web = await cluster.enter_async_context(web_console(found.url, folder))
+        setting = SharedOptions(found.url, folder / "index", options.max_files, web.statistics_token_file)
+        servers = await cluster.enter_async_context(running(WEIGHTS, setting))
+        await start(servers, console)
+        address = f"Web console: {await web.url()}"
+        console.print(f"\n{address}", markup=False, soft_wrap=True)
+        if not await ask(options, found.url, servers, console, web.rules_file):
+            return False
+        if not options.stay:
+            await cluster.aclose()
+        report.print_commands(console, commands_to_try(registry_to_try(found)))
+        async with asyncio.TaskGroup() as tasks:
+            if options.stay:
+                console.print(f"\n{address}", markup=False, soft_wrap=True)
+                tasks.create_task(keep_calling(found.url, web.rules_file))
             await show_http(setting.index_file, console, rpcfw_command(), stay=options.stay)
-    return smooth
+    return True
 
 
 async def start(servers: list[SearchProcess], console: Console) -> None:
@@ -99,12 +113,18 @@ async def start(servers: list[SearchProcess], console: Console) -> None:
         await start_all(servers)
 
 
-async def ask(options: DemoOptions, url: str, servers: list[SearchProcess], console: Console) -> bool:
+async def ask(
+    options: DemoOptions, url: str, servers: list[SearchProcess], console: Console, rules: Path
+) -> bool:
     """Run the scenario under load and print the results. Return True if no call failed."""
     attempts, switch, timeline = Attempts(), SwitchableBalancer(), Timeline()
     fleet = Fleet(servers, timeline)
     async with rpcfw.connect(
-        url, balancer=switch, middleware=[Retry(), attempts], cluster=cluster_options(fleet)
+        url,
+        balancer=switch,
+        middleware=[Retry(), attempts],
+        cluster=cluster_options(fleet),
+        rules=TrafficRules(rules),
     ) as client:
         fleet.watch(client)
         await find_all(client, fleet, servers)
@@ -241,7 +261,9 @@ def main() -> int:
     parser.add_argument(
         "--files", type=int, metavar="N", help="index only the first N files, for a faster start"
     )
-    parser.add_argument("--stay", action="store_true", help="keep an HTTP server running at the end")
+    parser.add_argument(
+        "--stay", action="store_true", help="keep the web console and an HTTP server running at the end"
+    )
     given = parser.parse_args()
     if min(given.seconds, given.callers, given.files or 1) <= 0:
         parser.error("--seconds, --callers and --files must be greater than 0")

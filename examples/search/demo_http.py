@@ -42,7 +42,7 @@ async def show_http(index_file: Path, console: Console, rpcfw_command: str, *, s
             show(f"  API docs: {url}/docs", "The server is running. Press Ctrl-C to stop it.")
             await server.wait_closed()
     show(
-        "\nThat server has stopped. To keep it running, use `make demo ARGS=--stay`, or start your own:",
+        "\nThat server and the console have stopped. To keep them, use `make demo ARGS=--stay`, or run your own:",
         f"  {rpcfw_command} run examples.search.server:make --http",
         f"  {shlex.join(curl_command(DEFAULT_URL))}",
         f"  API docs: {DEFAULT_URL}/docs",

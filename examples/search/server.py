@@ -37,6 +37,7 @@ from examples.search.index import Index, Match
 from examples.search.query import Query, QueryError
 from examples.search.stubs import SearchSkeleton
 from examples.search.trouble import Trouble
+from rpcfw.telemetry import Statistics
 
 BEST_FILES = 5
 FILES_PER_LINE = 100
@@ -56,6 +57,7 @@ class ServerOptions:
         max_files: maximum number of files to index, or None to index all of them.
         index_file: optional path of a shared index file. The first server creates it.
         attached: whether to read `Behaviour` values from stdin and exit when stdin closes.
+        statistics_token: the token that `rpcfw console` must send, or None to disable statistics.
     """
 
     listen: rpcfw.Endpoint
@@ -65,6 +67,7 @@ class ServerOptions:
     max_files: int | None = None
     index_file: Path | None = None
     attached: bool = False
+    statistics_token: str | None = None
 
 
 class SearchServer(SearchSkeleton):
@@ -180,8 +183,11 @@ async def serve(options: ServerOptions, trouble: Trouble) -> None:
     else:
         index = await index_stdlib(options.max_files)
     implementation = SearchServer(index, options.node)
+    observers = [] if options.statistics_token is None else [Statistics(options.statistics_token)]
     async with (
-        rpcfw.serve(implementation, listen=options.listen, middleware=[trouble], limits=LIMITS) as server,
+        rpcfw.serve(
+            implementation, listen=options.listen, middleware=[trouble], limits=LIMITS, observers=observers
+        ) as server,
         contextlib.AsyncExitStack() as registered,
     ):
         if options.registry is not None:
@@ -237,13 +243,17 @@ def main() -> None:
     parser.add_argument(
         "--attached", action="store_true", help="read behaviour changes from stdin and exit when it closes"
     )
+    parser.add_argument(
+        "--statistics-token-file", type=Path, metavar="FILE", help="provide statistics to rpcfw console"
+    )
     given = parser.parse_args()
     try:
         listen = rpcfw.Endpoint.parse(given.listen)
-    except ValueError as error:
+        token = given.statistics_token_file and given.statistics_token_file.read_text()
+    except (OSError, ValueError) as error:
         parser.error(str(error))
     options = ServerOptions(
-        listen, given.node, given.registry, given.weight, given.files, given.index, given.attached
+        listen, given.node, given.registry, given.weight, given.files, given.index, given.attached, token
     )
     try:
         asyncio.run(serve_until_told_to_stop(options))

@@ -245,6 +245,7 @@ async def test_the_demo_loses_no_call_and_prints_its_tables() -> None:
     assert not any(character < " " and character != "\n" for character in said), repr(said)
     assert [line[:5] for line in lines if line.startswith("[")] == ["[1/4]", "[2/4]", "[3/4]", "[4/4]"]
     assert "zeroconf://" in said or "multicast DNS does not work" in said
+    assert re.search(r"^Web console: http://127.0.0.1:\d+/#token=\w+$", said, re.MULTILINE), said
     live, tables = said.split("[4/4]")
     for event in (
         "b at tcp://127.0.0.1:.*: down: no heartbeat for",
