@@ -99,6 +99,7 @@ nav:
       - operations/configuration.md
       - operations/graceful-shutdown.md
       - operations/observability.md
+      - operations/console.md
       - operations/security.md
       - operations/troubleshooting.md
   - Data:

@@ -127,6 +127,7 @@ class ServerTable(_Table):
     labels: dict[str, str] = {}
     probes: str = ""
     metrics: str = ""
+    statistics_token_file: str = ""
     limits: _Limits = _Limits()
 
 

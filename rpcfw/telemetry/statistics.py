@@ -17,9 +17,10 @@ from typing import Any
 
 import msgspec
 
-import rpcfw
-from rpcfw._core.interface import CallKind
+from rpcfw._core.call import current_call
+from rpcfw._core.interface import CallKind, idempotent, service
 from rpcfw._core.observers.observer import Observer, Side
+from rpcfw._server.server import Server
 from rpcfw.auth.credentials import bearer_token
 from rpcfw.errors import Code, RpcError
 from rpcfw.telemetry.calls import CallMetrics
@@ -80,13 +81,13 @@ class Statistics(Observer):
 
     def attach(self, owner: Any) -> Observer:
         """Return the observer for a server or client. Raises ValueError for a server if there is no token."""
-        if not isinstance(owner, rpcfw.Server):
+        if not isinstance(owner, Server):
             return _outgoing
         if self._token is None:
             raise ValueError("Statistics requires a token on a server; use Statistics(token)")
-        service = StatisticsService(self._token, owner.instance)
-        owner._add_builtin(service)
-        return service.incoming
+        reporter = StatisticsService(self._token, owner.instance)
+        owner._add_builtin(reporter)
+        return reporter.incoming
 
 
 def check_token(token: object) -> str:
@@ -102,18 +103,18 @@ def check_token(token: object) -> str:
 
 def require_token(token: str) -> None:
     """Raise RpcError unless the current call has `token` as its bearer token."""
-    sent = bearer_token(rpcfw.current_call()) or ""
+    sent = bearer_token(current_call()) or ""
     if not hmac.compare_digest(sent.encode(errors="replace"), token.encode()):
         raise RpcError(Code.UNAUTHENTICATED, "the token is missing or wrong", executed=False)
 
 
 class _Incoming(CallMetrics):
-    def __init__(self, service: StatisticsService) -> None:
+    def __init__(self, reporter: StatisticsService) -> None:
         super().__init__(Side.SERVER)
-        self.buckets_s, self.service = BOUNDS_S, service
+        self.buckets_s, self.reporter = BOUNDS_S, reporter
 
 
-@rpcfw.service(STATISTICS)
+@service(STATISTICS)
 class StatisticsService:
     """The built-in service that reports a server's call statistics."""
 
@@ -122,7 +123,7 @@ class StatisticsService:
         self._token, self._instance = token, instance
         self._socket: Path | None = None
 
-    @rpcfw.idempotent
+    @idempotent
     async def read(self) -> list[Report | None]:
         """Return one report per worker process, or None for a worker that does not respond."""
         require_token(self._token)
@@ -136,18 +137,18 @@ class StatisticsService:
 
 
 @contextlib.asynccontextmanager
-async def shared_with_workers(server: rpcfw.Server, folder: str) -> AsyncIterator[None]:
+async def shared_with_workers(server: Server, folder: str) -> AsyncIterator[None]:
     """Exchange reports with the other workers of a server, through Unix sockets in a private folder."""
-    service = next((each.service for each in server._observers if isinstance(each, _Incoming)), None)
-    if service is None or not folder:
+    reporter = next((each.reporter for each in server._observers if isinstance(each, _Incoming)), None)
+    if reporter is None or not folder:
         yield
         return
 
     def send(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.write(msgspec.msgpack.encode(service._report()))
+        writer.write(msgspec.msgpack.encode(reporter._report()))
         writer.close()
 
-    path = service._socket = Path(folder, f"{os.getpid()}.statistics")
+    path = reporter._socket = Path(folder, f"{os.getpid()}.statistics")
     listener = await asyncio.start_unix_server(send, path)
     close_on_fork(listener.sockets[0])
     try:

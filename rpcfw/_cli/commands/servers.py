@@ -228,16 +228,11 @@ def run(  # noqa: PLR0913  # one parameter per option
             "labels": labels_of(label or ()) or None,
             "probes": probes or None,
             "metrics": metrics or None,
+            "statistics_token_file": statistics_token_file or None,
         }
         replication = None if data is None else ReplicationOptions(data, peers, join, peer_secret_file)
         chosen, workers = resolve(
-            RunOptions(
-                target,
-                debug=debug,
-                reload=reload,
-                replication=replication,
-                statistics_token_file=statistics_token_file,
-            ),
+            RunOptions(target, debug=debug, reload=reload, replication=replication),
             config or (),
             {"server": server, "log": {"level": log_level, "format": log_format}},
         )

@@ -54,8 +54,9 @@ class Console:
     @rpcfw.local
     async def follow_fleet(self, fleet: Fleet) -> None:
         """Publish the state of the fleet until cancelled."""
-        async for self._entries in fleet:
-            self._publish(**fleet.summary(self._entries))
+        async for entries in fleet:
+            self._entries = entries
+            self._publish(**fleet.summary(entries))
             await asyncio.sleep(_UPDATE_S)
 
     @rpcfw.local
@@ -78,7 +79,7 @@ class Console:
 
     async def describe(self, service: str) -> dict[str, Any]:
         """Return the documentation of a service."""
-        async with self._connect(service, "") as client:
+        async with _calling(self._connect(service, "")) as client:
             return documentation(await schema_from(client, service, metadata=self._credentials.metadata))
 
     async def unlock(self) -> None:
@@ -94,20 +95,17 @@ class Console:
     ) -> AsyncIterator[str]:
         """Call a method once, without retries, and stream its result or its items as JSON text."""
         await self.unlock()
-        async with self._connect(service, address) as client:
+        async with _calling(self._connect(service, address)) as client:
             stub = await generic_stub(client, service, metadata=self._credentials.metadata)
             spec = stub.method(method)
             with _rejecting_input():
                 arguments = arguments_of(spec.schema, spec.definitions, form)
-            try:
-                if not spec.kind.streams_out:
-                    yield _shown(to_json(await stub.call(method, **arguments), indent=2))
-                    return
-                async with contextlib.aclosing(stub.stream(method, **arguments)) as items:  # type: ignore[type-var]  # a generator
-                    async for item in items:
-                        yield _shown(to_json(item))
-            except (RpcError, GenericError) as error:
-                raise RpcError(Code.UNKNOWN, _shown(describe_error(error))) from None
+            if not spec.kind.streams_out:
+                yield _shown(to_json(await stub.call(method, **arguments), indent=2))
+                return
+            async with contextlib.aclosing(stub.stream(method, **arguments)) as items:  # type: ignore[type-var]  # a generator
+                async for item in items:
+                    yield _shown(to_json(item))
 
     async def edit(self, target: str, kind: str, key: str | None, value: str | None) -> None:
         """Set a traffic rule to a value in JSON, or remove the rule if `value` is None."""
@@ -147,6 +145,16 @@ class Console:
     def _publish(self, **parts: Any) -> None:
         self._state = {**self._state, **parts}
         self._changed.notify()
+
+
+@contextlib.asynccontextmanager
+async def _calling(client: rpcfw.Client) -> AsyncIterator[rpcfw.Client]:
+    """Close a client after the block, and describe its errors in full. The HTTP protocol would hide some of them."""
+    async with client:
+        try:
+            yield client
+        except (RpcError, GenericError) as error:
+            raise RpcError(Code.ABORTED, _shown(describe_error(error))) from None
 
 
 @contextlib.contextmanager

@@ -18,6 +18,7 @@ from rpcfw.transport import Transport
 
 MAX_ENTRIES = 5000
 TIMEOUT_S = 1.5
+_SHOWN = ("address", "version", "weight", "labels", "health", "reason")
 _UNIDENTIFIED_SHARE = 0.2
 """Callers and servers are polled at different times, so a smaller difference between their rates is ignored."""
 
@@ -104,10 +105,9 @@ class Fleet(LiveInventory):
                         if (server, service) not in counted:
                             by_method[path.partition("/")[2]].add(rate)
                 counted.add((server, service))
+            shown = {key: value for key, value in entry.document().items() if key in _SHOWN}
             hint = self._polled.hints.get(address, "")
-            instances[service].append(
-                {**entry.document(), "rate": own.document() if windows else None, "hint": hint}
-            )
+            instances[service].append({**shown, "rate": own.document() if windows else None, "hint": hint})
         totals = {service: total(rates.values()) for service, rates in methods.items()}
         services = [
             {
@@ -140,10 +140,8 @@ def _calls(processes: Iterable[tuple[Window, set[str]]], served: Mapping[str, Ra
             callee = path.partition("/")[0]
             edges[" + ".join(sorted(services)), callee].add(rate)
             identified[callee] += rate.calls
+    rates = {edge: rate.document() for edge, rate in edges.items()}
     for service, rate in served.items():
         if (rest := rate.calls - identified[service]) > _UNIDENTIFIED_SHARE * rate.calls:
-            edges["", service] = Rate(rest)
-    return [
-        {"caller": one, "callee": other, "rate": rate.document()}
-        for (one, other), rate in sorted(edges.items())
-    ]
+            rates["", service] = {"calls": round(rest, 2)}
+    return [{"caller": one, "callee": other, "rate": rate} for (one, other), rate in sorted(rates.items())]

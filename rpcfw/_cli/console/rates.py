@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import math
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -36,12 +35,12 @@ class Rate:
         return {"calls": round(self.calls, 2), "errors": round(self.errors, 2), **percentiles}
 
     def _percentile_ms(self, share: float) -> float | None:
-        """Return the geometric middle of the bucket that contains a percentile, or None if there are no calls."""
+        """Return a percentile, interpolated within its bucket, or None if there are no calls."""
         left = share * sum(self.buckets.values())
         for index, count in sorted(self.buckets.items()):
             if (left := left - count) <= 0:
                 low, high = (BOUNDS_S[min(max(at, 0), len(BOUNDS_S) - 1)] for at in (index - 1, index))
-                return round(1000 * math.sqrt(low * high), 3)
+                return round(1000 * (high + (high - low) * left / count), 3)
         return None
 
 

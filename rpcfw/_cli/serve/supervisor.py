@@ -121,8 +121,11 @@ class Supervisor:
         self._count = count
         self._held = held
         self._metrics = options.metrics
-        has_sockets = options.metrics or options.statistics_token_file
-        self._sockets = held.enter_context(sockets()) if has_sockets else Path()
+        self._sockets = Path()
+        # The application may enable statistics itself, but must also run without a writable temporary folder.
+        with contextlib.suppress(*(() if options.metrics or options.statistics_token_file else (OSError,))):
+            self._sockets = held.enter_context(sockets())
+            self._options = dataclasses.replace(self._options, sockets=str(self._sockets))
         self._workers: set[WorkerProcess] = set()
         self._served: set[int] = set()
         self._failed_starts = 0
@@ -334,8 +337,7 @@ class Supervisor:
     async def _start(self, number: int, suffix: str = "") -> WorkerProcess:
         path = str(self._sockets / f"{number}{suffix}") if self._metrics else ""
         async with self._starting:
-            options = dataclasses.replace(self._options, metrics=path, sockets=str(self._sockets))
-            worker = await WorkerProcess.start(number, options)
+            worker = await WorkerProcess.start(number, dataclasses.replace(self._options, metrics=path))
         self._workers.add(worker)
         if self._stopping.is_set():
             worker.order(Order(drain_s=self._grace_s))

@@ -30,7 +30,7 @@ export async function stream(method, body, signal, onItems) {
     const items = lines.filter(Boolean).map((line) => JSON.parse(line)), failed = items.find((item) => item.error);
     onItems(items.filter((item) => !item.error).map((item) => item.result));
     if (failed) throw new Error(failed.error.message);
-    await new Promise((resume) => setTimeout(resume, 20)); // a fast stream must not freeze the page
+    if (items.length > 20) await new Promise((resume) => setTimeout(resume, 20)); // a fast stream must not freeze the page
   }
 }
 

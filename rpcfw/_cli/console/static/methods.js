@@ -4,7 +4,7 @@ import { lockReason, request, stream } from "./api.js";
 import { badge, empty, field, h, number, patch } from "./dom.js";
 
 const SHOWN_ITEMS = 200;
-const prose = (doc) => doc && h("p.doc", {}, doc.replace(/(?<=\S)\n(?=\w)/g, " ").split(/`+/).map((part, index) => (index % 2 ? h("code", {}, part) : part)));
+const prose = (doc) => doc && h("p.doc", {}, doc.replace(/(?<=\S)\n(?=[\w`("])/g, " ").split(/`+/).map((part, index) => (index % 2 ? h("code", {}, part) : part)));
 
 function methodCard(service, method, instance, leaving) {
   let running;
@@ -24,7 +24,7 @@ function methodCard(service, method, instance, leaving) {
     try {
       await stream("call", { service, method: method.name, form, address: instance.value }, AbortSignal.any([own.signal, leaving]), (batch) => {
         items = items.concat(batch).slice(-SHOWN_ITEMS);
-        output.textContent = items.join("\n");
+        output.textContent = items.join("\n\n");
         status.textContent = `Received ${number((count += batch.length))}…`;
       });
     } catch (error) {

@@ -53,7 +53,7 @@ export function rulesView(state) {
   }
   const action = (label, run, rule) => h("button", { disabled: save.disabled, onclick: () => run(rule) }, label);
   const [list, setRows] = table("Rules", [
-    ["Service or method", (rule) => rule.target],
+    ["Service or method", (rule) => [rule.target, " ", !state.services.some((one) => one.name === rule.target.split("/")[0]) && badge("warn", "not listed")]],
     ["Rule", (rule) => [badge("muted", rule.kind), h("code", {}, rule.key)]],
     ["Value", (rule) => h("code", {}, rule.value)],
     ["Actions", (rule) => [action("Edit", fill, rule), " ", action("Remove", remove, rule)], "number"],

@@ -4,7 +4,7 @@ import { badge, h, number, patch, serviceUrl, table } from "./dom.js";
 
 const TONES = { SERVING: "good", DRAINING: "warn", UNKNOWN: "muted" };
 const duration = (ms) => (ms == null ? "–" : ms < 1000 ? `${number(ms)} ms` : `${number(ms / 1000)} s`);
-const errors = (rate) => (rate?.calls ? h(rate.errors ? "span.bad" : "span", {}, `${number((100 * rate.errors) / rate.calls)}%`) : "–");
+const errors = (rate) => (rate?.calls && rate.errors != null ? h(rate.errors ? "span.bad" : "span", {}, `${number((100 * rate.errors) / rate.calls)}%`) : "–");
 const sum = (services, key) => services.reduce((total, service) => total + (service.rate?.[key] ?? 0), 0);
 const labelsOf = (instance) => Object.entries(instance.labels).map(([name, value]) => `${name}=${value}`);
 
