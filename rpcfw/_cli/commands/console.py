@@ -50,7 +50,7 @@ def console(  # noqa: PLR0913  # one parameter per option
 
     Examples:
       rpcfw console --registry zeroconf://
-      rpcfw console --registry etcd://10.0.0.5:2379 --statistics-token-file stats.token
+      rpcfw console -r etcd://10.0.0.5:2379 --statistics-token-file stats.token
       rpcfw console --rules rpcfw.toml --admin-token-file admin.token
     """
     with reporting(debug=debug):

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import tempfile
 
 import pytest
 
@@ -22,6 +23,12 @@ async def page(tmp_path):
         yield page
         await page.value("0")
         assert page.errors == []
+
+
+@pytest.fixture
+def sockets():
+    with tempfile.TemporaryDirectory() as folder:  # tmp_path can be too long for a Unix socket
+        yield folder
 
 
 def calls_at(server):
@@ -112,8 +119,8 @@ async def test_markup_is_text_and_values_survive_the_form(page, tmp_path):
         await page.shows("The connection to the console was lost")
 
 
-async def test_1000_instances_can_be_paged_and_filtered_while_the_page_updates(page, tmp_path):
-    paths = [f"unix://{tmp_path}/{number}" for number in range(1000)]
+async def test_1000_instances_can_be_paged_and_filtered_while_the_page_updates(page, tmp_path, sockets):
+    paths = [f"unix://{sockets}/{number}" for number in range(1000)]
     served, missing = paths[::10], sorted(set(paths) - set(paths[::10]))
     async with (
         rpcfw.serve(Stock(), listen=served, observers=[Statistics(STATISTICS)]),

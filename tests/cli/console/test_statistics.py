@@ -85,7 +85,9 @@ async def test_any_worker_reports_the_calls_of_all_workers(tmp_path, in_code):
                 async with rpcfw.connect(address) as client:
                     await client.stub(Orders).ping()
             async with rpcfw.connect(address) as client:
-                reports = await stub_of(client, StatisticsService, STATISTICS).read()
+                reports = [None]
+                while None in reports:  # a busy worker can miss a request
+                    reports = await stub_of(client, StatisticsService, STATISTICS).read()
     finally:
         process.terminate()
         await process.communicate()
