@@ -67,6 +67,9 @@ def run_workers(options: RunOptions, count: int) -> None:
             start_logging(options.log_level, options.log_format)  # logs problems with the registries
         protocols = options.protocols.with_reserved_ports(lambda endpoint: _reserved(endpoint, count, held))
         options = dataclasses.replace(options, registration=None, protocols=protocols)
+        # The application may enable statistics itself, but must also run without a writable temporary folder.
+        with contextlib.suppress(*(() if options.metrics or options.statistics_token_file else (OSError,))):
+            options = dataclasses.replace(options, sockets=str(held.enter_context(sockets())))
         supervisor = Supervisor(options, count, registration, held)
         if options.listen:
             supervisor.reserve(options.listen)
@@ -121,11 +124,7 @@ class Supervisor:
         self._count = count
         self._held = held
         self._metrics = options.metrics
-        self._sockets = Path()
-        # The application may enable statistics itself, but must also run without a writable temporary folder.
-        with contextlib.suppress(*(() if options.metrics or options.statistics_token_file else (OSError,))):
-            self._sockets = held.enter_context(sockets())
-            self._options = dataclasses.replace(self._options, sockets=str(self._sockets))
+        self._sockets = Path(options.sockets)
         self._workers: set[WorkerProcess] = set()
         self._served: set[int] = set()
         self._failed_starts = 0
