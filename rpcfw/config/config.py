@@ -70,6 +70,7 @@ class Config(Generic[T]):
         self._tasks: set[asyncio.Task[None]] = set()
         self._entering = asyncio.Lock()
         self._users = 0
+        self._expects_following = bool(self._given) and not sources
 
     @property
     def current(self) -> T:
@@ -82,6 +83,11 @@ class Config(Generic[T]):
         context = context.locate()[0] if hasattr(context, "locate") else context
         pinned = self._pinned.get(id(context))
         if pinned is None:
+            if self._expects_following and not self._users:
+                self._expects_following = False
+                _log.warning(
+                    "%s is not reloaded; pass lifespan=config to the server", self._settings.__name__
+                )
             if len(self._pinned) > self._prune_at:
                 self._prune()
             pinned = self._pinned.setdefault(id(context), (context, self.latest))
@@ -149,7 +155,9 @@ class Config(Generic[T]):
             for index, source in enumerate(self._sources):
                 if not isinstance(source, DiskSource):
                     reason = "not loaded yet; use `async with config`, or pass lifespan=config to the server"
-                    raise ConfigError(source.name, "", reason)
+                    raise ConfigError(
+                        source.name, "", f"{reason}. Pass values to @in_process methods as arguments"
+                    )
                 self._read[index] = source.read_now()
             return self._apply(self._read)
         return self._snapshot
@@ -161,7 +169,7 @@ class Config(Generic[T]):
     def _apply(self, documents: dict[int, dict[str, Any]]) -> Snapshot[T]:
         order = sorted(documents, key=lambda index: (not isinstance(self._sources[index], DiskSource), index))
         layers = [(self._sources[index].name, documents[index]) for index in order]
-        new = Snapshot(self._settings, self._section, layers, ("command line", self._overrides))
+        new = Snapshot(self._settings, self._section, layers, self._overrides)
         old, self._snapshot, self._applied = self._snapshot, new, dict(documents)
         self._prune()
         if old is not None and old.value != new.value:
@@ -197,11 +205,13 @@ class Config(Generic[T]):
         try:
             await self._fetch(index)
             if self._read[index] != self._applied[index]:
+                before = self.latest
                 try:
                     self._apply(self._read)
                 except ConfigError:  # an invalid update of another source must not block this one
                     self._apply(self._applied | {index: self._read[index]})
-                _log.info("loaded the configuration from %s", self._sources[index].name)
+                if self.latest != before:
+                    _log.info("loaded %s from %s", self._settings.__name__, self._sources[index].name)
         except ConfigError as error:
             return str(error)
         return ""

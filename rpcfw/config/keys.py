@@ -58,9 +58,9 @@ def select(document: dict[str, Any], section: list[str], source: str) -> dict[st
         found = [value for key, value in document.items() if folded(key) == folded(part)]
         if len(found) > 1 or not all(isinstance(value, dict | None) for value in found):
             raise ConfigError(source, part, "expected exactly one table with this name")
-        if not found and part == "rpcfw":
+        if not found and section[0] == "rpcfw":
             for near in difflib.get_close_matches(part, list(document), 1, 0.8):
-                raise ConfigError(source, near, "unknown key; did you mean rpcfw?")
+                raise ConfigError(source, near, f"unknown key; did you mean {part}?")
         document = (found[0] if found else None) or {}
     return document
 
@@ -119,6 +119,12 @@ class KeyMatcher:
                     continue
                 near = difflib.get_close_matches(folded(written), loose, 1)
                 hint = f"did you mean {loose[near[0]][0]}?" if near else f"expected one of {', '.join(known)}"
+                if (
+                    key[-2:-1] == ("services",)
+                    and isinstance(value, dict)
+                    and (not near or written[:1].isupper())
+                ):
+                    hint = f'put a name with dots in quotes: "{key[-1]}.{written}"'
                 raise ConfigError(self._source, dotted((*key, written)), f"unknown key; {hint}")
             name, field = entry or (written, None)
             if name in result:

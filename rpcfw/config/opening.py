@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import os
+import re
 
 from rpcfw._core.endpoint import without_password
 from rpcfw.config.files import DiskSource
@@ -29,6 +30,8 @@ def open_source(location: str | os.PathLike[str]) -> Source:
         raise ConfigError("", "", "the configuration source is empty; pass a file, a folder or a URL")
     if not is_url:
         return DiskSource(text)
+    if re.search(r"://[^/?#@:\[]*:(?!\d+[/,])[^@]*[/?#].*@", text):
+        raise ConfigError(f"{scheme}://...", "", "in the password, write / as %2F, ? as %3F and # as %23")
     name = without_password(text)
     if scheme.lower() not in _STORES:
         raise ConfigError(name, "", f"unknown scheme; use a path, or one of {', '.join(_STORES)}")

@@ -14,7 +14,6 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import to_jsonable_python
 from pydantic_settings.sources.utils import parse_env_vars
 
-from rpcfw._core.endpoint import without_password
 from rpcfw.config.keys import Key, KeyMatcher, dotted, folded, is_secret, leaves, names_of, select
 from rpcfw.config.source import ConfigError, FileValue, Variable, merged
 
@@ -24,7 +23,11 @@ Layer = tuple[str, dict[str, Any]]
 _MASK = "***"
 _QUOTED_ERRORS = ("int_", "float_", "bool_", "finite_", "greater_", "less_", "literal_", "enum")
 """The types of pydantic errors that quote the value. They concern fields that do not hold free text."""
-_CREDENTIAL = re.compile(r"(?i)((?:password|pwd|secret|token|api_?key)=)[^&;\s]+")
+_CREDENTIALS = (
+    r"(://[^:/@\s]*:)(?:\S*|[^@/]*)(?=@)",  # SQLAlchemy accepts passwords that are not percent-encoded
+    r"(https?://)[^:/@\s]+(?=@)",
+    r"(?i)((?:password|pwd|secret|token|key)(?:=|%3D))(?:'[^']*'|\{[^}]*\}|[^&;\s]+)",
+)
 
 
 class Setting(NamedTuple):
@@ -42,7 +45,9 @@ class Snapshot(Generic[T]):
         value: The instance of the settings class.
     """
 
-    def __init__(self, model: type[T], section: str, documents: Sequence[Layer], overrides: Layer) -> None:
+    def __init__(
+        self, model: type[T], section: str, documents: Sequence[Layer], overrides: dict[str, Any]
+    ) -> None:
         self._model = model
         self._section = section.split(".") if section else []
         self._secrets: set[str] = set()
@@ -54,7 +59,7 @@ class Snapshot(Generic[T]):
             self._add_document(name, document)
         for name, values in above:
             self._add(name, values, is_strict=False)
-        self._add(*overrides)
+        self._add("command line", overrides)
         self._secrets.discard("")
         self.value = self._validate()
 
@@ -138,10 +143,12 @@ class Snapshot(Generic[T]):
             return self._model(**values)
         except ValidationError as error:
             first = error.errors()[0]
-            key, reason = first["loc"], first["msg"].removeprefix("Value error, ")
-            given = first["input"]
+            key = tuple(part for part in first["loc"] if part != "[key]")
+            given, reason = first["input"], first["msg"].removeprefix("Value error, ")
             if first["type"] == "missing":
                 reason = "this setting is required"
+            elif first["type"] == "string_type" and isinstance(given, int | float):
+                reason += "; put the value in quotes"
             elif first["type"].startswith(_QUOTED_ERRORS) and isinstance(given, str | int | float):
                 reason += "" if str(given) in self._secrets or len(str(given)) > 80 else f", got {given!r}"
         except Exception as error:  # pydantic passes on most exceptions from validators
@@ -183,6 +190,8 @@ class Snapshot(Generic[T]):
             value = {
                 field.name: getattr(value, field.name) for field in dataclasses.fields(value) if field.repr
             }
+        if isinstance(value, tuple) and hasattr(value, "_fields"):  # such as sqlalchemy.URL
+            value = dict(zip(getattr(value, "_fields", ()), value, strict=True))
         if isinstance(value, dict):
             return {str(name): self._masked(item, hidden or is_secret(name)) for name, item in value.items()}
         if isinstance(value, list | tuple | set | frozenset):
@@ -200,7 +209,9 @@ class Snapshot(Generic[T]):
 
 
 def _scrubbed(text: str) -> str:
-    return _CREDENTIAL.sub(rf"\1{_MASK}", re.sub(r"\S+", lambda word: without_password(word[0]), text))
+    for pattern in _CREDENTIALS:
+        text = re.sub(pattern, rf"\1{_MASK}", text)
+    return text
 
 
 def _evaluate(name: str, source: settings.PydanticBaseSettingsSource) -> dict[str, Any]:

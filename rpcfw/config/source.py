@@ -165,6 +165,8 @@ def _parse_toml(text: str) -> Any:
     except tomllib.TOMLDecodeError as error:
         place = re.search(r"line (\d+), column (\d+)", str(error))
         hint = hint_at(text.split("\n")[int(place[1]) - 1], int(place[2]) - 1) if place else ""
+        if re.search("hex value|Unescaped", str(error)):
+            raise TextError(f"{error}; put a value with backslashes in single quotes") from None
         raise TextError(f"{error}{hint if 'replace' in hint or 'fences' in hint else ''}") from None
 
 

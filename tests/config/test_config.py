@@ -6,6 +6,7 @@ import traceback
 
 import pydantic
 import pytest
+import sqlalchemy
 from pydantic import AliasChoices, BaseModel, Field, SecretStr, field_validator
 from pydantic_settings import BaseSettings, SettingsConfigDict
 from typer.testing import CliRunner
@@ -147,6 +148,8 @@ def test_a_section_ignores_the_rest_of_the_document(write):
     ("name", "text", "message"),
     [
         ("a.toml", "[db]\nprot = 1", "a.toml: db.prot: unknown key; did you mean port?"),
+        ("a.yaml", "hosts: [1.10]", "hosts.0: Input should be a valid string; put the value in quotes"),
+        ("a.toml", r'region = "C:\Users"', "backslashes in single quotes"),
         ("a.toml", "[rpcwf]", "a.toml: rpcwf: unknown key"),
         ("a.toml", "page_size = 1\nPAGE_SIZE = 2", "page_size is set twice"),
         ("a.toml", '_env_file = "x"', "unknown key"),
@@ -165,6 +168,58 @@ def test_errors_name_the_source_key_and_reason_but_no_secret(write, name, text, 
         Config(Shop, write(name, text).partition("/")[0]).explain()
     assert message in str(caught.value)
     assert "hunter2" not in "".join(traceback.format_exception(caught.value))
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        "postgresql://me:a#hunter2@db/shop",
+        "postgresql://me:a hunter2@db/shop",
+        "https://hunter2@db/shop",
+        "mssql:///?odbc_connect=DATABASE%3Dshop%3BPWD%3Dhunter2",
+        "password='a hunter2' dbname=shop",
+        "AccountName=shop;AccountKey=hunter2",
+        sqlalchemy.make_url("postgresql://me:hunter2@db/shop"),
+    ],
+)
+def test_passwords_in_connection_strings_are_masked(value):
+    shown = str(Config(pydantic.create_model("App", db=object), overrides={"db": value}).explain())
+    assert "shop" in shown
+    assert "hunter2" not in shown
+
+
+async def test_a_server_that_does_not_follow_the_sources_of_rpcfw_run_warns_once(write, monkeypatch, caplog):
+    monkeypatch.setenv("RPCFW_CONFIG", write("app.toml", "page_size = 1\n"))
+    config = Config(Shop)
+
+    @rpcfw.service
+    class Reader:
+        async def read(self) -> int:
+            return config.current.page_size
+
+    for lifespan, warnings in ((config, 0), (None, 1), (None, 1)):
+        async with (
+            rpcfw.serve(Reader(), lifespan=lifespan) as server,
+            rpcfw.connect(server.endpoint) as client,
+        ):
+            assert await client.stub(Reader).read() == 1
+        assert caplog.text.count("Shop is not reloaded") == warnings
+
+
+@pytest.mark.parametrize("character", "/?#")
+def test_a_store_password_that_is_not_encoded_stays_out_of_the_error(character):
+    with pytest.raises(ConfigError, match="in the password, write") as caught:
+        Config(Shop, f"redis://:hunter{character}2@127.0.0.1:1/app.json")
+    assert "hunter" not in str(caught.value)
+
+
+async def test_a_reload_is_only_logged_if_the_settings_changed(caplog):
+    caplog.set_level("INFO", "rpcfw.config")
+    store = Store()
+    async with Config(Shop, store):
+        await store.publish(page_size=1)
+        await store.publish(page_size=1, rpcfw={"log": {}})
+    assert caplog.messages == ["loaded Shop from store"]
 
 
 def test_a_store_must_be_loaded_first():

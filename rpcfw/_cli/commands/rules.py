@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import re
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
@@ -12,7 +13,7 @@ import typer
 
 from rpcfw._cli.help_page import Command, Group
 from rpcfw._cli.options import JsonOption, TimeoutOption
-from rpcfw._cli.output import EXIT_CODES_SHORT, CommandError, Exit, put, put_table, reporting, to_json
+from rpcfw._cli.output import EXIT_CODES_SHORT, CommandError, Exit, put, put_table, reporting, say, to_json
 
 if TYPE_CHECKING:
     from rpcfw.config.source import Source
@@ -81,6 +82,8 @@ def set_(
         value = _value_of(values)
         _with_source(source, timeout, lambda opened: set_rule(opened, target, kind, value, key))
         put(f"set {kind} of {target}")
+        if method := re.fullmatch(r"((?:.*\.)?[A-Z]\w*)\.([a-z]\w*)", target):
+            say(f"warning: {target} names a service; for a method, write {method[1]}/{method[2]}")
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)

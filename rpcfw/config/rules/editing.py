@@ -8,9 +8,9 @@ import difflib
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from pydantic import ValidationError
-
+from rpcfw.config.keys import select
 from rpcfw.config.rules.model import FORMAT, Rules, TargetRules, address_of
+from rpcfw.config.snapshot import Snapshot
 from rpcfw.config.source import ConfigError, Source
 
 KINDS = tuple(TargetRules.model_fields)
@@ -30,7 +30,7 @@ class Rule(NamedTuple):
 
 async def read_rules(source: Source) -> Rules:
     """Return the rules that a source holds. Raises ConfigError if it is unavailable or the rules are invalid."""
-    return _validated(_table(copy.deepcopy(await source.read()), _SECTION, source), source)
+    return _validated(await source.read(), source)
 
 
 def list_rules(rules: Rules) -> list[Rule]:
@@ -48,15 +48,17 @@ async def set_rule(source: Source, target: str, kind: str, value: Any, key: str 
     _check_kind(kind, key, source)
     if value is None:
         raise ConfigError(source.name, kind, "the value is missing; use unset to remove a rule")
-    _validated({"services": {target: {kind: value if key is None else {key: value}}}}, source)
+    services = {target: {kind: value if key is None else {key: value}}}
+    _validated({"rpcfw": {"rules": {"services": services}}}, source)
 
     def change(document: dict[str, Any]) -> dict[str, Any]:
+        select(document, list(_SECTION), source.name)  # reports a misspelled table
         document = copy.deepcopy(document)
         section = _table(document, _SECTION, source)
         section.setdefault("format", FORMAT)
         table = _table(section, ("services", target) if key is None else ("services", target, kind), source)
         table[kind if key is None else _stored_key(table, kind, key)] = value
-        _validated(section, source)
+        _validated(document, source)
         return document
 
     await source.update(change)
@@ -70,7 +72,7 @@ async def unset_rule(source: Source, target: str, kind: str, key: str | None = N
         nonlocal existed
         changed = copy.deepcopy(document)
         section = _table(changed, _SECTION, source)
-        _validated({"format": section.get("format", FORMAT)}, source)
+        _validated({"rpcfw": {"rules": {"format": section.get("format", FORMAT)}}}, source)
         path = ["services", target] if key is None else ["services", target, kind]
         table = _table(section, path, source)
         name = kind if key is None else _stored_key(table, kind, key)
@@ -122,10 +124,5 @@ def _table(document: dict[str, Any], path: Sequence[str], source: Source) -> dic
     return document
 
 
-def _validated(section: dict[str, Any], source: Source) -> Rules:
-    try:
-        return Rules.model_validate(section)
-    except ValidationError as error:
-        first = error.errors()[0]
-        key = ".".join(str(part) for part in (*_SECTION, *first["loc"]) if part != "[key]")
-        raise ConfigError(source.name, key, first["msg"].removeprefix("Value error, ")) from None
+def _validated(document: dict[str, Any], source: Source) -> Rules:
+    return Snapshot(Rules, ".".join(_SECTION), [(source.name, document)], {}).value

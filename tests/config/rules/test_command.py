@@ -63,6 +63,29 @@ def test_invalid_rule_changes_nothing(path, line, message):
     assert message in result.stderr
 
 
+@pytest.mark.parametrize(
+    ("table", "message"),
+    [
+        ('rpcfw.rule.services."shop.Orders"', "did you mean rules?"),
+        ("rpcfw.rules.services.shop.Orders", 'in quotes: "shop.Orders"'),
+    ],
+)
+def test_misspelled_table_is_reported(path, table, message):
+    path.write_text(f"[{table}]\nretries = 1\n")
+    assert message in rules("show", path).stderr
+    assert message in rules("set", path, "shop.Stock retries 1").stderr
+
+
+def test_show_accepts_the_same_spellings_as_a_client(path):
+    path.write_text('[rpcfw.Rules.services."shop.Orders"]\ntimeout-s = 1\n')
+    assert "timeout_s" in rules("show", path).stdout
+
+
+def test_a_method_written_with_a_dot_causes_a_warning(path):
+    assert "write shop.Orders/place" in rules("set", path, "shop.Orders.place retries 1").stderr
+    assert not rules("set", path, "shop.v1.Orders retries 1").stderr
+
+
 def test_unset_repairs_an_invalid_rule(path):
     path.write_text('[rpcfw.rules.services."shop.Orders"]\ntimeot = 1\n')
     assert "timeot" in rules("show", path).stderr
