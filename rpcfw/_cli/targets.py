@@ -176,11 +176,14 @@ class TargetServers:
                 raise
         # Some registries, such as DNS, cannot list services. Resolve a candidate name instead, and ask that server for
         # its services.
+        problem = ""
         for candidate in candidates:
-            with contextlib.suppress(_NoServerError):
+            try:
                 async with self._servers(candidate) as client:
                     return {service.name: service.methods for service in await self._services_at(client)}
-        raise _NoServerError(f"no server is registered for {' or '.join(candidates)} in {self.where}")
+            except _NoServerError as error:
+                problem = problem or error.problem
+        raise _NoServerError(" or ".join(candidates), self.where, problem)
 
     async def _greet(self, channel: Channel) -> None:
         """Connect to the server, and raise RpcError if it uses a protocol other than rpcfw.
@@ -218,10 +221,10 @@ class TargetServers:
     async def _servers(self, service: str) -> AsyncIterator[rpcfw.Client]:
         """Open a client to the servers that provide a service, in order to fetch the service's description."""
         assert self.registry is not None
-        found = await first_snapshot(self.registry, service, self._timeout_s, self.where)
+        found, problem = await first_snapshot(self.registry, service, self._timeout_s, self.where)
         endpoints = sorted((registration.endpoint for registration in found), key=str)[:_MAX_SCHEMA_SERVERS]
         if not endpoints:
-            raise _NoServerError(f"no server is registered for {service} in {self.where}")
+            raise _NoServerError(service, self.where, problem)
         if any(registration.endpoint.is_grpc for registration in found):
             grpc_schemas()  # reports a missing extra
             if not all(registration.endpoint.is_grpc for registration in found):
@@ -257,8 +260,10 @@ def _suggest_services(service: str, method: str | None, known: Mapping[str, Sequ
 
 
 class _NoServerError(RpcError):
-    def __init__(self, message: str) -> None:
-        super().__init__(Code.UNAVAILABLE, message, executed=False)
+    def __init__(self, service: str, where: str, problem: str) -> None:
+        message = f"no server is registered for {service} in {where}"
+        super().__init__(Code.UNAVAILABLE, f"{message}; {problem}" if problem else message, executed=False)
+        self.problem = problem
 
 
 def transports_of(
@@ -313,8 +318,8 @@ def opened(url: str) -> Registry:
 
 async def first_snapshot(
     registry: Registry, service: str, timeout_s: float | None, where: str
-) -> frozenset[Registration]:
-    """Return the servers that a registry currently lists for a service.
+) -> tuple[frozenset[Registration], str]:
+    """Return the servers that a registry currently lists for a service, and the registry's problem, if any.
 
     Raises RpcError with UNAVAILABLE if the registry does not respond in time.
     """
@@ -323,7 +328,7 @@ async def first_snapshot(
         try:
             async with asyncio.timeout(timeout_s):
                 found: frozenset[Registration] = await anext(snapshots)
-                return found
+                return found, registry.problem  # closing the watch can clear the problem
         except TimeoutError:
             raise _silent(registry, where) from None
 

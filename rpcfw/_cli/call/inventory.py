@@ -179,7 +179,7 @@ async def take_inventory(
     """
     wanted = names or await service_names(registry, timeout_s, where)
     snapshots = await asyncio.gather(*(first_snapshot(registry, name, timeout_s, where) for name in wanted))
-    listed = in_order(registration for snapshot in snapshots for registration in snapshot)
+    listed = in_order(registration for snapshot, _ in snapshots for registration in snapshot)
     endpoints = {registration.endpoint.address: registration.endpoint for registration in listed}
     async with StatusClients(timeout_s, transports) as clients:
         states = await asyncio.gather(*(clients.ask(endpoint, listed) for endpoint in endpoints.values()))

@@ -4,6 +4,8 @@ import asyncio
 import contextlib
 import json
 import ssl
+import subprocess
+import sys
 
 import pytest
 import trustme
@@ -128,6 +130,15 @@ async def test_an_empty_result_is_explained(kube, path, query, slices, problem):
     kube.slices = slices
     assert await kube.watch(path, query) == []
     assert problem in kube.registry.problem
+
+
+@pytest.mark.slow
+async def test_the_command_line_explains_a_misspelled_service(kube):
+    kube.slices = []
+    url = f"kubernetes://default/typo?api_server={kube.url}"
+    command = [sys.executable, "-m", "rpcfw", "call", url, "Greeter.greet"]
+    done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=60)
+    assert "; the Service default/typo has no EndpointSlices" in done.stderr
 
 
 async def test_a_pod_that_moves_between_slices_stays_listed(kube):
