@@ -18,7 +18,7 @@ from rpcfw.transport import Transport
 
 MAX_ENTRIES = 5000
 TIMEOUT_S = 1.5
-_SHOWN = ("address", "version", "weight", "labels", "health", "reason")
+_SHOWN = ("address", "version", "weight", "labels", "health")
 _UNIDENTIFIED_SHARE = 0.2
 """Callers and servers are polled at different times, so a smaller difference between their rates is ignored."""
 
@@ -106,6 +106,7 @@ class Fleet(LiveInventory):
                             by_method[path.partition("/")[2]].add(rate)
                 counted.add((server, service))
             shown = {key: value for key, value in entry.document().items() if key in _SHOWN}
+            shown["reason"] = entry.reason.removesuffix(" (--timeout)")  # the console has no such option
             hint = self._polled.hints.get(address, "")
             instances[service].append({**shown, "rate": own.document() if windows else None, "hint": hint})
         totals = {service: total(rates.values()) for service, rates in methods.items()}

@@ -1,5 +1,6 @@
 """The console's back end: access control, the form, statistics and the call graph."""
 
+import asyncio
 import contextlib
 import json
 import socket
@@ -101,6 +102,14 @@ async def test_a_weak_or_shared_admin_token_is_rejected(tmp_path, admin, problem
     with pytest.raises(CommandError, match=problem):
         async with console_at("static://127.0.0.1:1", tmp_path, admin=admin):
             pass
+
+
+async def test_a_timeout_does_not_suggest_an_option_of_another_command(tmp_path, monkeypatch):
+    monkeypatch.setattr("rpcfw._cli.console.fleet.TIMEOUT_S", 0.05)
+    monkeypatch.setattr("rpcfw._cli.call.inventory.Channel.connected", lambda _: asyncio.Event().wait())
+    async with console_at(listing(tmp_path, {"a.Hung": ["mem://hung"]}), tmp_path) as web:
+        state = await state_where(web, lambda state: "UNREACHABLE" in str(state))
+    assert state["services"][0]["instances"][0]["reason"] == "no answer within 0.05 s"
 
 
 async def test_hung_instances_do_not_delay_the_others(tmp_path, monkeypatch):

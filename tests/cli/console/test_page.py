@@ -119,6 +119,14 @@ async def test_markup_is_text_and_values_survive_the_form(page, tmp_path):
         await page.shows("The connection to the console was lost")
 
 
+async def test_a_token_with_punctuation_unlocks_the_page_from_its_url(page, tmp_path):
+    token = f'{ADMIN}+/=%41"<>`'
+    async with console_at(listing(tmp_path, {}), tmp_path, admin=token) as web:
+        await page.open(f"{web.base_url}#token={token}")
+        await page.until("sessionStorage.token || $('dialog').open")
+        assert await page.value("sessionStorage.token") == token
+
+
 async def test_1000_instances_can_be_paged_and_filtered_while_the_page_updates(page, tmp_path, sockets):
     paths = [f"unix://{sockets}/{number}" for number in range(1000)]
     served, missing = paths[::10], sorted(set(paths) - set(paths[::10]))

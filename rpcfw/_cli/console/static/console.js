@@ -22,7 +22,8 @@ function viewOf(page, encoded, tab) {
 
 function show() {
   if (location.hash.startsWith("#token=")) {
-    unlock(location.hash.slice("#token=".length)).catch(askForToken);
+    // Browsers escape these four characters in a fragment.
+    unlock(location.hash.slice("#token=".length).replace(/%(22|3C|3E|60)/g, decodeURIComponent)).catch(askForToken);
     history.replaceState(null, "", "#/");
   }
   if (!state) return;
