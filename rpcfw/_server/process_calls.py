@@ -26,7 +26,7 @@ from rpcfw._server.item_pipe import ItemPipe, send_items
 from rpcfw._server.object_copy import ObjectCopy
 from rpcfw._server.offload import Executors, with_keywords
 from rpcfw._server.source_digests import Source, changed_module, sources_of
-from rpcfw._server.worker_state import start_hooks
+from rpcfw._server.worker_state import IN_POOL_CALL, start_hooks
 from rpcfw.errors import Code, InterfaceError, Origin, RpcError
 
 logger = get_logger("rpcfw")
@@ -231,6 +231,7 @@ def _run_in_process(where: _Where, data: bytes, limits: tuple[int, int]) -> _Out
     if where.key not in _restored and (failure := _restore(where)) is not None:
         return failure
     LIMITS.max_values, LIMITS.max_containers = limits
+    token = IN_POOL_CALL.set(True)
     try:
         worker = _restored[where.key]
         spec = next(spec for spec in specs_of(worker) if spec.name == where.service)
@@ -254,6 +255,8 @@ def _run_in_process(where: _Where, data: bytes, limits: tuple[int, int]) -> _Out
             return _Outcome(error=pack_failure(codec, error, dev=False))
         trace = "".join(traceback.format_exception(error))
         return _Outcome(name=type(error).__name__, text=_text(error) + how_to_declare(error), trace=trace)
+    finally:
+        IN_POOL_CALL.reset(token)
 
 
 async def _awaited(result: Awaitable[Any]) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any, TypeVar
 
 from rpcfw._core.hints import signature_of
@@ -13,6 +14,8 @@ from rpcfw.errors import InterfaceError
 F = TypeVar("F", bound=Callable[[Any], object])
 
 _ATTRIBUTE = "__rpcfw_on_process_start__"
+IN_POOL_CALL: ContextVar[bool] = ContextVar("rpcfw_in_pool_call", default=False)
+"""Whether this code runs in an `in_process` method, as opposed to an import or a start hook."""
 
 
 def on_process_start(method: F) -> F:

@@ -13,6 +13,7 @@ from pydantic import BaseModel
 
 from rpcfw._core.call import CallContext, detached, serving
 from rpcfw._core.text.logs import get_logger
+from rpcfw._server.worker_state import IN_POOL_CALL
 from rpcfw.config.files import DiskSource
 from rpcfw.config.opening import open_source
 from rpcfw.config.snapshot import Setting, Snapshot, T
@@ -96,6 +97,12 @@ class Config(Generic[T]):
     @property
     def latest(self) -> T:
         """The newest valid settings, even within a call. Use this in long-lived streams."""
+        if self._sources and IN_POOL_CALL.get():
+            reason = (
+                "reloads do not reach @rpcfw.in_process methods; pass the values as arguments, or read them once "
+                "in an @rpcfw.on_process_start method"
+            )
+            raise ConfigError(self._sources[0].name, "", reason)
         return self._loaded().value
 
     async def get(self) -> T:
@@ -155,9 +162,7 @@ class Config(Generic[T]):
             for index, source in enumerate(self._sources):
                 if not isinstance(source, DiskSource):
                     reason = "not loaded yet; use `async with config`, or pass lifespan=config to the server"
-                    raise ConfigError(
-                        source.name, "", f"{reason}. Pass values to @in_process methods as arguments"
-                    )
+                    raise ConfigError(source.name, "", reason)
                 self._read[index] = source.read_now()
             return self._apply(self._read)
         return self._snapshot
