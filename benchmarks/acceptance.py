@@ -54,7 +54,7 @@ def _calls(results: Results) -> Iterable[Criterion]:
     ours, raw = at(64, RPCFW), at(64, AWAITED)
     fastest, name = _best(results, Workload.GET_ORDER, 64)
     for what, asked, ratio in (
-        ("64 in flight, of raw uvloop awaited", 1.5, results.ratio(ours, raw)),
+        ("64 in flight, of raw uvloop batched", 0.85, results.ratio(ours, at(64, _BATCHED))),
         ("handlers that wait, of raw uvloop awaited", 1.0, results.ratio(at(64, _WAITING), raw)),
         ("64 in flight, over grpc.aio", 40.0, results.ratio(ours, at(64, _GRPC))),
         (f"64 in flight, over the fastest peer{name}", 5.0, results.ratio(ours, fastest)),
@@ -63,7 +63,7 @@ def _calls(results: Results) -> Iterable[Criterion]:
     alone = at(1, RPCFW)
     quickest, name = _best(results, Workload.GET_ORDER, 1)
     for what, asked, ratio in (
-        ("p50 of a lone call, of raw uvloop awaited", 1.25, results.ratio(alone, at(1, AWAITED))),
+        ("p50 of a lone call, of raw uvloop awaited", 1.2, results.ratio(alone, at(1, AWAITED))),
         (f"p50 of a lone call, of the quickest peer{name}", 1.0, results.ratio(alone, quickest)),
     ):
         yield Criterion("latency", what, asked, ratio, at_most=True)
@@ -80,6 +80,8 @@ def _payloads(results: Results) -> Iterable[Criterion]:
         yield Criterion(
             "payloads", f"1 MiB {workload}, over the best peer{name}", 1.5, results.ratio(ours, best)
         )
+    ours, pyro = (results.cell(Workload.LARGE_ECHO, 1, name) for name in (RPCFW, "Pyro5"))
+    yield Criterion("payloads", "1 MiB echo, over Pyro5", 1.5, results.ratio(ours, pyro))
 
 
 def _streams(results: Results) -> Iterable[Criterion]:

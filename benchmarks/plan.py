@@ -84,6 +84,7 @@ def stages(*, quick: bool, only: Collection[Workload] = ()) -> Sequence[Stage]:
         for workload in (
             Workload.DOWNLOAD,
             Workload.UPLOAD,
+            Workload.LARGE_ECHO,
             Workload.SERVER_STREAM,
             Workload.CLIENT_STREAM,
             Workload.ORDER_STREAM,

@@ -33,6 +33,7 @@ _NOTES = {
     Workload.ECHO: "16 bytes there and back.",
     Workload.DOWNLOAD: "A number there, 1 MiB back, one at a time.",
     Workload.UPLOAD: "1 MiB there, its length back, one at a time.",
+    Workload.LARGE_ECHO: "1 MiB there and back, one at a time. The rate counts one direction.",
     Workload.SERVER_STREAM: "20,000 items of two ints, a float and a short text, from the server.",
     Workload.CLIENT_STREAM: "The same from the client.",
     Workload.ORDER_STREAM: "2,000 Orders from the server.",

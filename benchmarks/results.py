@@ -173,6 +173,7 @@ REFERENCES = {
     Workload.OFFERED_LOAD: AWAITED,
     Workload.DOWNLOAD: "blocking sockets",
     Workload.UPLOAD: "blocking sockets",
+    Workload.LARGE_ECHO: "blocking sockets",
     Workload.SERVER_STREAM: "raw uvloop, batched",
     Workload.CLIENT_STREAM: "raw uvloop, batched",
     Workload.ORDER_STREAM: "raw uvloop, batched",
@@ -196,6 +197,7 @@ _GOODPUT = Metric("of the peak", lambda found: found.figures["goodput_per_s"] / 
 _METRICS = {
     Workload.DOWNLOAD: _PAYLOAD,
     Workload.UPLOAD: _PAYLOAD,
+    Workload.LARGE_ECHO: _PAYLOAD,
     Workload.SERVER_STREAM: _ITEMS,
     Workload.CLIENT_STREAM: _ITEMS,
     Workload.ORDER_STREAM: _ITEMS,

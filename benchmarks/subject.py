@@ -30,7 +30,7 @@ from typing import Any, ClassVar
 SMALL_BYTES = 16
 """The body of an echo."""
 LARGE_BYTES = 1 << 20
-"""The body of an upload or download."""
+"""The body of an upload, a download or a large echo."""
 STREAM_ITEMS = 20_000
 """Number of items in a stream of small items. Streams of Orders have a tenth of that."""
 
@@ -52,6 +52,8 @@ class Workload(enum.StrEnum):
     """Send a number, and receive `LARGE_BYTES`."""
     UPLOAD = "upload"
     """Send `LARGE_BYTES`, and receive their length."""
+    LARGE_ECHO = "large_echo"
+    """Send `LARGE_BYTES`, and receive them back."""
     SERVER_STREAM = "server_stream"
     """One call with a reply of `STREAM_ITEMS` small items (two ints, a float, a short text)."""
     CLIENT_STREAM = "client_stream"

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from benchmarks.drive import keep_threads_busy
 from benchmarks.subject import LARGE_BYTES, Sample, Subject, Task, Workload
 
-_DOWNLOAD, _UPLOAD = b"d", b"u"
+_DOWNLOAD, _UPLOAD, _ECHO = b"d", b"u", b"e"
 _RECEIVED = LARGE_BYTES.to_bytes(8, "little")
 
 
@@ -17,7 +17,7 @@ class Blocking(Subject):
     """A thread for each connection."""
 
     name = "blocking sockets"
-    workloads = frozenset({Workload.DOWNLOAD, Workload.UPLOAD})
+    workloads = frozenset({Workload.DOWNLOAD, Workload.UPLOAD, Workload.LARGE_ECHO})
     setting = "recv_into a buffer that is reused, sendall"
 
     def serve(self, ready: Callable[[str], None]) -> None:
@@ -42,8 +42,13 @@ class Blocking(Subject):
                 connection.sendall(payload)
                 _fill(connection, received)
 
-            call = download if task.workload is Workload.DOWNLOAD else upload
-            return keep_threads_busy([call], task.seconds)
+            def echo() -> None:
+                connection.sendall(_ECHO)
+                connection.sendall(buffer)
+                _fill(connection, buffer)
+
+            calls = {Workload.DOWNLOAD: download, Workload.UPLOAD: upload, Workload.LARGE_ECHO: echo}
+            return keep_threads_busy([calls[task.workload]], task.seconds)
 
 
 def _answer(connection: socket.socket) -> None:
@@ -55,7 +60,7 @@ def _answer(connection: socket.socket) -> None:
                 connection.sendall(payload)
             else:
                 _fill(connection, buffer)
-                connection.sendall(_RECEIVED)
+                connection.sendall(buffer if asked == _ECHO else _RECEIVED)
 
 
 def _fill(connection: socket.socket, buffer: memoryview) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import os
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from pathlib import Path
@@ -108,6 +109,7 @@ class Rpcfw(Subject):
             Workload.ECHO: functools.partial(payloads.echo, bytes(SMALL_BYTES)),
             Workload.DOWNLOAD: functools.partial(payloads.download, 1),
             Workload.UPLOAD: functools.partial(payloads.upload, bytes(LARGE_BYTES)),
+            Workload.LARGE_ECHO: functools.partial(payloads.echo, os.urandom(LARGE_BYTES)),
         }
         if workload in calls:
             return await keep_in_flight(calls[workload], task.in_flight, seconds)

@@ -187,6 +187,9 @@ def _call(link: BlockingLink, workload: Workload) -> tuple[str, object]:
         case Workload.UPLOAD:
             _expect(link.upload(large) == LARGE_BYTES, "an upload did not arrive whole")
             return "upload", large
+        case Workload.LARGE_ECHO:
+            _expect(link.echo(large) == large, "an echo is not what was sent")
+            return "echo", large
         case _:
             raise ValueError(f"{workload} is no call")
 

@@ -10,7 +10,7 @@ import Pyro5.api
 from benchmarks.peers.blocking import BlockingLink, BlockingPeer
 from benchmarks.peers.contents import BLOB, KEPT, order_fields, tick_fields
 from benchmarks.peers.links import HOST, UNARY
-from benchmarks.subject import STREAM_ITEMS, Workload
+from benchmarks.subject import LARGE_BYTES, STREAM_ITEMS, Workload
 
 OBJECT = "orders"
 
@@ -20,6 +20,8 @@ def configure() -> None:
     Pyro5.api.config.SERIALIZER = "msgpack"
     Pyro5.api.config.SERVERTYPE = "multiplex"
     Pyro5.api.config.SOCK_NODELAY = True
+    # Like rpcfw, make glibc keep freed memory. Otherwise, page faults can make large payloads four times slower.
+    bytearray(8 * LARGE_BYTES)
 
 
 class OrderBook:
@@ -91,10 +93,10 @@ class Pyro(BlockingPeer):
 
     name = "Pyro5"
     packages = ("Pyro5", "msgpack")
-    workloads = UNARY | {Workload.SERVER_STREAM, Workload.ORDER_STREAM}
+    workloads = UNARY | {Workload.LARGE_ECHO, Workload.SERVER_STREAM, Workload.ORDER_STREAM}
     stream_items = STREAM_ITEMS // 10
     setting = (
-        "msgpack, multiplexing server, TCP_NODELAY; a proxy and a thread for each call in flight; "
+        "msgpack, multiplexing server, TCP_NODELAY, freed memory kept; a proxy and a thread for each call in flight; "
         "streams are remote iterators, a round trip for each item"
     )
 

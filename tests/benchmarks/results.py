@@ -10,12 +10,14 @@ from benchmarks.subject import Workload
 
 KINDS = {
     AWAITED: Kind.LIMIT,
+    "raw uvloop, batched": Kind.LIMIT,
     "blocking sockets": Kind.LIMIT,
     RPCFW: Kind.OURS,
     "rpcfw, handlers that wait": Kind.OURS,
     "rpcfw, TLS": Kind.OURS,
     "rpcfw, overloaded": Kind.OURS,
     "grpc.aio": Kind.PEER,
+    "Pyro5": Kind.PEER,
     "nats-py": Kind.PEER,
 }
 

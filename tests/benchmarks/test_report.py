@@ -76,9 +76,10 @@ def test_markdown_has_a_rule_with_the_numbers_at_the_right() -> None:
 def test_throughput_criteria_take_the_fastest_peer_and_the_ratio_of_each_round() -> None:
     results = example()
     results.cells += made_up({(CALL, 64, "rpcfw, handlers that wait"): [100, 200, 300]}).cells
+    results.cells += made_up({(CALL, 64, "raw uvloop, batched"): [150, 300, 450]}).cells
     first = found(results, "throughput")
-    assert first["64 in flight, of raw uvloop awaited"].measured == 1.2
-    assert first["64 in flight, of raw uvloop awaited"].met is False
+    assert first["64 in flight, of raw uvloop batched"].measured == 0.8
+    assert first["64 in flight, of raw uvloop batched"].met is False
     assert first["handlers that wait, of raw uvloop awaited"].measured == 1.0
     assert first["handlers that wait, of raw uvloop awaited"].met
     assert first["64 in flight, over grpc.aio"].measured == 30.0
@@ -89,6 +90,12 @@ def test_latency_criteria_ask_for_at_most() -> None:
     second = found(example(), "latency")
     assert second["p50 of a lone call, of raw uvloop awaited"].met is False
     assert second["p50 of a lone call, of the quickest peer (nats-py)"].met
+
+
+def test_the_large_echo_is_compared_with_pyro5() -> None:
+    results = made_up({(Workload.LARGE_ECHO, 1, RPCFW): [1], (Workload.LARGE_ECHO, 1, "Pyro5"): [1]})
+    results.cells[0].rounds[0] = Round(160, 1.0, 160.0)
+    assert found(results, "payloads")["1 MiB echo, over Pyro5"].measured == 1.6
 
 
 def test_criterion_that_was_not_measured_is_neither_met_nor_missed() -> None:
