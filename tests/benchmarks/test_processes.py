@@ -26,7 +26,7 @@ def test_subject_describes_itself_does_tasks_and_leaves_no_process(tmp_path: Pat
     with RunningSubject(entry, tmp_path, {WARM_UP: "0"}) as running:
         description = running.described()
         assert description.name == entry.name
-        assert description.workloads == {Workload.DOWNLOAD, Workload.UPLOAD}
+        assert description.workloads == {Workload.DOWNLOAD, Workload.UPLOAD, Workload.LARGE_ECHO}
         for workload in description.workloads:
             sample = running.measure(Task(Workload(workload), seconds=0.0))
             assert sample.count == len(sample.latencies_us)
