@@ -3,7 +3,8 @@
 Unlike times, they hardly depend on other programs. Unlike `steps`, they include C code. Work of the operating system is
 not included.
 
-    python -m benchmarks.instructions [--nodes 1] [--calls 3200] [--metrics | --sampled SHARE] [CHECKOUT ...]
+    python -m benchmarks.instructions [--nodes 1] [--calls 3200] [--metrics | --sampled SHARE | --production]
+                                      [--side client] [CHECKOUT ...]
 
 Each checkout needs a `.venv`. The number in brackets is the ratio of the first checkout to this one.
 """
@@ -19,10 +20,12 @@ import os
 import re
 import subprocess
 import sys
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
 IN_FLIGHT = 64
+_PRODUCTION = "production"
 _COLLECTED = re.compile(r"Collected : (\d+)")
 _VALGRIND = ("valgrind", "--tool=callgrind", "--instr-atstart=no", "--callgrind-out-file=/dev/null")
 _PATIENCE = (
@@ -49,7 +52,7 @@ class Side:
     def __init__(self, tree: Path, *role: str, counted: bool) -> None:
         self._counted = counted
         self.process = subprocess.Popen(
-            [*(_VALGRIND if counted else ()), str(tree / ".venv/bin/python"), __file__, "--side", *role],
+            [*(_VALGRIND if counted else ()), str(tree / ".venv/bin/python"), __file__, "--process", *role],
             cwd=tree,
             env={**os.environ, "PYTHONPATH": str(tree), "PYTHONHASHSEED": "0"},
             stdin=subprocess.PIPE,
@@ -117,12 +120,24 @@ def _observers(observed: str) -> dict[str, Any]:
     return {"observers": [telemetry.Tracing(trace.TracerProvider(sampler=sampler))]}
 
 
+def _production() -> Any:
+    """Import the production call from this checkout, so that every checkout runs the same one."""
+    importlib.import_module("benchmarks").__path__.insert(0, str(Path(__file__).parent))
+    return importlib.import_module("benchmarks.production.on_rpcfw")
+
+
 async def _serve(observed: str) -> None:
     import rpcfw
     from benchmarks.orders import OrderBook
 
-    async with rpcfw.serve(OrderBook(), **_observers(observed)) as server:
-        print(server.endpoint, flush=True)
+    async with contextlib.AsyncExitStack() as stack:
+        if observed == _PRODUCTION:
+            address = await stack.enter_async_context(_production().serving())
+        else:
+            address = (
+                await stack.enter_async_context(rpcfw.serve(OrderBook(), **_observers(observed)))
+            ).endpoint
+        print(address, flush=True)
         await asyncio.to_thread(sys.stdin.read)
 
 
@@ -131,29 +146,40 @@ async def _call(observed: str, calls: str, *urls: str) -> None:
     from benchmarks.orders import Orders
 
     gc.disable()
-    async with rpcfw.connect(*urls, **_observers(observed)) as client:
-        orders = client.stub(Orders)
+    left = 0
 
-        left = 0
-
-        async def caller() -> None:
-            nonlocal left
-            while left > 0:
-                left -= 1
-                await orders.get_order(7)
-
-        async def call(times: int) -> None:
-            nonlocal left
-            left = times
-            await asyncio.gather(*(caller() for _ in range(IN_FLIGHT)))
-
-        await call(20 * IN_FLIGHT)
+    async def repeat(caller: Callable[[], Awaitable[None]]) -> None:
+        nonlocal left
+        left = 20 * IN_FLIGHT
+        await asyncio.gather(*(caller() for _ in range(IN_FLIGHT)))
         print("ready", flush=True)
         # a client that is not always running tolerates slow nodes for a while
         await asyncio.to_thread(sys.stdin.readline)
-        await call(int(calls))
+        left = int(calls)
+        await asyncio.gather(*(caller() for _ in range(IN_FLIGHT)))
         print("done", flush=True)
         sys.stdin.read()
+
+    async def get_orders() -> None:
+        nonlocal left
+        while left > 0:
+            left -= 1
+            await orders.get_order(7)
+
+    async def place_orders() -> None:
+        nonlocal left
+        while left > 0:
+            left -= 1
+            await place_order()
+
+    if observed == _PRODUCTION:
+        production = _production()
+        async with production.calling(urls[0], production.workload.issue_token()) as place_order:
+            await repeat(place_orders)
+    else:
+        async with rpcfw.connect(*urls, **_observers(observed)) as client:
+            orders = client.stub(Orders)
+            await repeat(get_orders)
 
 
 def _be_patient() -> None:
@@ -166,7 +192,7 @@ def _be_patient() -> None:
 
 def main() -> None:
     """The command line."""
-    if sys.argv[1:2] == ["--side"]:
+    if sys.argv[1:2] == ["--process"]:
         import uvloop
 
         _be_patient()
@@ -187,10 +213,19 @@ def main() -> None:
     observers.add_argument(
         "--metrics", dest="observed", action="store_const", const="metrics", help="record Prometheus metrics"
     )
+    observers.add_argument(
+        "--production",
+        dest="observed",
+        action="store_const",
+        const=_PRODUCTION,
+        help="make the production call",
+    )
+    parser.add_argument("--side", choices=("client", "server"), help="count only this side")
     chosen = parser.parse_args()
     calls = max(chosen.calls // IN_FLIGHT, 1) * IN_FLIGHT
     # With several servers, the counted one is the slowest, and would get hardly any calls.
     sides = ("client", "server") if chosen.nodes == 1 else ("client",)
+    sides = (chosen.side,) if chosen.side else sides
     print(f"| checkout | {' | '.join(sides)} |\n| --- |{' --: |' * len(sides)}")
     first: dict[str, float] = {}
     for tree in chosen.trees:
