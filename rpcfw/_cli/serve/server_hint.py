@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
 import shlex
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
@@ -10,7 +12,7 @@ from rpcfw import Server
 from rpcfw._cli.notation import sample_call
 from rpcfw._cli.samples import callable_methods
 from rpcfw._core.endpoint import Endpoint
-from rpcfw._core.interface import service_schema
+from rpcfw._core.interface import ServiceSpec, service_schema
 from rpcfw.auth import ClientCertificates, Login
 from rpcfw.transport import TlsConfig
 from rpcfw.transport.x509 import is_own_root
@@ -26,7 +28,8 @@ def hint_of(server: Server) -> str:
     If the server has custom middleware that might require authentication, a second line explains how to pass
     credentials. If the server serves HTTP or gRPC, further lines show how to use them.
     """
-    spec = next((spec for spec in server.specs if callable_methods(service_schema(spec))), None)
+    specs = _without_steps(server.specs)
+    spec = next((spec for spec in specs if callable_methods(service_schema(spec))), None)
     if spec is None:
         return ""
     sample = sample_call(service_schema(spec), _address(server.endpoint))
@@ -43,6 +46,22 @@ def hint_of(server: Server) -> str:
                 hint: Any = http_hint if isinstance(protocol, Http) else _grpc_hint
                 lines += hint(protocol, spec, options, uses_tokens=login == _TOKEN_OPTION)
     return "\n".join(lines)
+
+
+def _without_steps(specs: Sequence[ServiceSpec]) -> Sequence[ServiceSpec]:
+    """Remove steps and follow-ups from services, because only a transaction can call them."""
+    if "rpcfw.transactions" not in sys.modules:
+        return specs
+    from rpcfw.transactions._branches import Branches
+    from rpcfw.transactions._markers import Step
+
+    def trimmed(spec: ServiceSpec) -> ServiceSpec:
+        schema = service_schema(spec)
+        methods = {name: one for name, one in spec.methods.items() if one.marker(Step) is None}
+        schemas = {name: schema["methods"][name] for name in methods}
+        return dataclasses.replace(spec, methods=methods, schema={**schema, "methods": schemas})
+
+    return [trimmed(spec) for spec in specs if not issubclass(spec.interface, Branches)]
 
 
 def _grpc_hint(*arguments: Any, uses_tokens: bool) -> list[str]:
