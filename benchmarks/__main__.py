@@ -20,6 +20,7 @@ from benchmarks import compare, cpu_time, machine, model_serving, report
 from benchmarks.acceptance import criteria
 from benchmarks.catalog import Kind, chosen, entries
 from benchmarks.plan import QUICK_WARM_UP_S, stages
+from benchmarks.production import __main__ as production
 from benchmarks.progress import Bar
 from benchmarks.references import __main__ as references
 from benchmarks.results import Results, load, save
@@ -100,7 +101,7 @@ def _run_further_comparisons(arguments: argparse.Namespace) -> bool:
     if arguments.only or arguments.subjects:
         return True
     statuses = []
-    for comparison in (cpu_time, references, model_serving):
+    for comparison in (production, cpu_time, references, model_serving):
         print()
         statuses.append(comparison.main(["--rounds", "1", "--seconds", "0.5"] if arguments.quick else []))
     return 2 not in statuses

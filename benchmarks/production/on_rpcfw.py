@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable
 from typing import Any
 
 import rpcfw
 from benchmarks.peers.contents import ORDER_NUMBER, check_order
 from benchmarks.production import workload
+from benchmarks.production.subject import PlaceOrder, ProductionSubject
 from benchmarks.production.workload import ITEMS, NOTE, SERVERS, TIMEOUT_S, Cart, Order
 from rpcfw import naming
 from rpcfw.auth import BearerToken, JwtTokens, Login
@@ -66,7 +67,7 @@ async def serving() -> AsyncIterator[str]:
 
 
 @contextlib.asynccontextmanager
-async def calling(address: str, token: str) -> AsyncIterator[Callable[[], Awaitable[object]]]:
+async def calling(address: str, token: str) -> AsyncIterator[PlaceOrder]:
     """Connect to the servers, and yield a function that makes one call."""
     async with rpcfw.connect(
         address, middleware=[BearerToken(token)], observers=[PrometheusMetrics()], timeout_s=TIMEOUT_S
@@ -79,3 +80,6 @@ async def calling(address: str, token: str) -> AsyncIterator[Callable[[], Awaita
 
         check_order(await place_order(), Order, ORDER_NUMBER)
         yield place_order
+
+
+SUBJECT = ProductionSubject(serving, calling)

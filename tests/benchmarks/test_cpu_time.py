@@ -46,9 +46,11 @@ def test_the_full_benchmark_includes_the_further_comparisons(monkeypatch, capsys
     monkeypatch.setattr(cpu_time, "measure", lambda comparison, *_: Result(comparison, "FastAPI", [1], [2]))
     monkeypatch.setattr(command.references, "measure", lambda *_: {"rpcfw": [1], "Pyro5": [1], "RPyC": [1]})
     monkeypatch.setattr(command.model_serving, "main", lambda _: print("batching") or 0)
+    monkeypatch.setattr(command.production, "main", lambda _: print("production call") or 0)
     assert command.main() == 0
     output = capsys.readouterr().out
-    assert [text in output for text in ("json-post", "callbacks per second", "batching")] == [is_included] * 3
+    texts = ("json-post", "callbacks per second", "batching", "production call")
+    assert [text in output for text in texts] == [is_included] * 4
 
 
 @pytest.mark.slow
