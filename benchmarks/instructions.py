@@ -133,6 +133,7 @@ async def _serve(observed: str) -> None:
     async with contextlib.AsyncExitStack() as stack:
         if observed == _PRODUCTION:
             address = await stack.enter_async_context(_production().serving())
+            gc.freeze()  # otherwise the count depends on whether a full collection happens
         else:
             address = (
                 await stack.enter_async_context(rpcfw.serve(OrderBook(), **_observers(observed)))
@@ -174,7 +175,11 @@ async def _call(observed: str, calls: str, *urls: str) -> None:
 
     if observed == _PRODUCTION:
         production = _production()
-        async with production.calling(urls[0], production.workload.issue_token()) as place_order:
+        patient = {  # under valgrind, a server can be silent for many seconds
+            "cluster": rpcfw.ClusterOptions(heartbeat_s=600),
+            "options": rpcfw.ConnectionOptions(keepalive_s=600),
+        }
+        async with production.calling(urls[0], production.workload.issue_token(), **patient) as place_order:
             await repeat(place_orders)
     else:
         async with rpcfw.connect(*urls, **_observers(observed)) as client:

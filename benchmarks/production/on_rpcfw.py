@@ -67,10 +67,14 @@ async def serving() -> AsyncIterator[str]:
 
 
 @contextlib.asynccontextmanager
-async def calling(address: str, token: str) -> AsyncIterator[PlaceOrder]:
-    """Connect to the servers, and yield a function that makes one call."""
+async def calling(address: str, token: str, **options: Any) -> AsyncIterator[PlaceOrder]:
+    """Connect to the servers, and yield a function that makes one call. `options` go to `rpcfw.connect`."""
     async with rpcfw.connect(
-        address, middleware=[BearerToken(token)], observers=[PrometheusMetrics()], timeout_s=TIMEOUT_S
+        address,
+        middleware=[BearerToken(token)],
+        observers=[PrometheusMetrics()],
+        timeout_s=TIMEOUT_S,
+        **options,
     ) as client:
         await client.ready(Shop, nodes=SERVERS)
         shop = client.stub(Shop)
