@@ -58,7 +58,7 @@ def may_nest() -> bool:
 
     If such a handler were started eagerly during a read, it would block further reads on its connection.
     """
-    return "_nest_patched" in vars(asyncio)  # on a module, a failed `getattr` is slow
+    return getattr(asyncio, "_nest_patched", False)
 
 
 def task_starter(loop: asyncio.AbstractEventLoop, *, late: bool = False) -> Callable[..., asyncio.Task[Any]]:
