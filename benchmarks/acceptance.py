@@ -14,6 +14,8 @@ _BATCHED = "raw uvloop, batched"
 _COUNTED = "raw uvloop, batched, only counted"
 _SERVE = "rpcfw, rpcfw.serve"
 _WAITING = "rpcfw, handlers that wait"
+_BUILT = "rpcfw, built"
+_BUILT_MODELS = "rpcfw, pydantic, built"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -104,10 +106,12 @@ def _features(results: Results) -> Iterable[Criterion]:
     plain = results.cell(Workload.GET_ORDER, 64, RPCFW)
     for number, what, name, asked in (
         ("features", "all features on, of the plain call", "rpcfw, everything on", 0.65),
-        ("features", "pydantic models, of dataclasses", "rpcfw, pydantic", 0.5),
         ("TLS", "TLS, of TCP, 64 in flight", "rpcfw, TLS", 0.5),
     ):
         yield Criterion(number, what, asked, results.ratio(results.cell(Workload.GET_ORDER, 64, name), plain))
+    models, built = (results.cell(Workload.GET_ORDER, 64, name) for name in (_BUILT_MODELS, _BUILT))
+    ratio = results.ratio(models, built)
+    yield Criterion("features", "pydantic models built in the handler, of dataclasses", 0.7, ratio)
 
 
 def _process(results: Results) -> Iterable[Criterion]:

@@ -14,6 +14,8 @@ KINDS = {
     "blocking sockets": Kind.LIMIT,
     RPCFW: Kind.OURS,
     "rpcfw, handlers that wait": Kind.OURS,
+    "rpcfw, built": Kind.OURS,
+    "rpcfw, pydantic, built": Kind.OURS,
     "rpcfw, TLS": Kind.OURS,
     "rpcfw, overloaded": Kind.OURS,
     "grpc.aio": Kind.PEER,

@@ -98,6 +98,14 @@ def test_the_large_echo_is_compared_with_pyro5() -> None:
     assert found(results, "payloads")["1 MiB echo, over Pyro5"].measured == 1.6
 
 
+def test_built_models_are_compared_with_built_dataclasses() -> None:
+    results = example()
+    results.cells += made_up(
+        {(CALL, 64, "rpcfw, built"): [100], (CALL, 64, "rpcfw, pydantic, built"): [60]}
+    ).cells
+    assert found(results, "features")["pydantic models built in the handler, of dataclasses"].measured == 0.6
+
+
 def test_criterion_that_was_not_measured_is_neither_met_nor_missed() -> None:
     assert all(criterion.met is None for criterion in found(example(), "memory").values())
     assert "not measured" in whole(example())
