@@ -10,61 +10,64 @@ Example:
     ```
 """
 
+import importlib as _importlib
+import threading as _threading
 from typing import TYPE_CHECKING, Any
 
 from rpcfw import _aliases
-from rpcfw._client.client import Client, connect
-from rpcfw._client.cluster.events import ClusterEvent, Event, EventKind
-from rpcfw._client.cluster.options import ClusterOptions
-from rpcfw._client.started_streams import mark_started, wait_started
-from rpcfw._core.call import Call, Handler, Middleware, current_call, detached, set_reply_metadata
-from rpcfw._core.call_route import CallRoute, Route
-from rpcfw._core.codec.containers import set_message_limits
-from rpcfw._core.custom_types import register_type
-from rpcfw._core.endpoint import Endpoint
-from rpcfw._core.interface import (
-    CallKind,
-    Marker,
-    MethodSpec,
-    Parameter,
-    ServiceSpec,
-    idempotent,
-    local,
-    method,
-    service,
-    spec_of,
-)
-from rpcfw._core.interface.declare import on_release
-from rpcfw._core.interface.dependencies import Depends
-from rpcfw._core.items import aclosing
-from rpcfw._core.limits import ConnectionLimits, Settings
-from rpcfw._core.metadata import Metadata
-from rpcfw._core.observers.observer import ObservedCall, Observer, RefusedRequest, Side
-from rpcfw._core.principal import Principal
-from rpcfw._core.references import Ref, Remote
-from rpcfw._core.reflection import Reflection
-from rpcfw._protocols.calls.stub import Stub, with_options
-from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext, ServerProtocol
-from rpcfw._protocols.native.client.options import ConnectionOptions
-from rpcfw._server.background import after_reply, wait_for_shutdown
-from rpcfw._server.batching import batched
-from rpcfw._server.offload import in_process, in_thread
-from rpcfw._server.references.proxies import release
-from rpcfw._server.registration import Membership, ServiceRegistration, register
-from rpcfw._server.server import Limits, Server, serve
-from rpcfw._server.skeleton import Skeleton
-from rpcfw._server.worker_state import on_process_start
-from rpcfw.blocking import BlockingClient, BlockingStub
-from rpcfw.errors import Code, InterfaceError, Origin, Redirect, ReferenceLost, RpcError, ServiceError
-from rpcfw.registry import Registration, Registry, open_registry
-from rpcfw.transport import TlsConfig
+from rpcfw._core import speedups as _speedups  # noqa: F401  # reports an invalid RPCFW_CORE at once
 
 if TYPE_CHECKING:
     from rpcfw import grpc as grpc
     from rpcfw import http as http
     from rpcfw import naming as naming
     from rpcfw import raft as raft
+    from rpcfw._client.client import Client, connect
+    from rpcfw._client.cluster.events import ClusterEvent, Event, EventKind
+    from rpcfw._client.cluster.options import ClusterOptions
+    from rpcfw._client.started_streams import mark_started, wait_started
+    from rpcfw._core.call import Call, Handler, Middleware, current_call, detached, set_reply_metadata
+    from rpcfw._core.call_route import CallRoute, Route
+    from rpcfw._core.codec.containers import set_message_limits
+    from rpcfw._core.custom_types import register_type
+    from rpcfw._core.endpoint import Endpoint
+    from rpcfw._core.interface import (
+        CallKind,
+        Marker,
+        MethodSpec,
+        Parameter,
+        ServiceSpec,
+        idempotent,
+        local,
+        method,
+        service,
+        spec_of,
+    )
+    from rpcfw._core.interface.declare import on_release
+    from rpcfw._core.interface.dependencies import Depends
+    from rpcfw._core.items import aclosing
+    from rpcfw._core.limits import ConnectionLimits, Settings
+    from rpcfw._core.metadata import Metadata
+    from rpcfw._core.observers.observer import ObservedCall, Observer, RefusedRequest, Side
+    from rpcfw._core.principal import Principal
+    from rpcfw._core.references import Ref, Remote
+    from rpcfw._core.reflection import Reflection
+    from rpcfw._protocols.calls.stub import Stub, with_options
+    from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext, ServerProtocol
+    from rpcfw._protocols.native.client.options import ConnectionOptions
+    from rpcfw._server.background import after_reply, wait_for_shutdown
+    from rpcfw._server.batching import batched
+    from rpcfw._server.offload import in_process, in_thread
+    from rpcfw._server.references.proxies import release
+    from rpcfw._server.registration import Membership, ServiceRegistration, register
+    from rpcfw._server.server import Limits, Server, serve
+    from rpcfw._server.skeleton import Skeleton
+    from rpcfw._server.worker_state import on_process_start
+    from rpcfw.blocking import BlockingClient, BlockingStub
+    from rpcfw.errors import Code, InterfaceError, Origin, Redirect, ReferenceLost, RpcError, ServiceError
     from rpcfw.naming import lookup as lookup
+    from rpcfw.registry import Registration, Registry, open_registry
+    from rpcfw.transport import TlsConfig
 
 __version__ = "0.3.0.dev0"
 
@@ -150,16 +153,72 @@ __all__ = [
     "with_options",
 ]
 
+_SOURCES = {
+    "rpcfw._client.client": "Client connect",
+    "rpcfw._client.cluster.events": "ClusterEvent Event EventKind",
+    "rpcfw._client.cluster.options": "ClusterOptions",
+    "rpcfw._client.started_streams": "mark_started wait_started",
+    "rpcfw._core.call": "Call Handler Middleware current_call detached set_reply_metadata",
+    "rpcfw._core.call_route": "CallRoute Route",
+    "rpcfw._core.codec.containers": "set_message_limits",
+    "rpcfw._core.custom_types": "register_type",
+    "rpcfw._core.endpoint": "Endpoint",
+    "rpcfw._core.interface": (
+        "CallKind Marker MethodSpec Parameter ServiceSpec idempotent local method service spec_of"
+    ),
+    "rpcfw._core.interface.declare": "on_release",
+    "rpcfw._core.interface.dependencies": "Depends",
+    "rpcfw._core.items": "aclosing",
+    "rpcfw._core.limits": "ConnectionLimits Settings",
+    "rpcfw._core.metadata": "Metadata",
+    "rpcfw._core.observers.observer": "ObservedCall Observer RefusedRequest Side",
+    "rpcfw._core.principal": "Principal",
+    "rpcfw._core.references": "Ref Remote",
+    "rpcfw._core.reflection": "Reflection",
+    "rpcfw._protocols.calls.stub": "Stub with_options",
+    "rpcfw._protocols.dispatcher": "Dispatcher ServedMethod ServerContext ServerProtocol",
+    "rpcfw._protocols.native.client.options": "ConnectionOptions",
+    "rpcfw._server.background": "after_reply wait_for_shutdown",
+    "rpcfw._server.batching": "batched",
+    "rpcfw._server.offload": "in_process in_thread",
+    "rpcfw._server.references.proxies": "release",
+    "rpcfw._server.registration": "Membership ServiceRegistration register",
+    "rpcfw._server.server": "Limits Server serve",
+    "rpcfw._server.skeleton": "Skeleton",
+    "rpcfw._server.worker_state": "on_process_start",
+    "rpcfw.blocking": "BlockingClient BlockingStub",
+    "rpcfw.errors": "Code InterfaceError Origin Redirect ReferenceLost RpcError ServiceError",
+    "rpcfw.registry": "Registration Registry open_registry",
+    "rpcfw.transport": "TlsConfig",
+}
+"""The public names of each module, as imported above for type checkers."""
+_loading = _threading.RLock()
+
 _aliases.install()
 
 
-def __getattr__(name: str) -> Any:
-    """Import `grpc`, `http`, `naming`, `raft` and the module paths of earlier releases on first use."""
-    from importlib import import_module
+def _load() -> None:
+    """Import all of `_SOURCES` together, so that a running server or client has nothing left to import."""
+    with _loading:  # threads that import a package and its submodules at the same time can deadlock
+        for path, names in _SOURCES.items():
+            module = _importlib.import_module(path)
+            for name in names.split():
+                globals().setdefault(name, getattr(module, name))  # keeps a name that a test has patched
 
-    if name in ("grpc", "http", "raft"):
-        return import_module(f"rpcfw.{name}")
-    if name in ("naming", "lookup"):
-        naming = import_module("rpcfw.naming")
-        return naming if name == "naming" else naming.lookup
+
+def __getattr__(name: str) -> Any:
+    """Import the public names on first use. Optional features and earlier module paths are imported separately."""
+    if not name.startswith("_"):
+        _load()
+    if name in globals():
+        return globals()[name]
+    if name in ("grpc", "http", "naming", "raft"):
+        return _importlib.import_module(f"rpcfw.{name}")
+    if name == "lookup":
+        return _importlib.import_module("rpcfw.naming").lookup
     return _aliases.submodule_getter(__name__)(name)
+
+
+def __dir__() -> list[str]:
+    _load()
+    return [*globals()]

@@ -16,7 +16,20 @@ from typing import Any, NoReturn
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from rpcfw._cli.output import Exit, reporting, say, to_json
+EXIT_CODES = """\
+Exit codes:
+  0  success
+  1  the call or command failed, with a declared error or any other error
+  2  usage error: invalid options, arguments or values
+  3  the server is unreachable, or did not reply before the deadline
+  4  the server rejected the call: unknown service or method, invalid argument,
+     access denied, or limit exceeded
+  5  breaking changes found (check), or generated files are stale (gen --check)
+  128 + n  terminated by signal n: 130 after Ctrl-C, 143 after SIGTERM"""
+EXIT_CODES_SHORT = (
+    "Exit codes: 0 success, 1 failure, 2 usage error, 3 server unreachable or timeout, 4 rejected by the server, "
+    "5 breaking changes or stale files. See rpcfw --help for details."
+)
 
 _MAX_WIDTH = 100
 _MIN_WORDS = 36
@@ -73,7 +86,7 @@ class Group(TyperGroup):
         except typer.Abort:
             if not standalone_mode:
                 raise
-            sys.exit(Exit.FAILED)
+            sys.exit(1)
         except _USAGE_ERROR as error:
             if not standalone_mode:
                 raise
@@ -85,6 +98,8 @@ class Group(TyperGroup):
 
 def _report_usage_error(error: Any, *, as_json: bool) -> NoReturn:
     """Report a usage error and exit."""
+    from rpcfw._cli.output import Exit, reporting, say, to_json  # --version does not need this module
+
     if type(error).__name__ == "NoArgsIsHelpError":
         with reporting():  # ignores a closed pipe
             typer.echo(error.format_message())

@@ -2,35 +2,79 @@
 
 from __future__ import annotations
 
+import atexit
+import functools
+import gc
 import io
+import pkgutil
 import sys
-from collections.abc import Callable
-from typing import Annotated
+from collections.abc import Iterator, Mapping
+from typing import Annotated, Any
 
 import typer
 
 import rpcfw
-from rpcfw._cli.commands import (
-    bench,
-    calls,
-    config,
-    console,
-    projects,
-    raft,
-    rules,
-    servers,
-    sim,
-    transactions,
-)
-from rpcfw._cli.help_page import Command, Group
-from rpcfw._cli.output import EXIT_CODES, EXIT_CODES_SHORT
+from rpcfw._cli.help_page import EXIT_CODES, EXIT_CODES_SHORT, Command, Group
 from rpcfw._core.speedups import FORM
 
 _ABOUT = "Run, call, inspect and benchmark typed Python RPC services."
+_COMMANDS = {
+    "run": "servers:run",
+    "call": "calls:call",
+    "list": "calls:list_services",
+    "describe": "calls:describe",
+    "services": "calls:services",
+    "console": "console:console",
+    "bench": "bench:bench",
+    "registry": "servers:registry",
+    "new": "projects:new",
+    "gen": "projects:gen",
+    "check": "projects:check",
+    "config": "config:app",
+    "raft": "raft:app",
+    "rules": "rules:app",
+    "sim": "sim:app",
+    "transactions": "transactions:app",
+}
+"""The function or Typer application of each subcommand, as ``module:attribute`` in `rpcfw._cli.commands`."""
+
+
+class _Commands(Mapping[str, Any]):
+    """The subcommands by name. Each one is imported and built on first use."""
+
+    def __init__(self) -> None:
+        self._build = functools.cache(_build)
+
+    def __getitem__(self, name: str) -> Any:
+        return self._build(name)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(_COMMANDS)
+
+    def __len__(self) -> int:
+        return len(_COMMANDS)
+
+
+def _build(name: str) -> Any:
+    definition = pkgutil.resolve_name(f"rpcfw._cli.commands.{_COMMANDS[name]}")
+    parent = typer.Typer()
+    if isinstance(definition, typer.Typer):
+        parent.add_typer(definition, name=name)
+    else:
+        parent.command(name, cls=Command, epilog=EXIT_CODES_SHORT)(definition)
+    return typer.main.get_group(parent).commands[name]
+
+
+class _Root(Group):
+    """The top-level command, which loads only the subcommand that runs."""
+
+    def __init__(self, **options: Any) -> None:
+        options["commands"] = _Commands()
+        super().__init__(**options)
 
 
 app = typer.Typer(
-    cls=Group,
+    cls=_Root,
     name="rpcfw",
     help=f"{_ABOUT}\n\n{EXIT_CODES}\n\nResults go to stdout, everything else to stderr. "
     "For examples, run rpcfw COMMAND --help.",
@@ -55,30 +99,15 @@ def options(
     """Define the global options of the `rpcfw` command."""
 
 
-_COMMANDS: dict[str, Callable[..., None]] = {
-    "run": servers.run,
-    "call": calls.call,
-    "list": calls.list_services,
-    "describe": calls.describe,
-    "services": calls.services,
-    "console": console.console,
-    "bench": bench.bench,
-    "registry": servers.registry,
-    "new": projects.new,
-    "gen": projects.gen,
-    "check": projects.check,
-}
-for _name, _command in _COMMANDS.items():
-    app.command(_name, cls=Command, epilog=EXIT_CODES_SHORT)(_command)
-app.add_typer(config.app, name="config")
-app.add_typer(raft.app, name="raft")
-app.add_typer(rules.app, name="rules")
-app.add_typer(sim.app, name="sim")
-app.add_typer(transactions.app, name="transactions")
-
-
 def main() -> None:
     """Run the `rpcfw` console script."""
     if isinstance(sys.stdout, io.TextIOWrapper):  # escape characters that the locale lacks instead of failing
         sys.stdout.reconfigure(errors="backslashreplace")
-    app(prog_name="rpcfw")
+    thresholds = gc.get_threshold()
+    if sys.argv[1:2] == ["call"]:  # a call spends its time on imports, which leave almost no garbage
+        gc.set_threshold(200_000)
+        atexit.register(gc.freeze)  # skips the collections at exit
+    try:
+        app(prog_name="rpcfw")
+    finally:
+        gc.set_threshold(*thresholds)

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 class Exit(enum.IntEnum):
-    """The process exit codes of the `rpcfw` command. `EXIT_CODES` holds their descriptions."""
+    """The process exit codes of the `rpcfw` command. `help_page.EXIT_CODES` holds their descriptions."""
 
     OK = 0
     FAILED = 1
@@ -39,21 +39,6 @@ class Exit(enum.IntEnum):
     REFUSED = 4
     DIFFERS = 5
 
-
-EXIT_CODES = """\
-Exit codes:
-  0  success
-  1  the call or command failed, with a declared error or any other error
-  2  usage error: invalid options, arguments or values
-  3  the server is unreachable, or did not reply before the deadline
-  4  the server rejected the call: unknown service or method, invalid argument,
-     access denied, or limit exceeded
-  5  breaking changes found (check), or generated files are stale (gen --check)
-  128 + n  terminated by signal n: 130 after Ctrl-C, 143 after SIGTERM"""
-EXIT_CODES_SHORT = (
-    "Exit codes: 0 success, 1 failure, 2 usage error, 3 server unreachable or timeout, 4 rejected by the server, "
-    "5 breaking changes or stale files. See rpcfw --help for details."
-)
 
 _UNREACHABLE = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
 _REFUSED = (

@@ -7,6 +7,7 @@ not import this package.
 
 from typing import TYPE_CHECKING
 
+from rpcfw import Server as _Server  # noqa: F401  # loads the public names now, not during a simulation
 from rpcfw._aliases import submodule_getter
 from rpcfw._server.dependencies import override_dependency
 from rpcfw.testing._checkers.history import History, Operation

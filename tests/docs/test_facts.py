@@ -24,8 +24,8 @@ from benchmarks import balancers, plots
 from benchmarks.page import all_figures, filled
 from benchmarks.results import load
 from benchmarks.subject import Workload
+from rpcfw._cli.help_page import EXIT_CODES
 from rpcfw._cli.main import app
-from rpcfw._cli.output import EXIT_CODES
 from rpcfw.breaker import Recovery
 from rpcfw.detector import OutlierRules
 from rpcfw.limiter import Gradient

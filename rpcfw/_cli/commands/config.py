@@ -8,9 +8,9 @@ from typing import Annotated
 
 import typer
 
-from rpcfw._cli.help_page import Command, Group
+from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, Group
 from rpcfw._cli.options import JsonOption
-from rpcfw._cli.output import EXIT_CODES_SHORT, CommandError, Exit, put, put_table, reporting, to_json
+from rpcfw._cli.output import CommandError, Exit, put, put_table, reporting, to_json
 
 app = typer.Typer(
     cls=Group, help="Inspect configuration.", no_args_is_help=True, pretty_exceptions_enable=False

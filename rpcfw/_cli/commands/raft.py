@@ -13,9 +13,9 @@ import typer
 
 import rpcfw
 from rpcfw._cli.access import ServerOptions, asks_server
-from rpcfw._cli.help_page import Command, Group
+from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, Group
 from rpcfw._cli.options import JsonOption, TimeoutOption
-from rpcfw._cli.output import EXIT_CODES_SHORT, CommandError, Exit, put, put_table, reporting, to_json
+from rpcfw._cli.output import CommandError, Exit, put, put_table, reporting, to_json
 from rpcfw._cli.replication import addresses_of
 
 if TYPE_CHECKING:

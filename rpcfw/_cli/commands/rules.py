@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
-from rpcfw._cli.help_page import Command, Group
+from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, Group
 from rpcfw._cli.options import JsonOption, TimeoutOption
-from rpcfw._cli.output import EXIT_CODES_SHORT, CommandError, Exit, put, put_table, reporting, say, to_json
+from rpcfw._cli.output import CommandError, Exit, put, put_table, reporting, say, to_json
 
 if TYPE_CHECKING:
     from rpcfw.config.source import Source

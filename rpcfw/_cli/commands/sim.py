@@ -10,9 +10,9 @@ from typing import Annotated
 
 import typer
 
-from rpcfw._cli.help_page import Command, Group
+from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, Group
 from rpcfw._cli.options import DebugOption, JsonOption
-from rpcfw._cli.output import EXIT_CODES_SHORT, CommandError, Exit, reporting
+from rpcfw._cli.output import CommandError, Exit, reporting
 
 DEFAULT_SEEDS = 100
 

@@ -11,9 +11,9 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 import typer
 
-from rpcfw._cli.help_page import Command, Group
+from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, Group
 from rpcfw._cli.options import JsonOption
-from rpcfw._cli.output import EXIT_CODES_SHORT, CommandError, put, put_table, reporting, to_json
+from rpcfw._cli.output import CommandError, put, put_table, reporting, to_json
 from rpcfw.transactions._log import Status, request, statuses
 from rpcfw.transactions._store import Store, describe, fetch
 from rpcfw.transactions.coordinator.machine import Abandon, Resume
