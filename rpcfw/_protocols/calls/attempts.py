@@ -50,6 +50,13 @@ def next_attempt(
     return None if recover is None else recover(call, began, error)
 
 
+def unsent_error(message: str, *, has_waited: bool) -> Unsent:
+    """Return the error for a call that a connection could not send."""
+    error = Unsent(Code.UNAVAILABLE, message, origin=Origin.CONNECTION, executed=False)
+    error.has_waited = has_waited
+    return error
+
+
 def deadline_passed(call: Call) -> RpcError:
     """Return the error for a call whose deadline passed before it was sent."""
     message = f"{call.method.path}: the deadline expired before the call was sent"

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import codecs
-import enum
 import math
 import re
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, Literal, get_args, get_origin
+from typing import Any, Final, get_origin
 from urllib.parse import parse_qsl
 
 import msgspec
 
 from rpcfw._core.codec import ArgumentsPlan, MessageError, plan_of, plan_of_arguments
+from rpcfw._core.codec.choices import choices_of
 from rpcfw._core.codec.json_limits import check_json
 from rpcfw._core.codec.json_plan import encode_json, json_decoder, json_encoder
 from rpcfw._core.codec.structure import fields_of, sort_of
@@ -217,7 +217,7 @@ def _text_reader(parameter: Parameter) -> Callable[[list[str]], Any]:
 def _converter(declared: Any) -> Callable[[str], Any]:
     """Return a function that parses text as a number or boolean if the type calls for one, and keeps it otherwise."""
     members = members_of(declared)
-    choices = [value for member in members for value in _choices(member)]
+    choices = [value for member in members for value in choices_of(member)]
     classes = {*members, *map(type, choices)}
 
     def convert(text: str) -> Any:
@@ -230,9 +230,3 @@ def _converter(declared: Any) -> Callable[[str], Any]:
         return _BOOLEANS.get(text.lower(), text) if bool in classes else text
 
     return convert
-
-
-def _choices(declared: Any) -> Sequence[Any]:
-    if isinstance(declared, type) and issubclass(declared, enum.Enum):
-        return [member.value for member in declared]
-    return get_args(declared) if get_origin(declared) is Literal else ()

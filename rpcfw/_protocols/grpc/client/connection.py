@@ -18,7 +18,7 @@ from rpcfw._core.items import Items
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.runtime.clock import clock_of
 from rpcfw._core.runtime.deadlines import Deadlines
-from rpcfw._protocols.calls.attempts import Abandoned, Unsent, deadline_passed
+from rpcfw._protocols.calls.attempts import Abandoned, Unsent, deadline_passed, unsent_error
 from rpcfw._protocols.calls.call_queue import CallQueue
 from rpcfw._protocols.calls.connection import QUIET_S, PooledConnection
 from rpcfw._protocols.grpc.client.calls import ClientCall, ReplyBatches, StreamingCall
@@ -112,7 +112,7 @@ class GrpcConnection(PooledConnection):
             self._stop_accepting()
         has_waited = not self.draining and not self._queue.free
         if has_waited and not await self._queue.turn(call):
-            raise _unsent(f"{self.peer} is not responding", has_waited)
+            raise unsent_error(f"{self.peer} is not responding", has_waited=has_waited)
         if self.draining:
             raise self._closing(has_waited)
         started = self._send(call, self.clock())
@@ -283,13 +283,7 @@ class GrpcConnection(PooledConnection):
 
     def _closing(self, has_waited: bool) -> Unsent:
         why = f": {self.farewell}" if self.farewell else ""
-        return _unsent(f"the connection to {self.peer} is closing{why}", has_waited)
-
-
-def _unsent(message: str, has_waited: bool) -> Unsent:
-    error = Unsent(Code.UNAVAILABLE, message, origin=Origin.CONNECTION, executed=False)
-    error.has_waited = has_waited
-    return error
+        return unsent_error(f"the connection to {self.peer} is closing{why}", has_waited=has_waited)
 
 
 def _client_stream(call: Call) -> Any:

@@ -19,7 +19,7 @@ from rpcfw._core.runtime.clock import clock_of
 from rpcfw._core.runtime.deadlines import Deadlines
 from rpcfw._core.speedups import Caller
 from rpcfw._core.speedups.choice import compiled, futures
-from rpcfw._protocols.calls.attempts import Abandoned, Unsent
+from rpcfw._protocols.calls.attempts import Abandoned, Unsent, unsent_error
 from rpcfw._protocols.calls.call_queue import CallQueue
 from rpcfw._protocols.calls.connection import PooledConnection
 from rpcfw._protocols.native.client.replies import Pending, settle, unreadable
@@ -222,10 +222,4 @@ class PendingCalls(Caller, PooledConnection):
 
     def _closing(self, *, has_waited: bool) -> Unsent:
         why = f": {self.farewell}" if self.farewell else ""
-        return self._unsent(f"the connection to {self.peer} is closing{why}", has_waited=has_waited)
-
-    @staticmethod
-    def _unsent(message: str, *, has_waited: bool) -> Unsent:
-        error = Unsent(Code.UNAVAILABLE, message, origin=Origin.CONNECTION, executed=False)
-        error.has_waited = has_waited
-        return error
+        return unsent_error(f"the connection to {self.peer} is closing{why}", has_waited=has_waited)

@@ -24,6 +24,7 @@ from rpcfw._protocols.calls.attempts import (
     check_server,
     deadline_passed,
     has_key,
+    unsent_error,
 )
 from rpcfw._protocols.calls.connection import QUIET_S
 from rpcfw._protocols.native.client.binding import Binder, Bound
@@ -228,7 +229,7 @@ class ClientRequests(PendingCalls):
             self.session.replace_handler(REPLY, self._reply_and_admit)
             has_waited = True
             if not await queue.turn(call):
-                raise self._unsent(f"{self.peer} is not responding", has_waited=True)
+                raise unsent_error(f"{self.peer} is not responding", has_waited=True)
         if self.draining:
             raise self._closing(has_waited=has_waited)
         if self.next_stream >= MAX_STREAM_ID:
