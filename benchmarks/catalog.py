@@ -56,6 +56,8 @@ _OURS = (
     "ours.orders:waiting",
     "ours.orders:structs",
     "ours.orders:models",
+    "ours.orders:built",
+    "ours.orders:built_models",
     "ours.orders:dicts",
     "ours.orders:bytes",
     "ours.orders:unix",

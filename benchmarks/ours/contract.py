@@ -15,7 +15,7 @@ import msgspec
 import pydantic
 
 import rpcfw
-from benchmarks.orders import Order, OrderBook
+from benchmarks.orders import Item, Order, OrderBook
 from benchmarks.subject import LARGE_BYTES
 
 _SKUS = [f"sku-{number}" for number in range(5)]
@@ -191,6 +191,26 @@ class ModelOrders:
     @rpcfw.idempotent
     async def get_order(self, order_id: int) -> ModelOrder:
         return self._orders[order_id]
+
+
+@rpcfw.service("bench.BuiltOrders")
+class BuiltOrders:
+    """Orders as dataclasses that the handler builds for each call."""
+
+    @rpcfw.idempotent
+    async def get_order(self, order_id: int) -> Order:
+        items = [Item(sku=sku, qty=number, price=1.25 * number) for number, sku in enumerate(_SKUS)]
+        return Order(id=order_id, user="ada", items=items, note=_NOTE)
+
+
+@rpcfw.service("bench.BuiltModelOrders")
+class BuiltModelOrders:
+    """Orders as pydantic models that the handler builds for each call."""
+
+    @rpcfw.idempotent
+    async def get_order(self, order_id: int) -> ModelOrder:
+        items = [ModelItem(sku=sku, qty=number, price=1.25 * number) for number, sku in enumerate(_SKUS)]
+        return ModelOrder(id=order_id, user="ada", items=items, note=_NOTE)
 
 
 @rpcfw.service("bench.PlainOrders")

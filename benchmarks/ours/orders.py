@@ -169,6 +169,25 @@ class Models(Variant):
     interface = orders = contract.ModelOrders
 
 
+class Built(Variant):
+    """Dataclasses that the handler builds."""
+
+    name = "rpcfw, built"
+    setting = "the handler builds the dataclasses for each call"
+    depths = (64,)
+    interface = orders = contract.BuiltOrders
+
+
+class BuiltModels(Variant):
+    """Pydantic models that the handler builds."""
+
+    name = "rpcfw, pydantic, built"
+    packages = ("rpcfw", "pydantic", "uvloop")
+    setting = "the handler builds pydantic models for each call"
+    depths = (64,)
+    interface = orders = contract.BuiltModelOrders
+
+
 class Dicts(Variant):
     """Dicts instead of classes."""
 
@@ -255,6 +274,8 @@ SUBJECTS: dict[str, Subject] = {
     "waiting": Waiting(),
     "structs": Structs(),
     "models": Models(),
+    "built": Built(),
+    "built_models": BuiltModels(),
     "dicts": Dicts(),
     "bytes": Bytes(),
     "asyncio": Asyncio(),
