@@ -212,7 +212,7 @@ def _make_arguments_plan(
     in_order = optional == sorted(optional)
     record = msgspec.defstruct(name, specs, frozen=True, kw_only=not in_order)
     names = tuple(field for field, _, _ in fields)
-    decode, decode_record = _decoders(record, [spec[1] for spec in specs])
+    decode, decode_record = _decoders(record, [spec[1] for spec in specs], names if in_order else ())
     write = encode_revealing if reveal else encode_value
 
     def encode_in_order(values: tuple[Any, ...]) -> Encoded:
@@ -293,17 +293,18 @@ class ArgumentsPlan(Plan):
 
 
 def _decoders(
-    declared: Any, parts: Sequence[Any] = ()
+    declared: Any, parts: Sequence[Any] = (), positional: Sequence[str] = ()
 ) -> tuple[Callable[[Buffer], Any], Callable[[Buffer], Any]]:
     """Return two decoders for a type: one that enforces size limits, and one that does not."""
     # The second is for small messages. `parts` are the field types, if `declared` is a class generated for one method.
+    # `positional` has the names of those fields, if the class accepts them by position.
     decode = _model_decoder(declared) or _msgspec_decoder(declared, unpack_foreign)
     parts = parts or [declared]
     if any(map(holds_models, parts)):
         decode = _with_unset_fields(declared, parts, decode)
     rules = rules_of(declared) if any(map(rules_of, parts)) else None
     if rules is None:
-        decode = quick_decoder(declared, decode)
+        decode = quick_decoder(declared, decode, list(zip(positional, parts, strict=False)))
     else:
         decode = _then(decode, rules)
     if any(map(holds_secrets, parts)):

@@ -1,21 +1,28 @@
 """Determines which types the C extension can decode.
 
 The supported types are dataclasses and pydantic models whose fields are scalars, lists or other such classes.
+Fields of models may also have constraints, or types such as enums and dates, which pydantic validates one by one.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import enum
+import functools
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple, get_args, get_origin
 
+import msgspec
+
 from rpcfw._core.codec.structure import fields_of, is_union, sort_of
-from rpcfw._core.codec.validators import unpack_foreign
+from rpcfw._core.codec.validators import is_strict
 from rpcfw._core.speedups import choice
 
 _SCALARS = {type(None): 1, bool: 2, int: 4, float: 8, str: 16, bytes: 32}
 """Bit flags for the scalar types. They must match `records.c`."""
+_TIMESTAMP = 64
+"""The bit flag for a msgpack timestamp, which `Shape.validate` receives as encoded bytes."""
 _MAX_FIELDS = 64
 _MAX_PLACES = 1000
 """The maximum number of nodes in a `Shape` tree.
@@ -31,24 +38,40 @@ class Shape(NamedTuple):
     # item: The shape of a list's items.
     # cls: The dataclass or model.
     # fields: The name and shape of each field.
-    # state: The state that a model instance stores in addition to its fields.
+    # state: The state that a model instance stores in addition to its fields, as pairs of slot and value.
+    # validate: Validates and converts any value except None.
+    # is_arguments: Whether `cls` holds the arguments of a call, and is called with them.
 
     scalars: int = 0
     item: Any = None
     cls: type | None = None
     fields: tuple[tuple[str, Any], ...] = ()
-    state: dict[str, Any] | None = None
+    state: tuple[tuple[Any, Any], ...] = ()
+    validate: Callable[[Any], Any] | None = None
+    is_arguments: bool = False
 
 
-def quick_decoder(declared: Any, decode: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Return the C extension's faster decoder if it supports the type, and `decode` otherwise."""
-    if choice.records is None:
+def quick_decoder(
+    declared: Any, decode: Callable[[Any], Any], arguments: Sequence[tuple[str, Any]] = ()
+) -> Callable[[Any], Any]:
+    """Return the C extension's faster decoder if it supports the type, and `decode` otherwise.
+
+    If `declared` is the class for a call's arguments, `arguments` has the name and type of each positional parameter.
+    """
+    if choice.records is None or len(arguments) > _MAX_FIELDS:
         return decode
+    places = iter(range(_MAX_PLACES))
     try:
-        shape = _shape_of(declared, (), iter(range(_MAX_PLACES)))
+        fields = tuple((name, _shape_of(part, (), places)) for name, part in arguments)
+        shape = (
+            Shape(cls=declared, fields=fields, is_arguments=True)
+            if fields
+            else _shape_of(declared, (), places)
+        )
     except (_UnsupportedError, TypeError):  # not hashable, because of the metadata in an Annotated
         return decode
-    has_record = shape.cls is not None or (shape.item is not None and shape.item.cls is not None)
+    parts = [part for _, part in fields] or [shape]
+    has_record = any(part.cls or (part.item and part.item.cls) for part in parts)
     quick: Callable[[Any], Any] = choice.records.Decoder(shape, decode) if has_record else decode
     return quick
 
@@ -108,11 +131,21 @@ def _is_simple(cls: Any) -> bool:
 
 # ------------------------------------------------------------------------------------------------ pydantic models
 
-_SAMPLES = {"none": None, "bool": True, "int": 0, "float": 0.0, "str": "", "bytes": b""}
-"""A sample value for each scalar type, keyed by its name in pydantic's core schema."""
+_SCALAR_KINDS = {"none": 1, "bool": 2, "int": 4, "float": 8, "str": 16, "bytes": 32}
+"""The bit flag of each scalar type, keyed by its name in pydantic's core schema."""
+_CONVERTED_KINDS = {
+    **dict.fromkeys(("date", "time", "timedelta", "decimal", "uuid"), _SCALARS[str]),
+    "datetime": _SCALARS[str] | _TIMESTAMP,
+    "enum": _SCALARS[str] | _SCALARS[int],
+}
+"""The types that pydantic creates from scalars, with the bit flags of those scalars."""
+_CONSTRAINTS = frozenset(
+    {"gt", "ge", "lt", "le", "multiple_of", "allow_inf_nan", "min_length", "max_length", "pattern"}
+)
+"""The core schema keys that may reject a value, but never change it."""
 _ANYWHERE = frozenset({"type", "schema", "ref", "metadata", "serialization", "strict"})
 _HARMLESS = {
-    **dict.fromkeys((*_SAMPLES, "nullable"), _ANYWHERE),
+    **dict.fromkeys((*_SCALAR_KINDS, "nullable"), _ANYWHERE),
     "union": _ANYWHERE | {"choices"},
     "list": _ANYWHERE | {"items_schema"},
     "default": _ANYWHERE | {"default", "default_factory", "default_factory_takes_data", "validate_default"},
@@ -131,30 +164,36 @@ _HARMLESS = {
 class _ModelReader:
     """Converts pydantic core schemas to type descriptions for the C extension's decoder."""
 
-    # The C extension decodes models whose validators only check types. Other models, and unrecognized schemas, are left
+    # The C extension decodes models whose validators run no user code. Other models, and unrecognized schemas, are left
     # to pydantic.
 
     def __init__(self, places: Iterator[int]) -> None:
         self._places = places
         self._definitions: dict[str, Any] = {}
+        self._is_strict = False
+        self._conversions = 0
 
     def shape_of(self, model: Any) -> Shape:
         """Describe a pydantic model for the C extension's decoder. Raises _UnsupportedError if that is not possible."""
-        from pydantic import PydanticUserError, TypeAdapter, ValidationError
+        from pydantic import PydanticUserError, TypeAdapter
 
         try:
-            return self._shape_in(TypeAdapter(model).core_schema, ())
-        except (PydanticUserError, ValidationError) as error:  # such as a name that is defined later
+            schema = TypeAdapter(model).core_schema
+            self._is_strict = is_strict(schema)
+            return self._shape_in(schema, ())
+        except PydanticUserError as error:  # such as a name that is defined later
             raise _UnsupportedError from error
 
     def _shape_in(self, schema: Any, within: tuple[str, ...]) -> Shape:
         """Convert a pydantic core schema to a `Shape` for the C decoder."""
         # `within` holds the names of the enclosing schema definitions, and is used to detect recursion.
-        kind = _checked(schema)["type"]
         if next(self._places, None) is None:
             raise _UnsupportedError
-        if kind in _SAMPLES:
-            return Shape(_SCALARS[type(_SAMPLES[kind])])
+        if schema.get("type") in (*_CONVERTED_KINDS, "literal") or not _CONSTRAINTS.isdisjoint(schema):
+            return self._validated_shape(schema, within)
+        kind = _checked(schema)["type"]
+        if kind in _SCALAR_KINDS:
+            return Shape(_SCALAR_KINDS[kind])
         if kind == "model":
             return self._shape_of_fields(schema, within)
         if kind == "list":
@@ -163,18 +202,47 @@ class _ModelReader:
             choices = [
                 part[0] if isinstance(part, tuple) else part for part in schema["choices"]
             ]  # with a tag
-            return _union_of([self._shape_in(choice, within) for choice in choices])
+            parts = [self._shape_in(choice, within) for choice in choices]
+            if any(map(_is_validated, parts)):  # pydantic would try the other members too
+                raise _UnsupportedError
+            return _union_of(parts)
         if kind == "definition-ref":
             name = schema["schema_ref"]
             if name in within:
                 raise _UnsupportedError
             return self._shape_in(self._definitions[name], (*within, name))
         self._definitions |= {part["ref"]: part for part in schema.get("definitions", ())}
+        conversions = self._conversions
         inner = self._shape_in(schema["schema"], within)
+        if not _keeps_default(schema, is_converted=self._conversions > conversions):
+            raise _UnsupportedError
         return _union_of([Shape(_SCALARS[type(None)]), inner]) if kind == "nullable" else inner
 
+    def _validated_shape(self, schema: Any, within: tuple[str, ...]) -> Shape:
+        """Describe a scalar or a list that the C decoder passes to a pydantic validator."""
+        from pydantic_core import SchemaValidator
+
+        kind = schema["type"]
+        if self._is_strict or "missing" in schema:  # an enum's `_missing_` method is user code
+            raise _UnsupportedError
+        if kind in _CONVERTED_KINDS:
+            self._conversions += 1
+            shape = Shape(_CONVERTED_KINDS[kind])
+        elif kind == "literal":
+            shape = _union_of([_shape_of(type(tag), (), self._places) for tag in schema["expected"]])
+        elif kind in (*_SCALAR_KINDS, "list"):
+            shape = self._shape_in({key: schema[key] for key in schema.keys() - _CONSTRAINTS}, within)
+        else:
+            raise _UnsupportedError
+        own: Any = {key: schema[key] for key in schema.keys() - {"items_schema"}}
+        validate = SchemaValidator(own).validate_python
+
+        def validate_datetime(value: str | bytes) -> Any:
+            return validate(msgspec.msgpack.decode(value) if isinstance(value, bytes) else value)
+
+        return shape._replace(validate=validate_datetime if kind == "datetime" else validate)
+
     def _shape_of_fields(self, schema: Any, within: tuple[str, ...]) -> Shape:
-        from pydantic import BaseModel
         from pydantic_core import SchemaValidator
 
         cls, fields = schema["cls"], _checked(schema["schema"]).get("fields", {})
@@ -189,11 +257,14 @@ class _ModelReader:
             or not isinstance(cls.__pydantic_validator__, SchemaValidator)  # a plugin observes validation
             or not 0 < len(fields) <= _MAX_FIELDS
             or not attributes.isdisjoint(fields)  # they may be descriptors
+            or not all(inspect.ismemberdescriptor(getattr(cls, name, None)) for name in _empty_state())
         ):
             raise _UnsupportedError
         shapes = tuple((name, self._shape_in(_checked(fields[name])["schema"], within)) for name in fields)
-        sample = unpack_foreign(cls, _sample_of(Shape(fields=shapes)))
-        state = {name: part for name, part in BaseModel.__getstate__(sample).items() if name != "__dict__"}
+        state = tuple(
+            (getattr(cls, name), set(fields) if isinstance(part, set) else part)
+            for name, part in _empty_state().items()
+        )
         return Shape(cls=cls, fields=shapes, state=state)
 
 
@@ -207,10 +278,26 @@ def _checked(schema: Any) -> Any:
     return schema
 
 
-def _sample_of(shape: Shape) -> Any:
-    """Build an example value with the fields and types that a `Shape` describes."""
-    if shape.fields:
-        return {name: _sample_of(part) for name, part in shape.fields}
-    if shape.item:
-        return []
-    return next(value for value in _SAMPLES.values() if shape.scalars & _SCALARS[type(value)])
+def _is_validated(shape: Shape) -> bool:
+    """Return whether a shape or any of its parts has a pydantic validator."""
+    parts = [part for _, part in shape.fields] + ([shape.item] if shape.item else [])
+    return shape.validate is not None or any(map(_is_validated, parts))
+
+
+def _keeps_default(schema: Any, *, is_converted: bool) -> bool:
+    """Return whether a field's default, if any, keeps its type if it is sent and then decoded like any other value."""
+    # An unset field gets its default without validation, so `status: Status = "open"` must remain a string.
+    default, factory = schema.get("default"), schema.get("default_factory")
+    if factory in (tuple, set, frozenset):
+        return False
+    if is_converted:
+        return factory not in (str, int) and (default in (None, []) or isinstance(default, enum.Enum))
+    return not isinstance(default, enum.Enum | tuple | set | frozenset)
+
+
+@functools.cache
+def _empty_state() -> dict[str, Any]:
+    """Return the attributes of a pydantic model that has no fields, by name."""
+    from pydantic import create_model
+
+    return {name: part for name, part in create_model("Empty")().__getstate__().items() if name != "__dict__"}

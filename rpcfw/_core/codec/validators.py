@@ -87,10 +87,10 @@ def validator_of(declared: Any) -> Validate | None:
         return None
     schema = _core_schema(declared)
     if issubclass(get_origin(declared) or declared, Adapted):
-        validate = _by_name(validator, schema, also_as_json=_is_strict(schema))
+        validate = _by_name(validator, schema, also_as_json=is_strict(schema))
     else:
         validate = _by_name(validator, schema)
-        validate = _after_conversion(declared, validate) if _is_strict(schema) else validate
+        validate = _after_conversion(declared, validate) if is_strict(schema) else validate
     return _with_custom_types(declared, validate, is_json=False) if holds_custom(declared) else validate
 
 
@@ -100,7 +100,7 @@ def json_validator_of(model: Any) -> Validate | None:
     if not holds_custom(model):
         return None
     validate: Validate = model.__pydantic_validator__.validate_python
-    if not isinstance(model, AnyInstance) and _is_strict(_core_schema(model)):
+    if not isinstance(model, AnyInstance) and is_strict(_core_schema(model)):
         validate = _after_conversion(model, validate)
     return _with_custom_types(model, validate, is_json=True)
 
@@ -130,7 +130,7 @@ def _core_schema(declared: Any) -> Any:
     return adapter_of(declared.declared if isinstance(declared, AnyInstance) else declared).core_schema
 
 
-def _is_strict(schema: Any) -> bool:
+def is_strict(schema: Any) -> bool:
     """Return whether any part of a core schema uses strict mode."""
     return any(part.get("strict") or part.get("config", {}).get("strict") for part in nested_schemas(schema))
 

@@ -1,11 +1,12 @@
 /* A fast decoder for dataclasses and pydantic models made of numbers, strings, lists and other such classes.
 
-It only handles exact matches. If a value needs conversion, a field is missing or unknown, or an error occurs, it passes
-the whole message to the fallback decoder (msgspec or pydantic), which alone defines what is valid. */
+It only handles exact matches, and calls pydantic for each value that has a constraint or a type such as an enum.
+If a value needs conversion, a field is missing or unknown, or an error occurs, it passes the whole message to the
+fallback decoder (msgspec or pydantic), which alone defines what is valid. */
 
 #include "objects.h"
 
-enum { NONE = 1, BOOL = 2, INT = 4, FLOAT = 8, TEXT = 16, BYTES = 32 };
+enum { NONE = 1, BOOL = 2, INT = 4, FLOAT = 8, TEXT = 16, BYTES = 32, TIMESTAMP = 64 };
 #define MAX_FIELDS 64
 #define MAX_DEPTH 100
 
@@ -19,7 +20,10 @@ typedef struct Shape {
     const char **keys;       /* the names in UTF-8, as on the wire */
     Py_ssize_t *key_sizes;
     struct Shape *fields;
-    PyObject *state;         /* a pydantic model's internal attributes by name, or NULL */
+    PyObject *state;         /* a pydantic model's internal attributes as (slot, value), or NULL */
+    PyObject *validate;      /* validates and converts any value except None, or NULL */
+    int is_arguments;        /* `cls` is called with the fields */
+    uint64_t key, key_mask;  /* a field's encoded name if it fits in eight bytes, for a quick comparison */
 } Shape;
 
 typedef struct {
@@ -50,14 +54,22 @@ static void shape_free(Shape *shape) {
     PyMem_Free(shape->fields);
     Py_XDECREF(shape->cls);
     Py_XDECREF(shape->state);
+    Py_XDECREF(shape->validate);
     memset(shape, 0, sizeof *shape);
 }
 
-/* Build a shape from (scalars, item or None, class or None, ((name, shape), ...), state or None). */
+/* Build a shape from a `Shape` of rpcfw/_core/codec/records.py. */
 static int shape_read(Shape *shape, PyObject *from) {
-    PyObject *item, *cls, *fields, *state;
-    if (!PyArg_ParseTuple(from, "IOOO!O", &shape->scalars, &item, &cls, &PyTuple_Type, &fields, &state)) return -1;
-    if (state != Py_None) shape->state = Py_NewRef(state);
+    PyObject *item, *cls, *fields, *state, *validate;
+    if (!PyArg_ParseTuple(from, "IOOO!O!Op", &shape->scalars, &item, &cls, &PyTuple_Type, &fields, &PyTuple_Type, &state,
+                          &validate, &shape->is_arguments))
+        return -1;
+    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(state); i++) {
+        PyObject *slot, *value;
+        if (!PyArg_ParseTuple(PyTuple_GET_ITEM(state, i), "O!O", &PyMemberDescr_Type, &slot, &value)) return -1;
+    }
+    if (PyTuple_GET_SIZE(state)) shape->state = Py_NewRef(state);
+    if (validate != Py_None) shape->validate = Py_NewRef(validate);
     if (item != Py_None) {
         shape->item = PyMem_Calloc(1, sizeof(Shape));
         if (shape->item == NULL || shape_read(shape->item, item) < 0) return -1;
@@ -86,12 +98,21 @@ static int shape_read(Shape *shape, PyObject *from) {
         shape->count = i + 1;
         shape->keys[i] = PyUnicode_AsUTF8AndSize(name, &shape->key_sizes[i]);
         if (shape->keys[i] == NULL || shape_read(&shape->fields[i], field) < 0) return -1;
+        size_t size = (size_t)shape->key_sizes[i];
+        if (size < 8) {
+            unsigned char key[8] = {(unsigned char)(0xA0 | size)};
+            memcpy(key + 1, shape->keys[i], size);
+            memcpy(&shape->fields[i].key, key, 8);
+            memset(&shape->fields[i].key_mask, 0xFF, size + 1);
+        } else
+            shape->fields[i].key = 1; /* never matches, because the mask is 0 */
     }
     return 0;
 }
 
 static int shape_traverse(Shape *shape, visitproc visit, void *arg) {
     Py_VISIT((PyObject *)shape->cls);
+    Py_VISIT(shape->validate);
     if (shape->item != NULL) {
         int status = shape_traverse(shape->item, visit, arg);
         if (status) return status;
@@ -126,7 +147,7 @@ static int length(Input *in, unsigned head, unsigned brief, unsigned mask, unsig
     return 1;
 }
 
-static PyObject *text(const unsigned char *at, Py_ssize_t size) {
+static inline PyObject *text(const unsigned char *at, Py_ssize_t size) {
     uint64_t all = 0, eight;
     Py_ssize_t i = 0;
     for (; i + 8 <= size; i += 8) {
@@ -140,49 +161,105 @@ static PyObject *text(const unsigned char *at, Py_ssize_t size) {
     return result;
 }
 
-static PyObject *decoded(Input *in, const Shape *shape, int depth);
+static PyObject *decoded_other(Input *in, const Shape *shape, int depth);
+
+/* Decode the next value. Returns NULL, with or without an exception set, if it is not an exact match. The most common
+   scalars are decoded inline. */
+static inline Py_ALWAYS_INLINE PyObject *decoded(Input *in, const Shape *shape, int depth) {
+    if (!has(in, 1)) return NULL;
+    const unsigned char *at = in->at;
+    unsigned head = *at++, scalars = shape->scalars;
+    PyObject *value;
+    if (head <= 0x7F && scalars & INT) {
+        in->at = at;
+        value = PyLong_FromLong(head);
+    } else if ((head & 0xE0) == 0xA0 && scalars & TEXT && has(in, 1 + (head & 0x1F))) {
+        in->at = at + (head & 0x1F);
+        value = text(at, head & 0x1F);
+    } else if (head == 0xCB && scalars & FLOAT && has(in, 9)) {
+        uint64_t bits = (uint64_t)at[0] << 56 | (uint64_t)at[1] << 48 | (uint64_t)at[2] << 40 | (uint64_t)at[3] << 32 |
+                        (uint64_t)at[4] << 24 | (uint64_t)at[5] << 16 | (uint64_t)at[6] << 8 | at[7];
+        double number;
+        memcpy(&number, &bits, 8);
+        in->at = at + 8;
+        value = PyFloat_FromDouble(number);
+    } else
+        value = decoded_other(in, shape, depth);
+    if (shape->validate != NULL && value != NULL && value != Py_None)
+        Py_SETREF(value, PyObject_CallOneArg(shape->validate, value));
+    return value;
+}
 
 /* Set a new model's internal attributes: None, or a new set of the fields that are not in `unset`. */
 static int add_state(PyObject *record, const Shape *shape, uint64_t unset) {
-    PyObject *name, *value;
     int status = 0;
-    for (Py_ssize_t at = 0; status == 0 && PyDict_Next(shape->state, &at, &name, &value);) {
-        value = PySet_Check(value) ? PySet_New(value) : Py_NewRef(value);
-        for (Py_ssize_t i = 0; unset && value != NULL && PySet_Check(value) && i < shape->count; i++)
+    for (Py_ssize_t at = 0; status == 0 && at < PyTuple_GET_SIZE(shape->state); at++) {
+        PyObject *pair = PyTuple_GET_ITEM(shape->state, at);
+        PyObject *slot = PyTuple_GET_ITEM(pair, 0), *value = PyTuple_GET_ITEM(pair, 1);
+        int is_set = PySet_CheckExact(value);
+        value = is_set ? PySet_New(value) : Py_NewRef(value);
+        for (Py_ssize_t i = 0; unset && is_set && value != NULL && i < shape->count; i++)
             if (unset >> i & 1 && PySet_Discard(value, shape->names[i]) < 0) Py_CLEAR(value);
-        status = value == NULL ? -1 : PyObject_GenericSetAttr(record, name, value);
+        status = value == NULL ? -1 : Py_TYPE(slot)->tp_descr_set(slot, record, value);
         Py_XDECREF(value);
     }
     return status;
 }
 
+/* Read the name of the field at `place`. Returns 0 if the next value is something else, 1 if it is the name, and 2 if
+   it is the name with the marker from rpcfw/_core/codec/unset.py. */
+static inline int read_key(Input *in, const Shape *shape, Py_ssize_t place) {
+    uint64_t size, eight;
+    if (has(in, 8)) {
+        memcpy(&eight, in->at, 8);
+        if ((eight & shape->fields[place].key_mask) == shape->fields[place].key) {
+            in->at += 1 + shape->key_sizes[place];
+            return 1;
+        }
+    }
+    if (!has(in, 1)) return 0;
+    Input rest = {in->at + 1, in->end};
+    unsigned head = *in->at;
+    if (!length(&rest, head, 0xA0, 0x1F, 0xD9, 3, &size) || !has(&rest, size)) return 0;
+    if (size != (uint64_t)shape->key_sizes[place] || memcmp(shape->keys[place], rest.at, size) != 0) return 0;
+    in->at = rest.at + size;
+    return head == 0xDB ? 2 : 1;
+}
+
+static Py_NO_INLINE PyObject *decoded_arguments(Input *in, const Shape *shape, int depth) {
+    PyObject *values[MAX_FIELDS], *record = NULL;
+    Py_ssize_t count = 0;
+    while (count < shape->count && read_key(in, shape, count) &&
+           (values[count] = decoded(in, &shape->fields[count], depth + 1)) != NULL)
+        count++;
+    if (count == shape->count) record = PyObject_Vectorcall((PyObject *)shape->cls, values, (size_t)count, NULL);
+    while (count--) Py_DECREF(values[count]);
+    return record;
+}
+
 static PyObject *decoded_record(Input *in, const Shape *shape, uint64_t count, int depth) {
     if (count != (uint64_t)shape->count) return NULL;
+    if (shape->is_arguments) return decoded_arguments(in, shape, depth);
     /* Unlike `tp_alloc`, this stores the fields inline instead of in a dict, which is faster to create and read. */
     PyObject *record = PyBaseObject_Type.tp_new(shape->cls, no_arguments, NULL);
     if (record == NULL) return NULL;
     uint64_t seen = 0, unset = 0;
-    for (Py_ssize_t place = 0; count--; place++) {
-        uint64_t size;
-        if (!has(in, 1)) goto unfit;
-        unsigned head = *in->at++;
-        if (!length(in, head, 0xA0, 0x1F, 0xD9, 3, &size) || !has(in, size)) goto unfit;
-        const char *key = (const char *)in->at;
-        if (shape->key_sizes[place] != (Py_ssize_t)size || memcmp(shape->keys[place], key, size) != 0) {
-            if (shape->state != NULL) goto unfit; /* a model's fields must be in order */
-            for (place = 0; place < shape->count; place++) /* the order differs from the class's */
-                if (shape->key_sizes[place] == (Py_ssize_t)size && memcmp(shape->keys[place], key, size) == 0) break;
-            if (place == shape->count) goto unfit;
+    for (Py_ssize_t i = 0; i < (Py_ssize_t)count; i++) {
+        Py_ssize_t place = i;
+        int found = read_key(in, shape, place);
+        if (found != 1) {
+            /* a dataclass's fields may be in any order, but a model's may not */
+            for (Py_ssize_t other = 0; !found && shape->state == NULL && other < shape->count; other++)
+                found = read_key(in, shape, place = other);
+            if (!found) goto unfit;
+            if (found == 2) unset |= (uint64_t)1 << place;
         }
-        if (head == 0xDB) unset |= (uint64_t)1 << place; /* the marker from rpcfw/_core/codec/unset.py */
-        in->at += size;
         PyObject *value = decoded(in, &shape->fields[place], depth + 1);
         if (value == NULL) goto unfit;
         int status = PyObject_GenericSetAttr(record, shape->names[place], value);
         Py_DECREF(value);
         if (status < 0) goto unfit;
         seen |= (uint64_t)1 << place;
-        if (count && place + 1 == shape->count) place = -1;
     }
     if (shape->state != NULL && add_state(record, shape, unset) < 0) goto unfit;
     if (shape->count == MAX_FIELDS ? seen == UINT64_MAX : seen == ((uint64_t)1 << shape->count) - 1) return record;
@@ -191,9 +268,9 @@ unfit:
     return NULL;
 }
 
-/* Decode the next value. Returns NULL, with or without an exception set, if it is not an exact match. */
-static PyObject *decoded(Input *in, const Shape *shape, int depth) {
-    if (!has(in, 1) || depth > MAX_DEPTH) return NULL;
+/* Decode a value that `decoded` does not handle inline. Its first byte must be available. */
+static PyObject *decoded_other(Input *in, const Shape *shape, int depth) {
+    if (depth > MAX_DEPTH) return NULL;
     unsigned head = *in->at++, scalars = shape->scalars;
     uint64_t size;
     if (shape->cls != NULL && length(in, head, 0x80, 0x0F, 0xDE, 2, &size))
@@ -223,21 +300,18 @@ static PyObject *decoded(Input *in, const Shape *shape, int depth) {
     }
     if (head == 0xC0) return scalars & NONE ? Py_NewRef(Py_None) : NULL;
     if (head == 0xC2 || head == 0xC3) return scalars & BOOL ? PyBool_FromLong(head == 0xC3) : NULL;
-    if (head == 0xCB) {
-        if (!(scalars & FLOAT) || !has(in, 8)) return NULL;
-        uint64_t bits = take(in, 8);
-        double value;
-        memcpy(&value, &bits, 8);
-        return PyFloat_FromDouble(value);
+    if (scalars & TIMESTAMP && (head == 0xD6 || head == 0xD7)) { /* returned still encoded, for `validate` */
+        size = head == 0xD6 ? 5 : 9;
+        if (!has(in, size)) return NULL;
+        in->at += size;
+        return PyBytes_FromStringAndSize((const char *)in->at - size - 1, (Py_ssize_t)size + 1);
     }
     if (head == 0xCF) {
         if (!(scalars & INT) || !has(in, 8)) return NULL;
         return PyLong_FromUnsignedLongLong(take(in, 8));
     }
     int64_t number;
-    if (head <= 0x7F)
-        number = head;
-    else if (head >= 0xE0)
+    if (head >= 0xE0)
         number = (int64_t)head - 256;
     else if (head >= 0xCC && head <= 0xCE) {
         int bytes = 1 << (head - 0xCC);

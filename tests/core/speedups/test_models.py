@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
+import datetime
+import decimal
+import enum
 import random
+import uuid
 from typing import Annotated, Any, Generic, Literal, TypeVar
 
 import msgspec
@@ -11,7 +15,7 @@ import pydantic
 import pytest
 from pydantic import AfterValidator, BaseModel, Field, Tag
 
-from rpcfw._core.codec import plan_of
+from rpcfw._core.codec import plan_of, plan_of_arguments
 from rpcfw._core.codec.records import quick_decoder
 from rpcfw._core.codec.validators import unpack_foreign
 from rpcfw._core.speedups import choice
@@ -140,8 +144,8 @@ class Stripped(BaseModel, str_strip_whitespace=True):
     text: str
 
 
-class Limited(BaseModel):
-    number: int = Field(gt=0)
+class Either(BaseModel):
+    numbers: list[pydantic.PositiveInt] | str
 
 
 class Checked(BaseModel):
@@ -192,13 +196,47 @@ class Tags(pydantic.RootModel[list[str]]):
     pass
 
 
-class Kind(BaseModel):
-    kind: Literal["a"]
+class Status(enum.Enum):
+    OPEN = "open"
+    PAID = 2
+
+
+class TextDefault(BaseModel):
+    status: Status = "open"
+
+
+class TupleDefault(BaseModel):
+    tags: list[str] = ()
+
+
+class StrictDate(BaseModel, strict=True):
+    day: datetime.date
+
+
+class Lowered(BaseModel):
+    text: Annotated[str, pydantic.StringConstraints(to_lower=True, max_length=9)] = "ABC"
 
 
 @pytest.mark.parametrize(
     "declared",
-    [Stripped, Limited, Checked, Whole, Hidden, Keeping, Own, Ending, Old, Tree, Tags, Kind, list[Tree]],
+    [
+        Stripped,
+        Either,
+        Checked,
+        Whole,
+        Hidden,
+        Keeping,
+        Own,
+        Ending,
+        Old,
+        Tree,
+        Tags,
+        list[Tree],
+        TextDefault,
+        TupleDefault,
+        StrictDate,
+        Lowered,
+    ],
 )
 def test_models_whose_validators_do_more_are_left_to_pydantic(declared: Any) -> None:
     left = Left(declared)
@@ -230,6 +268,64 @@ def test_broken_messages_end_as_with_pydantic() -> None:
         for _ in range(rng.randint(1, 3)):
             data[rng.randrange(len(data))] = rng.randrange(256)
         outcomes = [_outcome(each, bytes(data)) for each in (decode, left)]
+        assert outcomes[0] == outcomes[1], f"seed {SEED}, turn {turn}: {bytes(data)!r}"
+
+
+class Entry(BaseModel):
+    sku: str = Field(min_length=1, pattern="^t")
+    count: int | None = Field(default=None, gt=0)
+    status: Status = Status.OPEN
+
+
+class Invoice(BaseModel):
+    kind: Literal["invoice", 3] = "invoice"
+    number: uuid.UUID = Field(default_factory=uuid.uuid4)
+    entries: list[Entry] = Field(min_length=1, max_length=2)
+    total: decimal.Decimal = Field(ge=0)
+    times: list[datetime.datetime] = []
+    due: datetime.date | None = None
+
+
+NOON = datetime.datetime(2026, 1, 2, 12, tzinfo=datetime.UTC)
+INVOICE = Invoice(
+    number=uuid.UUID(int=7),
+    entries=[Entry(sku="tea"), Entry(sku="tin", count=2, status=Status.PAID)],
+    total="1.50",
+    times=[NOON, NOON.replace(microsecond=5), NOON.replace(tzinfo=None)],
+    due=NOON.date(),
+)
+ARGUMENTS = plan_of_arguments("pay", [("invoice", Invoice, ...), ("tip", int, 0)], ...)
+
+
+def test_arguments_with_constraints_and_unset_fields_are_decoded_in_the_core(monkeypatch) -> None:
+    if choice.records:
+        monkeypatch.setattr("rpcfw._core.codec.plan.find_mark", None)  # the fallback decoder needs it
+    assert state_of([*ARGUMENTS.decode(ARGUMENTS.encode((INVOICE, 3)))]) == state_of([INVOICE, 3])
+
+
+@pytest.mark.parametrize(
+    "change", [{"entries": []}, {"total": "-1"}, {"kind": "bill"}, {"entries": [{"sku": "tea", "count": 0}]}]
+)
+def test_arguments_that_violate_a_constraint_are_rejected(change) -> None:
+    invoice = {**INVOICE.model_dump(), **change}
+    with pytest.raises(msgspec.ValidationError, match=next(iter(change))):
+        ARGUMENTS.decode(msgspec.msgpack.encode({"invoice": invoice, "tip": 3}))
+
+
+def test_corrupt_arguments_have_the_same_outcome_as_with_pydantic() -> None:
+    rng, whole, decode = random.Random(SEED), ARGUMENTS.encode((INVOICE, 3)), ARGUMENTS.decode_record
+    fallback = decode.otherwise if choice.records else decode
+    for turn in range(1_000):
+        data = bytearray(whole)
+        data[rng.randrange(len(data))] = rng.randrange(256)
+        if b"number" not in data:  # the default is random
+            continue
+        outcomes = []
+        for each in (decode, fallback):
+            try:
+                outcomes.append(state_of([*msgspec.structs.astuple(each(bytes(data)))]))
+            except (msgspec.MsgspecError, ValueError) as error:
+                outcomes.append(type(error))
         assert outcomes[0] == outcomes[1], f"seed {SEED}, turn {turn}: {bytes(data)!r}"
 
 
