@@ -176,6 +176,7 @@ async def _call(observed: str, calls: str, *urls: str) -> None:
     if observed == _PRODUCTION:
         production = _production()
         patient = {  # under valgrind, a server can be silent for many seconds
+            "timeout_s": 600,
             "cluster": rpcfw.ClusterOptions(heartbeat_s=600),
             "options": rpcfw.ConnectionOptions(keepalive_s=600),
         }

@@ -67,13 +67,15 @@ async def serving() -> AsyncIterator[str]:
 
 
 @contextlib.asynccontextmanager
-async def calling(address: str, token: str, **options: Any) -> AsyncIterator[PlaceOrder]:
+async def calling(
+    address: str, token: str, timeout_s: float = TIMEOUT_S, **options: Any
+) -> AsyncIterator[PlaceOrder]:
     """Connect to the servers, and yield a function that makes one call. `options` go to `rpcfw.connect`."""
     async with rpcfw.connect(
         address,
         middleware=[BearerToken(token)],
         observers=[PrometheusMetrics()],
-        timeout_s=TIMEOUT_S,
+        timeout_s=timeout_s,
         **options,
     ) as client:
         await client.ready(Shop, nodes=SERVERS)
