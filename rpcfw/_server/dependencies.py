@@ -43,13 +43,15 @@ class _Plan:
     """How to run one provider.
 
     Attributes:
-        key: Identifies the provider in the cache of a call.
+        key: Identifies the provider.
+        cache_key: Identifies the value in the cache of a call. None if it is not cached.
         blocks: Whether calling the provider runs sync code, which needs a thread.
         needs: The source of each argument: another provider, "call" or "self".
     """
 
     dependency: Dependency
     key: Hashable
+    cache_key: Hashable
     blocks: bool
     needs: tuple[tuple[str, _Plan | str], ...]
 
@@ -116,7 +118,9 @@ def _plan(dependency: Dependency, service: object = None, path: tuple[Provider, 
     function = function_behind(provider)
     is_lazy = inspect.isasyncgenfunction(function) or inspect.isgeneratorfunction(function)
     blocks = not (is_lazy or is_async(provider) or is_async(function))
-    return _Plan(dataclasses.replace(dependency, provider=provider), key_of(declared), blocks, tuple(needs))
+    key = key_of(declared)
+    cache_key = (key, dependency.enter) if dependency.use_cache else None
+    return _Plan(dataclasses.replace(dependency, provider=provider), key, cache_key, blocks, tuple(needs))
 
 
 def _bound(provider: Provider, service: object) -> Provider:
@@ -149,12 +153,8 @@ class _Dependencies(CallScope):
 
     async def provide(self, plan: _Plan) -> Any:
         """Return the value of a dependency, running its provider if necessary."""
-        key, use_cache, replacing = (
-            (plan.key, plan.dependency.enter),
-            plan.dependency.use_cache,
-            self._replacing,
-        )
-        if use_cache and key in self._values:
+        key, replacing = plan.cache_key, self._replacing
+        if key in self._values:
             return self._values[key]
         if _overrides and plan.key in _overrides and plan.key not in replacing:
             self._replacing, plan = (*replacing, plan.key), _overrides[plan.key]
@@ -166,17 +166,17 @@ class _Dependencies(CallScope):
                 arguments[name] = await self.provide(need)
         self._replacing, provider = replacing, plan.dependency.provider
         value = await self.in_thread(provider, **arguments) if plan.blocks else provider(**arguments)
-        if isinstance(value, CoroutineType):
+        if type(value) is CoroutineType:
             value = await value
-        if isinstance(value, AsyncGeneratorType):
+        if type(value) is AsyncGeneratorType:
             value = await self.enter(_async_manager(value))
-        elif isinstance(value, GeneratorType):
+        elif type(value) is GeneratorType:
             value = await self._enter_in_thread(_sync_manager(value))
-        elif plan.dependency.enter or (isinstance(value, _DECORATED) and hasattr(value, "gen")):
+        elif plan.dependency.enter or (issubclass(type(value), _DECORATED) and hasattr(value, "gen")):
             value = await (
                 self.enter(value) if hasattr(value, "__aenter__") else self._enter_in_thread(value)
             )
-        if use_cache:
+        if key is not None:
             self._values[key] = value
         return value
 
@@ -248,30 +248,41 @@ def dependency_handler(
                 (index if by_position else parameter.name, _plan(dependencies[parameter.name], service))
             )
 
-    async def run(scope: _Dependencies) -> Any:
-        sent = scope.call.arguments
-        arguments = list(sent[:positional])
-        keywords = dict(zip(names, sent[positional:], strict=True)) if names else {}
-        for place, plan in places:
-            if isinstance(place, str):
-                keywords[place] = await scope.provide(plan)
-            else:
-                arguments.insert(place, await scope.provide(plan))
-        if in_thread:
-            if method.kind.streams_out:
+    streams_out = method.kind.streams_out
+
+    async def run(call: Call, stream_scope: _Dependencies | None = None) -> Any:
+        # Closing the scope without `async with` saves three coroutines per call. A stream closes its own scope.
+        scope = stream_scope or _Dependencies(call, service, executors)
+        try:
+            arguments = [*call.arguments]
+            keywords = {}
+            if names:
+                keywords = dict(zip(names, arguments[positional:], strict=True))
+                del arguments[positional:]
+            for place, plan in places:
+                if isinstance(place, str):
+                    keywords[place] = await scope.provide(plan)
+                else:
+                    arguments.insert(place, await scope.provide(plan))
+            if not in_thread:
+                result = function(*arguments, **keywords)
+            elif streams_out:
                 start = functools.partial(function, *arguments, **keywords)
                 return thread_items(await scope.own_thread(), start)
-            result = await scope.in_thread(function, *arguments, **keywords)
-        else:
-            result = function(*arguments, **keywords)
-        return await result if inspect.isawaitable(result) else result
-
-    async def handle(call: Call) -> Any:
-        async with (scope := _Dependencies(call, service, executors)):
-            return await run(scope)
+            else:
+                result = await scope.in_thread(function, *arguments, **keywords)
+            if type(result) is CoroutineType or inspect.isawaitable(result):
+                result = await result
+        except BaseException as error:
+            if not streams_out:
+                await scope.__aexit__(type(error), error, error.__traceback__)
+            raise
+        if scope.exits and not streams_out:
+            await scope.__aexit__(None, None, None)
+        return result
 
     async def handle_stream(call: Call) -> Any:
         scope = _Dependencies(call, service, executors)
-        return scoped_items(scope, functools.partial(run, scope))
+        return scoped_items(scope, functools.partial(run, call, scope))
 
-    return handle_stream if method.kind.streams_out else handle
+    return handle_stream if streams_out else run

@@ -23,11 +23,13 @@ _SALT: Final = secrets.token_bytes(32)
 class Credentials(NamedTuple):
     """The credentials sent with a call, before they are verified.
 
-    They consist of a bearer token and, optionally, the user on whose behalf the call is made.
+    They consist of a bearer token and, optionally, the user on whose behalf the call is made. `digest` is the
+    `token_hash` of the token.
     """
 
     token: str | None = None
     on_behalf_of: str | bytes | None = None
+    digest: bytes = b""
 
 
 _NONE: Final = Credentials()
@@ -97,5 +99,5 @@ def _read(metadata_bytes: bytes) -> Credentials:
     metadata = unpack_metadata(metadata_bytes)
     authorization = metadata.get("authorization", "")
     scheme, _, token = authorization.partition(" ") if isinstance(authorization, str) else ("", "", "")
-    is_bearer = scheme.lower() == "bearer"
-    return Credentials(token.strip() or None if is_bearer else None, metadata.get(ON_BEHALF_OF))
+    token = token.strip() if scheme.lower() == "bearer" else ""
+    return Credentials(token or None, metadata.get(ON_BEHALF_OF), token_hash(token) if token else b"")

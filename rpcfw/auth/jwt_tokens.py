@@ -18,7 +18,7 @@ from rpcfw._core.call import Call
 from rpcfw._core.checks.arguments import check_mapping, check_number
 from rpcfw._core.principal import Principal
 from rpcfw._core.runtime.clock import wall_clock
-from rpcfw.auth.credentials import bearer_token, is_date, refused, token_hash, unverified_claims
+from rpcfw.auth.credentials import credentials_of, is_date, refused, token_hash, unverified_claims
 from rpcfw.auth.followed_file import FollowedFile
 from rpcfw.auth.keys import Key, VerifyingKey, check_algorithms, read_key_file, read_keys
 from rpcfw.auth.refreshed import Refreshed
@@ -111,12 +111,13 @@ class JwtTokens(TokenVerifier):
         Raises:
             RpcError: If the token is invalid or no keys are available.
         """
-        token = bearer_token(call)
-        if token is None or token.count(".") != 2:
+        credentials = credentials_of(call)
+        token, digest = credentials.token, credentials.digest
+        if token is None or (digest not in self._known and token.count(".") != 2):
             return None
         if self._file is not None and (changed := self._file.changed()) is not None:
             self._use(changed)
-        known = self._known.get(token_hash(token))
+        known = self._known.get(digest)
         if known is None:
             self._check_issuer(token)
         if self._source is not None and not self._keys:

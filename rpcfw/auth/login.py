@@ -121,7 +121,8 @@ class Login:
                 if found is not None and not isinstance(found, Principal):
                     found = await found
                 if found is not None and found.name:
-                    principal = self._on_behalf(call, found)
+                    stated = credentials_of(call).on_behalf_of
+                    principal = found if stated is None else self._on_behalf(stated, found)
                     break
         except RpcError:
             if needed is not None:
@@ -177,10 +178,7 @@ class Login:
         rules = [rule for interface, rule in bases if interface not in overridden]
         return [rule for rule in rules if not rule.is_public] or rules
 
-    def _on_behalf(self, call: Call, caller: Principal) -> Principal:
-        stated = credentials_of(call).on_behalf_of
-        if stated is None:
-            return caller
+    def _on_behalf(self, stated: str | bytes, caller: Principal) -> Principal:
         if self._delegates is None or self._delegates not in caller.roles:
             needed = "" if self._delegates is None else f": the role {self._delegates!r} is required"
             raise RpcError(
