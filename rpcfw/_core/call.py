@@ -349,6 +349,9 @@ if choice.compiled is not None:
     list_current_task()
 if choice.calls is not None:
     choice.calls.set_up(call=Call, unary=CallKind.UNARY, current_call=_current, serving=serving)
+    choice.calls.set_up(
+        method=vars(Call)["method"], kind=vars(MethodSpec)["kind"], timeout=vars(MethodSpec)["timeout_s"]
+    )
 
 enter_call: Callable[[Call], object] = _current.set
 """Set the value of `current_call()` for the current task and any tasks that it starts later. Server only."""

@@ -18,6 +18,7 @@ from rpcfw._core.interface import CallKind
 from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.metadata import pack_metadata
 from rpcfw._core.runtime.clock import wall_clock
+from rpcfw._core.speedups.choice import calls
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.text_input import secret_text_of
 from rpcfw.auth.credentials import is_date, unverified_claims
@@ -106,7 +107,8 @@ class BearerToken:
             def send(call: Call) -> Awaitable[Any]:
                 return handler(self._with_token(call))
 
-            return send
+            fixed: Handler = send if calls is None else calls.bypassable(send, handler, metadata=self._sent)
+            return fixed
 
         async def send_current(call: Call) -> Any:
             if (self._source is not None and self._source.is_fetching_here) or _has_authorization(call):

@@ -3,6 +3,9 @@
 # Each call runs a single coroutine. Breaker and statistics updates for successful calls are inlined, because an extra
 # function call would cost more than the update itself.
 
+# pyright: reportPossiblyUnboundVariable=false
+# `node` is set with `connection`, `stream` with `future`, and `result` on every path that does not raise.
+
 from __future__ import annotations
 
 import asyncio
@@ -13,7 +16,9 @@ from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.streamed import Passed
 from rpcfw._core.call import Call, Recover
 from rpcfw._core.interface import CallKind
+from rpcfw._core.observers.client import CountedCalls
 from rpcfw._core.speedups import record_success
+from rpcfw._core.speedups.choice import calls
 from rpcfw._protocols.calls.attempts import Repeater, next_attempt
 from rpcfw.errors import Code
 
@@ -36,56 +41,80 @@ class Nodes(Repeater, Protocol):
         ...
 
 
-async def call_at_node(self: Nodes, call: Call, recover: Recover | None = None) -> Any:
-    """Send a call to the node chosen by the load balancer, passing failures to the `recover` callback."""
+async def call_at_node(
+    self: Nodes, call: Call, recover: Recover | None = None, counted: CountedCalls | None = None
+) -> Any:
+    """Send a call to the node chosen by the load balancer, passing failures to the `recover` callback.
+
+    If `counted` is given, it records the call and its outcome in the metrics.
+    """
     # The node is selected when the coroutine starts, which may be long after it was created.
-    method = call.method
-    fast_path = self.fast_paths.get(method.service)
-    if fast_path is None or call.route is not None or method.kind is not _UNARY:
-        return await self.call_with_routing(call, recover)
-    nodes, pick = fast_path
-    node: Node = nodes[0] if pick is None else pick(nodes, call)
-    connection = node.channel.sole
-    if connection is None:
-        return await self.call_with_routing(call, recover)
-    clock, statistics, circuit = node.now, node.statistics, node.circuit
-    began, ticket, future = clock(), 0, None
-    passed: Passed | None = None
+    method, started = call.method, 0.0
+    if counted is not None:
+        started = counted.clock()
+        counted.counter.begun += 1
     try:
-        if circuit.closed:
-            ticket = circuit.ticket
-            statistics.in_flight += 1
+        fast_path = self.fast_paths.get(method.service)
+        connection = None
+        if fast_path is not None and call.route is None and method.kind is _UNARY:
+            nodes, pick = fast_path
+            node: Node = nodes[0] if pick is None else pick(nodes, call)
+            connection = node.channel.sole
+        if connection is None:
+            result = await self.call_with_routing(call, recover)
         else:
-            passed = node.begins(call, began)
-        future = connection.begin(call, began)
-        if future is None:
-            result = await connection.call_with_checks(call)
-        else:
-            stream = connection.next_stream - 1
-            result = await future
-        now = clock()
-        if node.is_untimed:
-            began = node.counted_from(began, now)
-        record_success(statistics, now, now - began)
-        if passed is not None:
-            for breaker, its in passed:
-                breaker.leave(now, its, False)
-        elif circuit.needs_successes:
-            circuit.leave(now, ticket, False)
-        return result
+            clock, statistics, circuit = node.now, node.statistics, node.circuit
+            began, ticket, future = clock(), 0, None
+            passed: Passed | None = None
+            again = None
+            try:
+                if circuit.closed:
+                    ticket = circuit.ticket
+                    statistics.in_flight += 1
+                else:
+                    passed = node.begins(call, began)
+                future = connection.begin(call, began)
+                if future is None:
+                    result = await connection.call_with_checks(call)
+                else:
+                    stream = connection.next_stream - 1
+                    result = await future
+                now = clock()
+                if node.is_untimed:
+                    began = node.counted_from(began, now)
+                record_success(statistics, now, now - began)
+                if passed is not None:
+                    for breaker, its in passed:
+                        breaker.leave(now, its, False)
+                elif circuit.needs_successes:
+                    circuit.leave(now, ticket, False)
+            except BaseException as error:
+                if future is not None and isinstance(error, asyncio.CancelledError):
+                    connection.give_up(stream, Code.CANCELLED)
+                future = None  # break the cycle: future -> error -> traceback -> this frame
+                if ticket:
+                    passed = ((circuit, ticket),)
+                if passed is not None:
+                    node.failed(began, error, passed)
+                again = (
+                    self.call_with_routing(call, recover)
+                    if node.lacks_method(error)
+                    else next_attempt(call, recover, self, began, error)
+                )
+                if again is None:
+                    raise
+            if again is not None:
+                result = await again
     except BaseException as error:
-        if future is not None and isinstance(error, asyncio.CancelledError):
-            connection.give_up(stream, Code.CANCELLED)  # pyright: ignore[reportPossiblyUnboundVariable]  # set with `future`
-        future = None  # break the cycle: future -> error -> traceback -> this frame
-        if ticket:
-            passed = ((circuit, ticket),)
-        if passed is not None:
-            node.failed(began, error, passed)
-        again = (
-            self.call_with_routing(call, recover)
-            if node.lacks_method(error)
-            else next_attempt(call, recover, self, began, error)
-        )
-        if again is None:
-            raise
-    return await again
+        if counted is not None:
+            counted.failed(counted.clock() - started, error)
+        raise
+    if counted is not None:
+        took_s = counted.clock() - started
+        if not counted.counter.replied(took_s, 0):
+            counted.succeeded(took_s)
+    return result
+
+
+if calls is not None:
+    calls.set_up(call_at_node=call_at_node)

@@ -64,8 +64,8 @@ class ClientObservers:
             self._counting, observed_calls(handler, with_skipping([self._counting, *self._notified]))
         )
         top = counting.around(observed)
-        if calls is not None and type(observed) is calls.Retrying:
-            top = calls.Choice(top, counting.unary, observed)
+        if calls is not None:
+            top = calls.bypassable(top, observed, counted=counting.unary)
         return top
 
     def _skip(self, call: Call) -> Call | None:

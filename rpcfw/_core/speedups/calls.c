@@ -7,13 +7,23 @@ stub's first calls, streams, retries, and observers that need notifications. */
 #include <math.h>
 
 #define NAMES(X) \
-    X(_call_by_name) X(_is_owned) X(deadline) X(get_running_loop) X(is_over) X(is_running) X(kind) X(method) X(time) \
-    X(timeout_s) X(traffic) X(unobserved) X(succeeded) X(weight)
+    X(_call_by_name) X(_is_owned) X(deadline) X(get_running_loop) X(is_over) X(is_running) X(time) \
+    X(traffic) X(unobserved) X(succeeded) X(weight)
 #define DECLARE(name) static PyObject *str_##name;
 NAMES(DECLARE)
 
-static PyObject *make_call, *unary, *current_call, *serving, *call_connection; /* see `set_up` */
+static PyObject *make_call, *unary, *current_call, *serving, *call_connection, *call_at_node; /* see `set_up` */
+static PyObject *method_slot, *kind_slot, *timeout_slot;
 static PyObject *get_running_loop, *forever;
+
+/* Read the attribute that a slot descriptor stands for. This needs no lookup if the object is of the slot's class. */
+static inline PyObject *read_slot(PyObject *object, PyObject *slot) {
+    if (Py_IS_TYPE(object, PyDescr_TYPE(slot))) {
+        PyObject *value = *(PyObject **)((char *)object + ((PyMemberDescrObject *)slot)->d_member->offset);
+        if (value != NULL) return Py_NewRef(value);
+    }
+    return PyObject_GetAttr(object, PyDescr_NAME(slot));
+}
 
 /* Counters */
 
@@ -119,15 +129,28 @@ typedef struct {
     Pool *pool; /* the pool that owns `attempt`, if any */
     PendingDeposits *budget;
     char observed; /* if set, only unobserved calls may go directly to the pool */
+    char is_cluster; /* whether `attempt` is `call_at_node` */
     Py_ssize_t told_together;
 } Retrying;
 
 HOLDS(Retrying, retrying, attempt, budget)
 
-/* Return whether an unobserved call can go directly to a connection, which is the common case. */
+/* Return whether an unobserved call can go directly to a connection or a cluster, which is the common case. */
 static int retrying_is_direct(Retrying *self) {
-    return self->budget->untold + 1 < self->told_together && self->pool != NULL && self->pool->sole != NULL &&
-           self->pool->sole != Py_None;
+    if (self->budget->untold + 1 >= self->told_together) return 0;
+    return self->is_cluster || (self->pool != NULL && self->pool->sole != NULL && self->pool->sole != Py_None);
+}
+
+/* Make the first attempt of a unary call, if `retrying_is_direct`. `counted` is its counter, or NULL. */
+static PyObject *retrying_direct(Retrying *self, PyObject *call, PyObject *recover, PyObject *counted) {
+    size_t extra = (counted != NULL) | PY_VECTORCALL_ARGUMENTS_OFFSET;
+    self->budget->untold++;
+    if (self->is_cluster) {
+        PyObject *given[] = {NULL, PyMethod_GET_SELF(self->attempt), call, recover, counted};
+        return PyObject_Vectorcall(call_at_node, given + 1, 3 + extra, NULL);
+    }
+    PyObject *given[] = {NULL, self->pool->sole, call, recover, (PyObject *)self->pool, counted};
+    return PyObject_Vectorcall(call_connection, given + 1, 4 + extra, NULL);
 }
 
 static PyObject *retrying_call(PyObject *callable, PyObject *const *arguments, size_t flags, PyObject *names) {
@@ -136,24 +159,21 @@ static PyObject *retrying_call(PyObject *callable, PyObject *const *arguments, s
     if (count < 1 || count > 2 || names != NULL || self->budget->untold + 1 >= self->told_together)
         return PyObject_Vectorcall(self->otherwise, arguments, flags, names);
     PyObject *recover = count == 2 ? arguments[1] : self->recover;
-    PyObject *method = PyObject_GetAttr(arguments[0], str_method);
-    PyObject *kind = method == NULL ? NULL : PyObject_GetAttr(method, str_kind);
+    PyObject *method = read_slot(arguments[0], method_slot);
+    PyObject *kind = method == NULL ? NULL : read_slot(method, kind_slot);
     Py_XDECREF(method);
     if (kind == NULL) return NULL;
     Py_DECREF(kind); /* safe, because the enum keeps its members alive */
     if (kind != unary) return PyObject_Vectorcall(self->otherwise, arguments, flags, names);
     int goes_direct = retrying_is_direct(self);
-    self->budget->untold++;
     if (goes_direct && self->observed) {
         PyObject *traffic = PyObject_GetAttr(arguments[0], str_traffic);
         if (traffic == NULL) return NULL;
         goes_direct = traffic == Py_None;
         Py_DECREF(traffic);
     }
-    if (goes_direct) {
-        PyObject *given[] = {NULL, self->pool->sole, arguments[0], recover, (PyObject *)self->pool};
-        return PyObject_Vectorcall(call_connection, given + 1, 4 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
-    }
+    if (goes_direct) return retrying_direct(self, arguments[0], recover, NULL);
+    self->budget->untold++;
     PyObject *given[] = {NULL, arguments[0], recover};
     return PyObject_Vectorcall(self->attempt, given + 1, 2 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
 }
@@ -172,7 +192,8 @@ static int retrying_init(Retrying *self, PyObject *args, PyObject *keywords) {
     self->otherwise = Py_NewRef(otherwise);
     self->budget = (PendingDeposits *)Py_NewRef(budget);
     self->told_together = told_together;
-    if (!PyMethod_Check(attempt)) return 0;
+    self->is_cluster = PyMethod_Check(attempt) && PyMethod_GET_FUNCTION(attempt) == call_at_node;
+    if (self->is_cluster || !PyMethod_Check(attempt)) return 0;
     PyObject *owner = Py_NewRef(PyMethod_GET_SELF(attempt));
     self->observed = !PyObject_TypeCheck(owner, &Pool_Type);
     if (self->observed) {
@@ -187,11 +208,15 @@ static int retrying_init(Retrying *self, PyObject *args, PyObject *keywords) {
 }
 
 /* Forward attribute lookups to the pure Python handler, so that middleware sees its name and other attributes. */
-static PyObject *retrying_getattro(Retrying *self, PyObject *name) {
-    PyObject *found = PyObject_GenericGetAttr((PyObject *)self, name);
-    if (found != NULL || self->otherwise == NULL || !PyErr_ExceptionMatches(PyExc_AttributeError)) return found;
+static PyObject *forwarded(PyObject *self, PyObject *otherwise, PyObject *name) {
+    PyObject *found = PyObject_GenericGetAttr(self, name);
+    if (found != NULL || otherwise == NULL || !PyErr_ExceptionMatches(PyExc_AttributeError)) return found;
     PyErr_Clear();
-    return PyObject_GetAttr(self->otherwise, name);
+    return PyObject_GetAttr(otherwise, name);
+}
+
+static PyObject *retrying_getattro(Retrying *self, PyObject *name) {
+    return forwarded((PyObject *)self, self->otherwise, name);
 }
 
 static PyTypeObject Retrying_Type = {
@@ -206,15 +231,16 @@ static PyTypeObject Retrying_Type = {
     .tp_call = PyVectorcall_Call,
 };
 
-/* Observers */
+/* Observers and tokens */
 
-/* The top handler of a client whose only observer counts calls. Stubs bypass it for most unary calls. */
+/* A handler above a `Retry` that only counts calls or adds fixed metadata. Stubs bypass it for most unary calls. */
 typedef struct {
     PyObject_HEAD
     vectorcallfunc vectorcall;
     PyObject *otherwise; /* makes and counts all other calls */
-    PyObject *counted;   /* the counter of each unary method */
-    Retrying *direct;    /* makes the calls of these methods */
+    PyObject *counted;   /* the counter of each unary method, or NULL if calls are not counted */
+    PyObject *metadata;  /* what `otherwise` gives to a call without metadata, or NULL if it adds none */
+    Retrying *direct;    /* makes the calls that bypass `otherwise` */
 } Choice;
 
 HOLDS(Choice, choice, otherwise, direct)
@@ -223,30 +249,37 @@ static PyObject *choice_call(PyObject *callable, PyObject *const *arguments, siz
     return PyObject_Vectorcall(((Choice *)callable)->otherwise, arguments, flags, names);
 }
 
-static int choice_init(Choice *self, PyObject *args, PyObject *keywords) {
-    static char *names[] = {"otherwise", "counted", "direct", NULL};
-    PyObject *otherwise, *counted, *direct;
-    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OO!O!", names, &otherwise, &PyDict_Type, &counted, &Retrying_Type,
-                                     &direct))
-        return -1;
-    choice_clear(self);
-    self->vectorcall = choice_call;
-    self->otherwise = Py_NewRef(otherwise);
-    self->counted = Py_NewRef(counted);
-    self->direct = (Retrying *)Py_NewRef(direct);
-    return 0;
-}
+static PyObject *choice_getattro(Choice *self, PyObject *name) { return forwarded((PyObject *)self, self->otherwise, name); }
 
 static PyTypeObject Choice_Type = {
     PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.calls.Choice",
-    .tp_doc = "A handler that lets stubs count unary calls without calling it.",
+    .tp_doc = "A handler that stubs can bypass. See `bypassable`.",
     COLLECTED(Choice, choice),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC | Py_TPFLAGS_HAVE_VECTORCALL,
-    .tp_new = PyType_GenericNew,
-    .tp_init = (initproc)choice_init,
+    .tp_getattro = (getattrofunc)choice_getattro,
     .tp_vectorcall_offset = offsetof(Choice, vectorcall),
     .tp_call = PyVectorcall_Call,
 };
+
+static PyObject *bypassable(PyObject *Py_UNUSED(module), PyObject *args, PyObject *keywords) {
+    static char *names[] = {"handler", "below", "counted", "metadata", NULL};
+    PyObject *handler, *below, *counted = NULL, *metadata = NULL;
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OO|$O!S", names, &handler, &below, &PyDict_Type, &counted, &metadata))
+        return NULL;
+    if (Py_IS_TYPE(below, &Choice_Type) && ((Choice *)below)->counted == NULL && metadata == NULL) {
+        metadata = ((Choice *)below)->metadata;
+        below = (PyObject *)((Choice *)below)->direct;
+    }
+    if (!Py_IS_TYPE(below, &Retrying_Type)) return Py_NewRef(handler);
+    Choice *self = (Choice *)PyType_GenericAlloc(&Choice_Type, 0);
+    if (self == NULL) return NULL;
+    self->vectorcall = choice_call;
+    self->otherwise = Py_NewRef(handler);
+    self->counted = Py_XNewRef(counted);
+    self->metadata = Py_XNewRef(metadata);
+    self->direct = (Retrying *)Py_NewRef(below);
+    return (PyObject *)self;
+}
 
 /* Stubs */
 
@@ -320,7 +353,7 @@ error:
 
 static PyObject *stub_call(Stub *self, PyObject *const *arguments, Py_ssize_t count) {
     if (count != 2) return PyErr_Format(PyExc_TypeError, "_call takes a method and its arguments");
-    PyObject *method = arguments[0], *timeout_s = NULL, *deadline = NULL, *call = NULL, *result = NULL;
+    PyObject *method = arguments[0], *timeout_s = NULL, *deadline = NULL, *call = NULL, *counter = NULL, *result = NULL;
     int here = runs_here(self);
     if (here < 0) return NULL;
     if (!here) {
@@ -329,34 +362,38 @@ static PyObject *stub_call(Stub *self, PyObject *const *arguments, Py_ssize_t co
     }
     if (self->timeout_s != Py_None)
         timeout_s = Py_NewRef(self->timeout_s);
-    else if ((timeout_s = PyObject_GetAttr(method, str_timeout_s)) == NULL)
+    else if ((timeout_s = read_slot(method, timeout_slot)) == NULL)
         return NULL;
     if (timeout_s == Py_None) {
-        PyObject *kind = PyObject_GetAttr(method, str_kind);
+        PyObject *kind = read_slot(method, kind_slot);
         if (kind == unary) Py_SETREF(timeout_s, Py_NewRef(self->default_timeout_s));
         Py_XDECREF(kind);
         if (kind == NULL) goto end;
     }
     if ((deadline = deadline_of(self, timeout_s)) == NULL) goto end;
-    PyObject *handler = self->handler, *counter = NULL;
+    PyObject *handler = self->handler, *metadata = self->metadata;
     Choice *choice = Py_TYPE(handler) == &Choice_Type ? (Choice *)handler : NULL;
-    if (choice != NULL && choice->counted != NULL && retrying_is_direct(choice->direct)) {
-        counter = PyDict_GetItemWithError(choice->counted, method);
-        if (counter == NULL && PyErr_Occurred()) goto end;
+    if (choice != NULL && (choice->metadata == NULL || PyObject_Length(metadata) == 0)) {
+        if (choice->counted != NULL && retrying_is_direct(choice->direct)) {
+            counter = Py_XNewRef(PyDict_GetItemWithError(choice->counted, method));
+            if (counter == NULL && PyErr_Occurred()) goto end;
+        }
+        if (counter != NULL || choice->counted == NULL) {
+            handler = (PyObject *)choice->direct;
+            if (choice->metadata != NULL) metadata = choice->metadata;
+        }
     }
-    PyObject *values[] = {NULL, method, arguments[1], deadline, self->metadata, self->reply_metadata, Py_None, self->route};
+    PyObject *values[] = {NULL, method, arguments[1], deadline, metadata, self->reply_metadata, Py_None, self->route};
     if ((call = PyObject_Vectorcall(make_call, values + 1, 7 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL)) == NULL) goto end;
-    if (counter != NULL) {
-        Retrying *direct = choice->direct;
-        PyObject *given[] = {NULL, direct->pool->sole, call, direct->recover, (PyObject *)direct->pool, counter};
-        direct->budget->untold++;
-        result = PyObject_Vectorcall(call_connection, given + 1, 5 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
-    } else
+    if (counter != NULL)
+        result = retrying_direct(choice->direct, call, choice->direct->recover, counter);
+    else
         result = PyObject_CallOneArg(handler, call);
 end:
     Py_DECREF(timeout_s);
     Py_XDECREF(deadline);
     Py_XDECREF(call);
+    Py_XDECREF(counter);
     return result;
 }
 
@@ -392,13 +429,16 @@ static PyTypeObject Stub_Type = {
 /* Module setup */
 
 static PyObject *set_up(PyObject *Py_UNUSED(module), PyObject *args, PyObject *keywords) {
-    static char *names[] = {"call", "unary", "current_call", "serving", "call_connection", NULL};
-    PyObject **places[] = {&make_call, &unary, &current_call, &serving, &call_connection};
-    PyObject *given[5] = {NULL};
-    if (!PyArg_ParseTupleAndKeywords(args, keywords, "|$OOOOO", names, &given[0], &given[1], &given[2], &given[3],
-                                     &given[4]))
+    static char *names[] = {"call", "unary", "current_call", "serving", "call_connection", "call_at_node",
+                            "method", "kind", "timeout", NULL};
+    PyObject **places[] = {&make_call, &unary, &current_call, &serving, &call_connection, &call_at_node,
+                           &method_slot, &kind_slot, &timeout_slot};
+    PyObject *given[9] = {NULL};
+    PyTypeObject *slot = &PyMemberDescr_Type;
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "|$OOOOOOO!O!O!", names, &given[0], &given[1], &given[2], &given[3],
+                                     &given[4], &given[5], slot, &given[6], slot, &given[7], slot, &given[8]))
         return NULL;
-    for (int i = 0; i < 5; i++)
+    for (int i = 0; i < 9; i++)
         if (given[i] != NULL) Py_XSETREF(*places[i], Py_NewRef(given[i]));
     Py_RETURN_NONE;
 }
@@ -408,7 +448,10 @@ static PyMethodDef functions[] = {
     {"record_success", (PyCFunction)(void (*)(void))record_success, METH_FASTCALL, "See `plain.record_success`."},
     {"set_up", (PyCFunction)(void (*)(void))set_up, METH_VARARGS | METH_KEYWORDS,
      "Set the Call class, the unary call kind, the variable and the function that return the call "
-     "being served, and the function that makes a call on a connection."},
+     "being served, the functions that make a call on a connection and in a cluster, and the slots that calls read."},
+    {"bypassable", (PyCFunction)(void (*)(void))bypassable, METH_VARARGS | METH_KEYWORDS,
+     "Let stubs bypass a handler that only counts calls in `counted`, or gives `metadata` to calls that have none, "
+     "before it calls `below`. Returns the handler unchanged if `below` is not the handler of a `Retry`."},
     {NULL},
 };
 

@@ -12,7 +12,7 @@ static PyObject *of_asyncio, *nest_patched; /* asyncio's module dict, and the ke
 
 typedef struct {
     PyObject_HEAD
-    PyObject *loop, *call_soon, *wake;
+    PyObject *loop, *call_soon, *wake, *get_loop;
     PyObject *settled; /* futures whose tasks must be woken */
     PyObject *returned; /* a finished asyncio future; passing it to a task's wakeup is the fastest way to resume */
 } Futures;
@@ -120,7 +120,10 @@ static PyObject *future_done(Future *self, PyObject *Py_UNUSED(none)) { return P
 static PyObject *future_cancelled(Future *self, PyObject *Py_UNUSED(none)) {
     return PyBool_FromLong(self->state == CANCELLED);
 }
-static PyObject *future_get_loop(Future *self, PyObject *Py_UNUSED(none)) { return Py_NewRef(self->futures->loop); }
+
+/* A task looks up `get_loop` for every await. The futures share one method, so that no bound method is created. */
+static PyObject *future_get_loop(Future *self, void *Py_UNUSED(closure)) { return Py_NewRef(self->futures->get_loop); }
+static PyGetSetDef future_getters[] = {{"get_loop", (getter)future_get_loop, NULL, NULL, NULL}, {NULL}};
 
 static PyObject *future_add_done_callback(Future *self, PyObject *const *args, Py_ssize_t count, PyObject *names) {
     Py_ssize_t named = names == NULL ? 0 : PyTuple_GET_SIZE(names);
@@ -186,7 +189,6 @@ static PyMethodDef future_methods[] = {
     {"exception", (PyCFunction)future_exception, METH_NOARGS, NULL},
     {"done", (PyCFunction)future_done, METH_NOARGS, NULL},
     {"cancelled", (PyCFunction)future_cancelled, METH_NOARGS, NULL},
-    {"get_loop", (PyCFunction)future_get_loop, METH_NOARGS, NULL},
     {"add_done_callback", (PyCFunction)(void (*)(void))future_add_done_callback, METH_FASTCALL | METH_KEYWORDS, NULL},
     {"send", (PyCFunction)future_send_method, METH_O, NULL},
     {"throw", (PyCFunction)(void (*)(void))future_throw, METH_FASTCALL, NULL},
@@ -205,6 +207,7 @@ static PyTypeObject Future_Type = {
     .tp_iter = PyObject_SelfIter,
     .tp_iternext = (iternextfunc)future_next,
     .tp_members = future_members,
+    .tp_getset = future_getters,
     .tp_methods = future_methods,
 };
 
@@ -220,6 +223,7 @@ static int futures_init(Futures *self, PyObject *args, PyObject *keywords) {
     self->loop = Py_NewRef(loop);
     self->call_soon = PyObject_GetAttrString(loop, "call_soon");
     self->wake = PyObject_GetAttrString((PyObject *)self, "_wake");
+    if ((self->get_loop = PyObject_GetAttrString((PyObject *)self, "get_loop")) == NULL) return -1;
     self->settled = PyList_New(0);
     self->returned = PyObject_CallMethod(loop, "create_future", NULL);
     if (self->call_soon == NULL || self->wake == NULL || self->settled == NULL || self->returned == NULL) return -1;
@@ -271,7 +275,10 @@ static PyObject *futures_wake(Futures *self, PyObject *Py_UNUSED(none)) {
     Py_RETURN_NONE;
 }
 
+static PyObject *futures_get_loop(Futures *self, PyObject *Py_UNUSED(none)) { return Py_NewRef(self->loop); }
+
 static PyMethodDef futures_methods[] = {
+    {"get_loop", (PyCFunction)futures_get_loop, METH_NOARGS, NULL},
     {"create", (PyCFunction)futures_create, METH_NOARGS, "Create the future for a new call."},
     {"_wake", (PyCFunction)futures_wake, METH_NOARGS, NULL},
     {NULL},

@@ -382,8 +382,10 @@ class Caller:
     """The time at which the last call ended."""
     _encoded: Any
     """The body of a call that `begin` encoded but did not send."""
+    _small_bytes: int
+    """The size of the largest request that `begin` sends."""
     _quiet_s: float
-    """If the peer has been silent for this long, the C extension passes the call to Python."""
+    """If the peer has been silent for this long, the C extension checks that the connection is still open."""
 
     def begin(self, call: Any, now: float) -> Any:
         """Send a small unary request and return a future for its reply.

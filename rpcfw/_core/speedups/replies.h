@@ -11,9 +11,9 @@ typedef struct {
 typedef struct {
     PyObject_HEAD
     PyObject *pending, *methods, *heads, *session, *deadlines, *create_future, *encoded;
-    PyObject *next_stream;
+    PyObject *next_stream, *clock;
     Bound bound[BOUND];
-    Py_ssize_t look_at;
+    Py_ssize_t look_at, small_bytes;
     double quiet_s, idle_since;
 } Caller;
 
@@ -50,7 +50,6 @@ static PyObject *caller_begin(Caller *self, PyObject *const *arguments, Py_ssize
     if (stream >= self->look_at || (self->encoded != NULL && self->encoded != Py_None)) Py_RETURN_NONE;
     WriteBatcher *writer = writer_of(self->session);
     if (writer == NULL) return NULL;
-    if (now - ((Receiver *)self->session)->heard_at > self->quiet_s) Py_RETURN_NONE;
     if ((PyObject *)Py_TYPE(call) != call_type) Py_RETURN_NONE;
     PyObject *deadline = CALL_FIELD(call, CALL_DEADLINE), *metadata = CALL_FIELD(call, CALL_METADATA);
     Bound *bound = caller_bound(self, CALL_FIELD(call, CALL_METHOD));
@@ -80,9 +79,16 @@ static PyObject *caller_begin(Caller *self, PyObject *const *arguments, Py_ssize
         PyErr_Clear(); /* the slow path encodes it again and reports the error */
         goto slow_path;
     }
-    if (!PyBytes_CheckExact(body) || PyBytes_GET_SIZE(body) + (head == NULL ? 0 : PyBytes_GET_SIZE(head)) > SMALL_BYTES) {
+    if (!PyBytes_CheckExact(body) || PyBytes_GET_SIZE(body) + (head == NULL ? 0 : PyBytes_GET_SIZE(head)) > self->small_bytes) {
         Py_XSETREF(self->encoded, Py_NewRef(body));
         goto slow_path;
+    }
+    if (now - ((Receiver *)self->session)->heard_at > self->quiet_s) {
+        PyObject *is_hung_up = PyObject_CallMethod((PyObject *)self, "_is_hung_up", NULL);
+        if (is_hung_up == NULL) goto error;
+        int is_open = is_hung_up == Py_False;
+        Py_DECREF(is_hung_up);
+        if (!is_open) goto slow_path;
     }
     if ((future = PyObject_CallNoArgs(self->create_future)) == NULL) goto error;
     key = Py_NewRef(self->next_stream);
@@ -127,7 +133,9 @@ static int caller_take(Caller *self, unsigned flags, uint32_t stream, const char
         status = PyErr_Occurred() ? -1 : 0; /* the call was cancelled or timed out */
         goto end;
     }
-    PyObject *codec = PyTuple_GET_ITEM(pending, 1), *spec = PyObject_GetAttr(PyTuple_GET_ITEM(pending, 2), str_method);
+    PyObject *codec = PyTuple_GET_ITEM(pending, 1), *call = PyTuple_GET_ITEM(pending, 2);
+    PyObject *spec = (PyObject *)Py_TYPE(call) == call_type ? Py_NewRef(CALL_FIELD(call, CALL_METHOD))
+                                                            : PyObject_GetAttr(call, str_method);
     if (spec == NULL) {
         status = -1;
         goto end;
@@ -183,7 +191,9 @@ static PyMemberDef caller_members[] = {
     {"_create_future", T_OBJECT_EX, offsetof(Caller, create_future), 0, NULL},
     {"_encoded", T_OBJECT, offsetof(Caller, encoded), 0, NULL},
     {"next_stream", T_OBJECT_EX, offsetof(Caller, next_stream), 0, NULL},
+    {"clock", T_OBJECT_EX, offsetof(Caller, clock), 0, NULL},
     {"_look_at", T_PYSSIZET, offsetof(Caller, look_at), 0, NULL},
+    {"_small_bytes", T_PYSSIZET, offsetof(Caller, small_bytes), 0, NULL},
     {"_quiet_s", T_DOUBLE, offsetof(Caller, quiet_s), 0, NULL},
     {"_idle_since", T_DOUBLE, offsetof(Caller, idle_since), 0, NULL},
     {NULL},

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._protocols.calls.connection import not_connected
 from rpcfw._protocols.native.client.requests import ClientRequests
+from rpcfw._protocols.native.frame_writer import COPIED_BYTES
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.session import Session
 from rpcfw._protocols.native.wire.handshake import Hello
@@ -94,6 +95,7 @@ class ClientConnection(ClientRequests):
             raise ProtocolError("received a second HELLO")
         self.hello = Hello.unpack(body)
         self.session.writer.limits = self.hello.settings
+        self._small_bytes = min(COPIED_BYTES - 1, self.hello.settings.max_message_bytes)
         if self.hello.compression and self.session.allows_compression:
             self.session.start_compression()
         self._queue.limit = self.hello.settings.max_streams

@@ -46,8 +46,6 @@ from rpcfw._protocols.native.wire.frames import (
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport import is_hung_up
 
-_SMALL_BYTES = 1024
-"""Requests up to this size are within every peer's limits and are sent in one frame."""
 _DESCRIBE_TIMEOUT_S = 5.0
 _RETRIED = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED)
 _RETRY_WAIT_S = 5.0
@@ -63,6 +61,7 @@ class ClientRequests(PendingCalls):
         """Initialize the connection's state. See `PendingCalls` for the arguments."""
         super().__init__(peer, session, on_closed, max_waiting)
         self._quiet_s = QUIET_S
+        self._small_bytes = 0  # until the handshake has told the server's limit
         self._binder = Binder(peer)
         self._methods: dict[MethodSpec, Bound] = {}
         self._heads: dict[bytes, bytes] = {}  # the encoded prefix for the most recent metadata
@@ -95,7 +94,7 @@ class ClientRequests(PendingCalls):
                 body = codec.encode_call(call.arguments)
             except Exception:
                 return None  # `call_with_checks` encodes it again, and explains the error
-            if type(body) is not bytes or len(body) > (_SMALL_BYTES - len(head) if head else _SMALL_BYTES):
+            if type(body) is not bytes or len(body) + (len(head) if head else 0) > self._small_bytes:
                 self._encoded = body
                 return None
             self.next_stream = stream + 1
@@ -113,6 +112,10 @@ class ClientRequests(PendingCalls):
             elif not writer.scheduled:
                 writer.schedule()
             return future
+
+    def _is_hung_up(self) -> bool:
+        """Return whether the server has closed its end. The compiled `begin` asks this after a quiet period."""
+        return is_hung_up(self.session.link)
 
     async def call_with_checks(self, call: Call) -> Any:
         """Send a request and wait for its result. This is the slow path for large, streaming or queued calls."""
