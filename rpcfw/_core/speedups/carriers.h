@@ -58,12 +58,17 @@ static PyObject *served_call(Served *self) {
                                  self->metadata,
                                  ticks,
                                  heard_at};
+        PyObject *call = NULL;
         if (stream != NULL && ticks != NULL && heard_at != NULL)
-            self->call =
-                PyObject_VectorcallMethod(str_call_of, arguments, 7 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
+            call = PyObject_VectorcallMethod(str_call_of, arguments, 7 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
         Py_XDECREF(stream);
         Py_XDECREF(ticks);
         Py_XDECREF(heard_at);
+        if (call == NULL) return NULL;
+        if (self->call == NULL)
+            self->call = call;
+        else
+            Py_DECREF(call); /* another thread built it while `call_of` was running */
     }
     return self->call;
 }
