@@ -16,12 +16,11 @@ from collections.abc import Callable, Sequence
 from rpcfw._core.call import Call
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.runtime.rng import new_rng
-from rpcfw._core.speedups import better_of
+from rpcfw._core.speedups import better_of, load_of
 from rpcfw.balancer.policy import UNKNOWN_S, Node, loop_time
 from rpcfw.balancer.statistics import Statistics
 
 FORCE_S = 3.0
-_MAX_DOUBLINGS = 10
 _MAX_PAIRED_NODES = 16
 """Maximum number of nodes for which the balancer precomputes all possible pairs of nodes."""
 _MISSES_BEFORE_REBUILD = 64
@@ -122,7 +121,7 @@ class PowerOfTwo:
         An idle node is picked so that its latency is measured again.
         """
         now = self._clock()
-        load, other = _load(better, now), _load(worse, now)
+        load, other = load_of(better, now, UNKNOWN_S), load_of(worse, now, UNKNOWN_S)
         if other < load:
             better, worse, load, other = worse, better, other, load
         one, two = better.statistics, worse.statistics
@@ -137,18 +136,3 @@ class PowerOfTwo:
     def _pick_weighted(self, nodes: Sequence[Node], call: Call, drawn: Node) -> Node:
         weighted = [node for node in nodes if node.weight > 0]
         return self.pick(weighted, call) if weighted else drawn
-
-
-def _load(node: Node, now: float) -> float:
-    weight = node.weight
-    if weight <= 0:
-        return math.inf
-    statistics, in_flight = node.statistics, node.in_flight
-    load = (in_flight + 1) << min(statistics.consecutive_failures, _MAX_DOUBLINGS)
-    latency_s = statistics.latency_s(now)
-    if in_flight and latency_s and statistics.picked_at > statistics.seen_at:
-        # No call has finished since the last pick. Only a reply may lower the latency.
-        latency_s = max(statistics.peak_s, now - statistics.picked_at)
-    if latency_s:
-        return latency_s * load / weight
-    return 0.0 if load == 1 else UNKNOWN_S * load / weight

@@ -130,3 +130,15 @@ def test_nodes_are_compared_alike_by_both_cores() -> None:
         assert better is core.plain.better_of(pair, 0.005)
         picked.add(better)
     assert picked == {*nodes, None}
+
+
+def test_loads_are_calculated_alike_by_both_cores() -> None:
+    rng, node = random.Random(7), FakeNode("a")
+    statistics = node.statistics
+    for _ in range(5_000):
+        node.weight, node.in_flight = rng.choice([100, 7, 0]), rng.randrange(3)
+        statistics.peak_s, statistics.decay_s = rng.choice([0.0, 0.001, rng.random()]), rng.choice([1.0, 0.3])
+        statistics.consecutive_failures = rng.choice([0, 0, 1, 10, 11, 5_000])
+        statistics.seen_at, statistics.picked_at = rng.choices([1.0, 1.5, 2.0, -math.inf], k=2)
+        now = rng.choice([2.0, 2.0 + rng.random(), 5_000.0])
+        assert core.load_of(node, now, 9.0) == core.plain.load_of(node, now, 9.0)

@@ -14,6 +14,7 @@ from rpcfw._core.speedups.choice import (
     Stub,
     WriteBatcher,
     better_of,
+    load_of,
     record_success,
 )
 
@@ -31,5 +32,6 @@ __all__ = [
     "Stub",
     "WriteBatcher",
     "better_of",
+    "load_of",
     "record_success",
 ]

@@ -8,7 +8,8 @@ stub's first calls, streams, retries, and observers that need notifications. */
 
 #define NAMES(X) \
     X(_call_by_name) X(_is_owned) X(deadline) X(get_running_loop) X(is_over) X(is_running) X(time) \
-    X(traffic) X(unobserved) X(succeeded) X(weight)
+    X(traffic) X(unobserved) X(succeeded) X(weight) X(statistics) X(in_flight) X(consecutive_failures) \
+    X(picked_at) X(seen_at) X(peak_s) X(decay_s)
 #define DECLARE(name) static PyObject *str_##name;
 NAMES(DECLARE)
 
@@ -103,6 +104,34 @@ static PyObject *better_of(PyObject *Py_UNUSED(module), PyObject *const *argumen
     int is_usual = cost[0] > 0 && cost[1] > 0 && weight[0] == weight[1] && weight[0] > 0;
     if (!is_usual || !(fabs(seen_at[1] - seen_at[0]) < number(arguments[1]))) Py_RETURN_NONE;
     return Py_NewRef(PyTuple_GET_ITEM(arguments[0], cost[1] < cost[0]));
+}
+
+/* Read a numeric attribute. Does nothing if an error is already set, so that one check can follow several reads. */
+static double number_at(PyObject *object, PyObject *name) {
+    PyObject *value = PyErr_Occurred() ? NULL : PyObject_GetAttr(object, name);
+    double result = number(value);
+    Py_XDECREF(value);
+    return result;
+}
+
+#define MAX_DOUBLINGS 10
+
+static PyObject *load_of(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t Py_UNUSED(count)) {
+    double now = number(arguments[1]), unknown_s = number(arguments[2]), weight = number_at(arguments[0], str_weight);
+    if (PyErr_Occurred()) return NULL;
+    if (weight <= 0) return PyFloat_FromDouble(INFINITY);
+    PyObject *statistics = PyObject_GetAttr(arguments[0], str_statistics);
+    if (statistics == NULL) return NULL;
+    double in_flight = number_at(arguments[0], str_in_flight), failures = number_at(statistics, str_consecutive_failures);
+    double peak_s = number_at(statistics, str_peak_s), decay_s = number_at(statistics, str_decay_s);
+    double seen_at = number_at(statistics, str_seen_at), picked_at = number_at(statistics, str_picked_at);
+    Py_DECREF(statistics);
+    if (PyErr_Occurred()) return NULL;
+    double load = failures > 0 ? ldexp(in_flight + 1, (int)fmin(failures, MAX_DOUBLINGS)) : in_flight + 1;
+    double latency_s = peak_s == 0 ? 0 : peak_s * exp((seen_at - now) / decay_s);
+    if (in_flight != 0 && latency_s != 0 && picked_at > seen_at) latency_s = fmax(peak_s, now - picked_at);
+    if (latency_s == 0 && load != 1) latency_s = unknown_s;
+    return PyFloat_FromDouble(latency_s * load / weight);
 }
 
 static PyObject *record_success(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t Py_UNUSED(count)) {
@@ -445,6 +474,7 @@ static PyObject *set_up(PyObject *Py_UNUSED(module), PyObject *args, PyObject *k
 
 static PyMethodDef functions[] = {
     {"better_of", (PyCFunction)(void (*)(void))better_of, METH_FASTCALL, "See `plain.better_of`."},
+    {"load_of", (PyCFunction)(void (*)(void))load_of, METH_FASTCALL, "See `plain.load_of`."},
     {"record_success", (PyCFunction)(void (*)(void))record_success, METH_FASTCALL, "See `plain.record_success`."},
     {"set_up", (PyCFunction)(void (*)(void))set_up, METH_VARARGS | METH_KEYWORDS,
      "Set the Call class, the unary call kind, the variable and the function that return the call "

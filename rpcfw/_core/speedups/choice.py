@@ -29,10 +29,11 @@ if TYPE_CHECKING:
         Stub,
         WriteBatcher,
         better_of,
+        load_of,
         record_success,
     )
 
-_ABI_VERSION = 20
+_ABI_VERSION = 21
 """The version of the interface between Python and C. It must match `compiled.c`.
 
 The check is needed because an editable installation keeps an extension that was built from older source.
@@ -78,6 +79,7 @@ if not TYPE_CHECKING:
     CallCounts, PollPause, Receiver = _form.CallCounts, _form.PollPause, _form.Receiver
     Pool, Stub, PendingDeposits = _of_calls.Pool, _of_calls.Stub, _of_calls.PendingDeposits
     NodeLoad, better_of, record_success = _of_calls.NodeLoad, _of_calls.better_of, _of_calls.record_success
+    load_of = _of_calls.load_of
 
 __all__ = [
     "FORM",
@@ -96,6 +98,7 @@ __all__ = [
     "calls",
     "compiled",
     "futures",
+    "load_of",
     "plain",
     "record_success",
     "records",

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import functools
+import math
 import struct
 from collections.abc import Callable
 from types import MemberDescriptorType
@@ -349,6 +350,25 @@ def better_of(pair: tuple[Any, Any, NodeLoad, NodeLoad], same_s: float) -> Any:
     ):
         return worse if other * (two.in_flight + 1) < load * (one.in_flight + 1) else better
     return None
+
+
+_MAX_DOUBLINGS = 10
+
+
+def load_of(node: Any, now: float, unknown_s: float) -> float:
+    """Return a server's load as `PowerOfTwo` defines it. `unknown_s` stands in for a latency not yet measured."""
+    weight: float = node.weight
+    if weight <= 0:
+        return math.inf
+    statistics, in_flight = node.statistics, node.in_flight
+    load: int = (in_flight + 1) << min(statistics.consecutive_failures, _MAX_DOUBLINGS)
+    latency_s: float = statistics.latency_s(now)
+    if in_flight and latency_s and statistics.picked_at > statistics.seen_at:
+        # No call has finished since the last pick. Only a reply may lower the latency.
+        latency_s = max(statistics.peak_s, now - statistics.picked_at)
+    if latency_s:
+        return latency_s * load / weight
+    return 0.0 if load == 1 else unknown_s * load / weight
 
 
 def record_success(statistics: Any, now: float, latency_s: float) -> None:
