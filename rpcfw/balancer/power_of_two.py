@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from rpcfw._core.call import Call
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.runtime.rng import new_rng
-from rpcfw._core.speedups import better_of, load_of
+from rpcfw._core.speedups import better_of, load_of, pair_of
 from rpcfw.balancer.policy import UNKNOWN_S, Node, loop_time
 from rpcfw.balancer.statistics import Statistics
 
@@ -27,7 +27,7 @@ _MISSES_BEFORE_REBUILD = 64
 """Number of cache misses before the cache of node pairs is rebuilt. A rebuild is about as slow as this many picks."""
 _BITS = 15
 """Number of random bits used to choose a node. This is faster than a random float and enough for 1,000 nodes."""
-_LOW = (1 << _BITS) - 1
+_PAIR_BITS = 2 * _BITS
 _SAME_S = 0.005
 """Two latency samples taken within this many seconds are compared directly, because their decay is below 1%."""
 _Pair = tuple[Node, Node, Statistics, Statistics]
@@ -83,7 +83,7 @@ class PowerOfTwo:
         """Return the less loaded of two random nodes."""
         pairs = self._pairs if nodes is self._nodes else self._pairs_of(nodes)
         bits = self._bits  # calling an instance attribute is faster through a local
-        pair = pairs[bits(_BITS) * len(pairs) >> _BITS] if pairs else self._draw(nodes)
+        pair = pairs[bits(_BITS) * len(pairs) >> _BITS] if pairs else pair_of(nodes, bits(_PAIR_BITS))
         better: Node | None = better_of(pair, _SAME_S)
         return self._compare(nodes, call, pair[0], pair[1]) if better is None else better
 
@@ -105,15 +105,6 @@ class PowerOfTwo:
                 ]
             return self._pairs
         return ()
-
-    def _draw(self, nodes: Sequence[Node]) -> _Pair:
-        """Pick two different nodes at random. This method is used when there is no cached list of node pairs."""
-        count, drawn = len(nodes), self._bits(2 * _BITS)
-        first = (drawn >> _BITS) * count >> _BITS
-        # Pick one of the remaining nodes. A negative index counts from the end.
-        second = first - 1 - ((drawn & _LOW) * (count - 1) >> _BITS)
-        one, two = nodes[first], nodes[second]
-        return one, two, one.statistics, two.statistics
 
     def _compare(self, nodes: Sequence[Node], call: Call, better: Node, worse: Node) -> Node:
         """Return the node with the lower load, unless the other node has been idle for `force_s` seconds.

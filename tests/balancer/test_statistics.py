@@ -142,3 +142,12 @@ def test_loads_are_calculated_alike_by_both_cores() -> None:
         statistics.seen_at, statistics.picked_at = rng.choices([1.0, 1.5, 2.0, -math.inf], k=2)
         now = rng.choice([2.0, 2.0 + rng.random(), 5_000.0])
         assert core.load_of(node, now, 9.0) == core.plain.load_of(node, now, 9.0)
+
+
+@pytest.mark.parametrize("count", [1, 2, 17, 100])
+def test_pairs_are_drawn_alike_by_both_cores(count: int) -> None:
+    rng, nodes = random.Random(7), [FakeNode(str(index)) for index in range(count)]
+    for drawn in (0, 2**30 - 1, *(rng.getrandbits(30) for _ in range(500))):
+        assert core.pair_of(nodes, drawn) == core.plain.pair_of(nodes, drawn)
+    with pytest.raises(IndexError):
+        core.pair_of([], 0)

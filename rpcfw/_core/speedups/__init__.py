@@ -15,6 +15,7 @@ from rpcfw._core.speedups.choice import (
     WriteBatcher,
     better_of,
     load_of,
+    pair_of,
     record_success,
 )
 
@@ -33,5 +34,6 @@ __all__ = [
     "WriteBatcher",
     "better_of",
     "load_of",
+    "pair_of",
     "record_success",
 ]

@@ -89,6 +89,17 @@ static double number(PyObject *value) {
     return value == NULL ? NAN : PyLong_CheckExact(value) ? (double)PyLong_AsLong(value) : PyFloat_AsDouble(value);
 }
 
+static PyObject *pair_of(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t Py_UNUSED(count)) {
+    long long size = PySequence_Size(arguments[0]), drawn = size < 0 ? 0 : PyLong_AsLongLong(arguments[1]);
+    long long first = (drawn >> 15) * size >> 15, second = first - 1 - ((drawn & 0x7FFF) * (size - 1) >> 15);
+    PyObject *pair = PyErr_Occurred() ? NULL : PyTuple_New(4), *item;
+    for (int i = 0; i < 4 && pair != NULL; i++) {
+        item = i < 2 ? PySequence_GetItem(arguments[0], i ? second : first) : PyObject_GetAttr(PyTuple_GET_ITEM(pair, i - 2), str_statistics);
+        if (item == NULL) Py_CLEAR(pair); else PyTuple_SET_ITEM(pair, i, item);
+    }
+    return pair;
+}
+
 static PyObject *better_of(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t Py_UNUSED(count)) {
     double weight[2], cost[2], seen_at[2];
     for (int i = 0; i < 2; i++) {
@@ -106,15 +117,12 @@ static PyObject *better_of(PyObject *Py_UNUSED(module), PyObject *const *argumen
     return Py_NewRef(PyTuple_GET_ITEM(arguments[0], cost[1] < cost[0]));
 }
 
-/* Read a numeric attribute. Does nothing if an error is already set, so that one check can follow several reads. */
 static double number_at(PyObject *object, PyObject *name) {
-    PyObject *value = PyErr_Occurred() ? NULL : PyObject_GetAttr(object, name);
+    PyObject *value = PyErr_Occurred() ? NULL : PyObject_GetAttr(object, name); /* one check can follow several reads */
     double result = number(value);
     Py_XDECREF(value);
     return result;
 }
-
-#define MAX_DOUBLINGS 10
 
 static PyObject *load_of(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t Py_UNUSED(count)) {
     double now = number(arguments[1]), unknown_s = number(arguments[2]), weight = number_at(arguments[0], str_weight);
@@ -127,7 +135,7 @@ static PyObject *load_of(PyObject *Py_UNUSED(module), PyObject *const *arguments
     double seen_at = number_at(statistics, str_seen_at), picked_at = number_at(statistics, str_picked_at);
     Py_DECREF(statistics);
     if (PyErr_Occurred()) return NULL;
-    double load = failures > 0 ? ldexp(in_flight + 1, (int)fmin(failures, MAX_DOUBLINGS)) : in_flight + 1;
+    double load = failures > 0 ? ldexp(in_flight + 1, (int)fmin(failures, 10 /* _MAX_DOUBLINGS */)) : in_flight + 1;
     double latency_s = peak_s == 0 ? 0 : peak_s * exp((seen_at - now) / decay_s);
     if (in_flight != 0 && latency_s != 0 && picked_at > seen_at) latency_s = fmax(peak_s, now - picked_at);
     if (latency_s == 0 && load != 1) latency_s = unknown_s;
@@ -475,6 +483,7 @@ static PyObject *set_up(PyObject *Py_UNUSED(module), PyObject *args, PyObject *k
 static PyMethodDef functions[] = {
     {"better_of", (PyCFunction)(void (*)(void))better_of, METH_FASTCALL, "See `plain.better_of`."},
     {"load_of", (PyCFunction)(void (*)(void))load_of, METH_FASTCALL, "See `plain.load_of`."},
+    {"pair_of", (PyCFunction)(void (*)(void))pair_of, METH_FASTCALL, "See `plain.pair_of`."},
     {"record_success", (PyCFunction)(void (*)(void))record_success, METH_FASTCALL, "See `plain.record_success`."},
     {"set_up", (PyCFunction)(void (*)(void))set_up, METH_VARARGS | METH_KEYWORDS,
      "Set the Call class, the unary call kind, the variable and the function that return the call "

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
         WriteBatcher,
         better_of,
         load_of,
+        pair_of,
         record_success,
     )
 
@@ -79,7 +80,7 @@ if not TYPE_CHECKING:
     CallCounts, PollPause, Receiver = _form.CallCounts, _form.PollPause, _form.Receiver
     Pool, Stub, PendingDeposits = _of_calls.Pool, _of_calls.Stub, _of_calls.PendingDeposits
     NodeLoad, better_of, record_success = _of_calls.NodeLoad, _of_calls.better_of, _of_calls.record_success
-    load_of = _of_calls.load_of
+    load_of, pair_of = _of_calls.load_of, _of_calls.pair_of
 
 __all__ = [
     "FORM",
@@ -99,6 +100,7 @@ __all__ = [
     "compiled",
     "futures",
     "load_of",
+    "pair_of",
     "plain",
     "record_success",
     "records",

@@ -333,6 +333,16 @@ class NodeLoad:
     total_s: float
 
 
+def pair_of(nodes: Any, drawn: int) -> tuple[Any, Any, Any, Any]:
+    """Choose two different nodes with 15 bits of `drawn` each, and return them followed by their statistics."""
+    count = len(nodes)
+    first = (drawn >> 15) * count >> 15
+    # Pick one of the remaining nodes. A negative index counts from the end.
+    second = first - 1 - ((drawn & 0x7FFF) * (count - 1) >> 15)
+    one, two = nodes[first], nodes[second]
+    return one, two, one.statistics, two.statistics
+
+
 def better_of(pair: tuple[Any, Any, NodeLoad, NodeLoad], same_s: float) -> Any:
     """Return the less loaded of two servers, or None if a more detailed comparison is needed."""
     # `pair` holds the two nodes followed by their statistics. This covers the common case under load, in which the
