@@ -11,10 +11,8 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import msgspec
-
-from rpcfw._core.codec.models import pack_foreign, pack_revealing
-from rpcfw._core.codec.projection import holds_messages, projection_of, reduced
+from rpcfw._core.codec.models import encoder_with, pack_foreign, pack_revealing
+from rpcfw._core.codec.projection import Projection, holds_messages, projection_of, reduced
 from rpcfw._core.speedups.choice import records
 
 Buffer = bytes | bytearray | memoryview
@@ -24,9 +22,9 @@ Encoded = bytes | list[Buffer]
 LARGE_BYTES = 64 * 1024
 """A bytes argument of at least this size is sent without being copied into the message."""
 
-ENCODER = msgspec.msgpack.Encoder(enc_hook=pack_foreign)
+ENCODER = encoder_with(pack_foreign)
 encode_value: Callable[[Any], bytes] = ENCODER.encode
-encode_revealing: Callable[[Any], bytes] = msgspec.msgpack.Encoder(enc_hook=pack_revealing).encode
+encode_revealing: Callable[[Any], bytes] = encoder_with(pack_revealing).encode
 """Encodes call arguments. Unlike `encode_value`, this function does not mask pydantic secrets such as `SecretStr`."""
 _UNKNOWN = object()
 
@@ -116,7 +114,7 @@ def reducer_of(fields: Sequence[tuple[str, Any]]) -> Callable[[tuple[Any, ...]],
     validate the arguments; the receiver does.
     """
     parts = [
-        (place, name, projection_of(declared))
+        (place, name, part := projection_of(declared), _check_of(part))
         for place, (name, declared) in enumerate(fields)
         if holds_messages(declared)
     ]
@@ -124,12 +122,25 @@ def reducer_of(fields: Sequence[tuple[str, Any]]) -> Callable[[tuple[Any, ...]],
         return None
 
     def reduce(values: tuple[Any, ...]) -> tuple[Any, ...]:
-        for place, name, part in parts:
-            if not part.passes(values[place]):
-                values = (*values[:place], reduced(part, values[place], f".{name}"), *values[place + 1 :])
+        for place, name, part, passes in parts:
+            try:
+                if passes(values[place]):
+                    continue
+            except KeyError:  # raised by a descriptor; `reduced` repeats the check
+                pass
+            values = (*values[:place], reduced(part, values[place], f".{name}"), *values[place + 1 :])
         return values
 
     return reduce
+
+
+def _check_of(projection: Projection) -> Callable[[Any], object]:
+    """Return `projection.passes`, or a faster check from the C extension that returns a true or false value."""
+    if records is None or projection.rows is None or len(projection.predicates) != 1:
+        return projection.passes
+    # `encode_rows` calls `type`, whose result is true, if all objects have their declared classes.
+    (cls,) = projection.predicates
+    return functools.partial(records.encode_rows, cls, *projection.rows, type, projection.passes)
 
 
 def vectored(

@@ -5,7 +5,9 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Callable, Collection, Mapping
-from typing import Any
+from typing import Annotated, Any, get_args, get_origin
+
+import msgspec
 
 from rpcfw._core.codec.foreign import (
     adapter_of,
@@ -17,15 +19,18 @@ from rpcfw._core.codec.foreign import (
     writer_of,
 )
 from rpcfw._core.codec.plain import converter_of
-from rpcfw._core.codec.structure import is_native, sort_of
+from rpcfw._core.codec.structure import is_native, is_union, sort_of
 from rpcfw._core.codec.unset import marked_name, with_marks
 from rpcfw._core.custom_types import custom_of, described_of
 from rpcfw._core.speedups.choice import records
 
 _MISSING = object()
 _MAX_CACHED = 4096
-_unconverted: dict[type, tuple[tuple[str, ...], tuple[Any, ...]]] = {}
-"""The field names, and the keys for unset fields, of models whose values need no conversion."""
+_unconverted: dict[type, tuple[tuple[str, ...], tuple[Any, ...], bool, bool]] = {}
+"""The models whose values need no conversion.
+
+Each has its field names, its keys for unset fields, whether it is simple, and whether it contains other models.
+"""
 
 
 def _custom_writer(cls: type) -> Callable[[Any], Any] | None:
@@ -54,7 +59,9 @@ def _hook(write_secret: Callable[[Any], Any]) -> Callable[[Any], Any]:
         cls: Any = type(value)
         return packer(cls)(value)
 
-    return pack_any if records is None else functools.partial(records.fields_of_model, _unconverted, pack_any)
+    if records is None:
+        return pack_any
+    return functools.partial(records.fields_of_model, _unconverted, pack_any, None)
 
 
 pack_foreign = _hook(mask_of)
@@ -65,6 +72,36 @@ else is rejected.
 """
 pack_revealing = _hook(lambda secret: secret.get_secret_value())
 """The msgspec `enc_hook` for call arguments. Unlike `pack_foreign`, it does not mask pydantic secrets."""
+
+
+def encoder_with(hook: Any) -> msgspec.msgpack.Encoder:
+    """Return a msgpack encoder for `pack_foreign` or `pack_revealing`, which uses the C extension for simple models."""
+    if records is not None:
+        hook = functools.partial(hook.func, *hook.args[:-1], msgspec.Raw)
+    return msgspec.msgpack.Encoder(enc_hook=hook)
+
+
+def _is_simple(declared: Any, seen: set[type]) -> bool:
+    """Return whether a type consists only of numbers, strings, lists and models, which the C extension can encode."""
+    if get_origin(declared) is Annotated:  # aliases are not resolved, because they may be recursive
+        return _is_simple(get_args(declared)[0], seen)
+    if is_union(declared) or get_origin(declared) is list:
+        return all(_is_simple(part, seen) for part in get_args(declared))
+    if not isinstance(declared, type) or sort_of(declared) != "model":
+        return declared in (None, type(None), bool, int, float, str)
+    model: Any = declared
+    if model in seen:  # it may be recursive
+        return False
+    seen.add(model)
+    decorators = model.__pydantic_decorators__
+    return (
+        model.__getattribute__ is object.__getattribute__
+        and not (dataclasses.is_dataclass(model) or decorators.model_serializers)
+        and not getattr(model, "__pydantic_root_model__", False)
+        and model.model_config.get("extra") != "allow"
+        and all(_is_simple(field.annotation, seen) for field in model.model_fields.values())
+        and not written_fields(model)
+    )
 
 
 def dump(serializer: Any, value: Any, **options: Any) -> Any:
@@ -127,7 +164,12 @@ def packer_of(model: Any) -> Callable[[Any], Any]:
     customized = {name for name in written if custom_mode(model, name) or _is_conditional(model, name)}
     allows_extra = model.model_config.get("extra") == "allow"
     if not groups and not allows_extra and len(_unconverted) < _MAX_CACHED:
-        _unconverted[model] = tuple(model.model_fields), tuple(map(marked_name, model.model_fields))
+        declared = tuple(model.model_fields)
+        seen: set[type] = set()
+        is_simple = _is_simple(model, seen)
+        is_nested = is_simple and len(seen) > 1
+        # The C extension borrows the entries, so they must never be replaced.
+        _unconverted.setdefault(model, (declared, tuple(map(marked_name, declared)), is_simple, is_nested))
 
     def pack(value: Any) -> Any:
         state = value.__dict__

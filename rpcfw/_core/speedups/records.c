@@ -393,6 +393,8 @@ static PyTypeObject Decoder_Type = {
 
 /* Encoders */
 
+#include "models.h"
+
 /* Encode a tuple of arguments as a record. Takes (record class, encode, arguments). */
 static PyObject *encode_arguments(PyObject *module, PyObject *const *given, Py_ssize_t count) {
     if (count != 3 || !PyTuple_CheckExact(given[2]))
@@ -428,18 +430,21 @@ static PyObject *encode_rows(PyObject *module, PyObject *const *given, Py_ssize_
     return fits < 0 ? NULL : PyObject_CallOneArg(given[fits ? 3 : 4], given[5]);
 }
 
-/* Return the fields of a model, with the key from `marked` for each one that is unset. Steals `fields`. */
-static PyObject *with_marks(PyObject *model, PyObject *fields, PyObject *marked) {
-    PyObject *name, *value, *result = NULL, *given = PyObject_GetAttr(model, fields_set_name);
+/* Return the fields of a model, with the key from `marked` for each one that is unset. Steals `fields`. Returns the
+   encoded model instead if a field is unset and `raw` is not None. */
+static PyObject *with_marks(PyObject *model, PyObject *fields, PyObject *known, PyObject *table, PyObject *raw) {
+    PyObject *name, *value, *result = NULL, *marked = PyTuple_GET_ITEM(known, 1);
+    PyObject *given = PyObject_GetAttr(model, fields_set_name);
     if (given == NULL && PyErr_ExceptionMatches(PyExc_AttributeError)) { /* an ORM may create instances without it */
         PyErr_Clear();
         return fields;
     }
     if (given != NULL && PyAnySet_Check(given) && PySet_GET_SIZE(given) == PyDict_GET_SIZE(fields))
         result = Py_NewRef(fields);
-    else if (given != NULL)
+    else if (given != NULL && (raw == Py_None || (result = as_raw(model, table, raw)) == NULL) && !PyErr_Occurred())
         result = PyDict_New();
-    for (Py_ssize_t at = 0, i = 0; result != NULL && result != fields && i < PyTuple_GET_SIZE(marked); i++) {
+    int is_marking = result != NULL && result != fields && PyDict_CheckExact(result);
+    for (Py_ssize_t at = 0, i = 0; is_marking && result != NULL && i < PyTuple_GET_SIZE(marked); i++) {
         if (!PyDict_Next(fields, &at, &name, &value)) break;
         int is_set = PySequence_Contains(given, name);
         if (is_set < 0 || PyDict_SetItem(result, is_set ? name : PyTuple_GET_ITEM(marked, i), value) < 0) Py_CLEAR(result);
@@ -449,20 +454,24 @@ static PyObject *with_marks(PyObject *model, PyObject *fields, PyObject *marked)
     return result;
 }
 
-/* Return a model's dict if it has exactly the known fields in order, and call `otherwise` if not. Takes ({class:
-   (names, marked names)}, otherwise, model). */
+/* Return a model's dict or `Raw` if it has exactly the known fields in order, and call `otherwise` if not. Takes ({class:
+   (names, marked names, is simple, is nested)}, otherwise, msgspec.Raw or None, model). */
 static PyObject *fields_of_model(PyObject *module, PyObject *const *given, Py_ssize_t count) {
-    if (count != 3 || !PyDict_Check(given[0])) return PyErr_Format(PyExc_TypeError, "fields are of one model");
-    PyObject *name, *known = PyDict_GetItemWithError(given[0], (PyObject *)Py_TYPE(given[2]));
-    PyObject *names = known == NULL ? NULL : PyTuple_GET_ITEM(known, 0);
-    PyObject *fields = names == NULL ? NULL : PyObject_GenericGetDict(given[2], NULL);
+    if (count != 4 || !PyDict_Check(given[0])) return PyErr_Format(PyExc_TypeError, "fields are of one model");
+    PyObject *name, *known = PyDict_GetItemWithError(given[0], (PyObject *)Py_TYPE(given[3]));
+    PyObject *encoded, *raw = given[2], *names = known == NULL ? NULL : PyTuple_GET_ITEM(known, 0);
+    if (known != NULL && raw != Py_None && PyTuple_GET_ITEM(known, 3) == Py_True) { /* msgspec is faster for flat models */
+        if ((encoded = as_raw(given[3], given[0], raw)) != NULL || PyErr_Occurred()) return encoded;
+        raw = Py_None;
+    }
+    PyObject *fields = names == NULL ? NULL : PyObject_GenericGetDict(given[3], NULL);
     if (fields != NULL) {
         Py_ssize_t at = 0, fitting = 0, all = PyTuple_GET_SIZE(names);
         while (fitting < all && PyDict_Next(fields, &at, &name, NULL) && name == PyTuple_GET_ITEM(names, fitting)) fitting++;
-        if (fitting == all && all == PyDict_GET_SIZE(fields)) return with_marks(given[2], fields, PyTuple_GET_ITEM(known, 1));
+        if (fitting == all && all == PyDict_GET_SIZE(fields)) return with_marks(given[3], fields, known, given[0], raw);
         Py_DECREF(fields);
     }
-    return PyErr_Occurred() ? NULL : PyObject_CallOneArg(given[1], given[2]);
+    return PyErr_Occurred() ? NULL : PyObject_CallOneArg(given[1], given[3]);
 }
 
 static PyMethodDef functions[] = {

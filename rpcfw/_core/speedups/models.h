@@ -1,0 +1,108 @@
+/* A fast encoder for pydantic models made of numbers, short strings, lists and other such models.
+
+It writes the same bytes as msgspec. Each function returns 0, with or without an exception set, if it does not handle
+a value. The caller then passes the whole model to msgspec, which alone defines what can be sent. */
+
+#define MAX_TEXT 4096 /* msgspec copies long strings less often */
+
+typedef struct {
+    char *start;
+    size_t size, room;
+    PyObject *known; /* {class: (names, marked names, is simple, is nested)} */
+} Output;
+
+/* Write `head`, then `number` in `width` bytes, and leave room for `more` bytes. */
+static inline int put(Output *out, unsigned head, uint64_t number, int width, size_t more) {
+    if (out->room - out->size < 9 + more) {
+        char *larger = PyMem_Realloc(out->start, out->room = 2 * out->room + 500 + more);
+        if (larger == NULL) return 0;
+        out->start = larger;
+    }
+    char *at = out->start + out->size;
+    out->size += 1 + (size_t)width;
+    *at++ = (char)head;
+    while (width--) *at++ = (char)(number >> 8 * width);
+    return 1;
+}
+
+/* Write a string. `is_marked` adds the marker from rpcfw/_core/codec/unset.py. */
+static inline int put_text(Output *out, PyObject *value, int is_marked) {
+    if (PyUnicode_GET_LENGTH(value) > MAX_TEXT) return 0;
+    Py_ssize_t length;
+    const char *bytes = PyUnicode_AsUTF8AndSize(value, &length);
+    if (bytes == NULL) return 0;
+    size_t size = (size_t)length;
+    if (!(is_marked    ? put(out, 0xDB, size, 4, size)
+          : size < 32  ? put(out, 0xA0 | (unsigned)size, 0, 0, size)
+          : size < 256 ? put(out, 0xD9, size, 1, size)
+                       : put(out, 0xDA, size, 2, size)))
+        return 0;
+    memcpy(out->start + out->size, bytes, size);
+    out->size += size;
+    return 1;
+}
+
+/* Write the size of a list or map. `brief` is the type's short form, and `first` is the first of its long forms. */
+static inline int put_size(Output *out, unsigned brief, unsigned first, uint64_t size) {
+    if (size < 16) return put(out, brief | (unsigned)size, 0, 0, 0);
+    return size <= UINT16_MAX ? put(out, first, size, 2, 0) : size <= UINT32_MAX && put(out, first + 1, size, 4, 0);
+}
+
+static int put_value(Output *out, PyObject *value, int depth);
+
+static int put_model(Output *out, PyObject *model, int depth) {
+    PyObject *name, *value, *known = PyDict_GetItemWithError(out->known, (PyObject *)Py_TYPE(model));
+    if (known == NULL || PyTuple_GET_ITEM(known, 2) != Py_True) return 0;
+    PyObject *names = PyTuple_GET_ITEM(known, 0), *fields = PyObject_GenericGetDict(model, NULL);
+    PyObject *given = fields == NULL ? NULL : PyObject_GenericGetAttr(model, fields_set_name);
+    Py_ssize_t at = 0, count = PyTuple_GET_SIZE(names);
+    int fits = given != NULL && PySet_CheckExact(given) && PyDict_CheckExact(fields) && PyDict_GET_SIZE(fields) == count &&
+               put_size(out, 0x80, 0xDE, (uint64_t)count);
+    for (Py_ssize_t i = 0; fits && i < count; i++) {
+        int is_set = PySet_GET_SIZE(given) == count ? 1 : PySet_Contains(given, PyTuple_GET_ITEM(names, i));
+        fits = is_set >= 0 && PyDict_Next(fields, &at, &name, &value) && name == PyTuple_GET_ITEM(names, i) &&
+               put_text(out, name, !is_set) && put_value(out, value, depth);
+    }
+    Py_XDECREF(given);
+    Py_XDECREF(fields);
+    return fits;
+}
+
+static int put_value(Output *out, PyObject *value, int depth) {
+    if (PyUnicode_CheckExact(value)) return put_text(out, value, 0);
+    if (PyLong_CheckExact(value)) {
+        int overflow;
+        long long number = PyLong_AsLongLongAndOverflow(value, &overflow);
+        if (overflow) return 0;
+        if (number >= -32 && number < 128) return put(out, (unsigned)number, 0, 0, 0);
+        uint64_t bits = number < 0 ? ~(uint64_t)number << 1 : (uint64_t)number;
+        unsigned form = bits <= UINT8_MAX ? 0 : bits <= UINT16_MAX ? 1 : bits <= UINT32_MAX ? 2 : 3;
+        return put(out, (number < 0 ? 0xD0 : 0xCC) + form, (uint64_t)number, 1 << form, 0);
+    }
+    if (PyFloat_CheckExact(value)) {
+        double number = PyFloat_AS_DOUBLE(value);
+        uint64_t bits;
+        memcpy(&bits, &number, 8);
+        return put(out, 0xCB, bits, 8, 0);
+    }
+    if (value == Py_None || PyBool_Check(value)) return put(out, value == Py_None ? 0xC0 : 0xC2 + (value == Py_True), 0, 0, 0);
+    if (depth > 16) return 0;
+    Py_INCREF(value); /* a finalizer may change the containing object */
+    int is_list = PyList_CheckExact(value);
+    Py_ssize_t count = is_list ? PyList_GET_SIZE(value) : 0;
+    int fits = is_list ? put_size(out, 0x90, 0xDC, (uint64_t)count) : put_model(out, value, depth + 1);
+    for (Py_ssize_t i = 0; fits && i < count; i++)
+        fits = PyList_GET_SIZE(value) == count && put_value(out, PyList_GET_ITEM(value, i), depth + 1);
+    Py_DECREF(value);
+    return fits;
+}
+
+/* Return a model as a `msgspec.Raw`. Returns NULL without an exception if msgspec must encode it. */
+static PyObject *as_raw(PyObject *model, PyObject *known, PyObject *raw) {
+    Output out = {.known = known};
+    PyObject *data = put_model(&out, model, 0) ? PyBytes_FromStringAndSize(out.start, (Py_ssize_t)out.size) : NULL;
+    PyMem_Free(out.start);
+    if (data == NULL && PyErr_ExceptionMatches(PyExc_Exception)) PyErr_Clear();
+    if (data != NULL) Py_SETREF(data, PyObject_CallOneArg(raw, data));
+    return data;
+}
