@@ -21,6 +21,7 @@ from unittest import mock
 import rpcfw
 from rpcfw import Code, RpcError, Server
 from rpcfw._protocols.native.client.connection import ClientConnection
+from rpcfw._protocols.native.wire.frames import REPLY
 from rpcfw._protocols.native.wire.liveness import Liveness, Verdict
 from rpcfw.testing._checkers.history import History
 from rpcfw.testing._checkers.linearizability import check_kv
@@ -84,6 +85,7 @@ def reply_delivered_twice() -> Iterator[None]:
 
     def give_up(self: ClientConnection, stream: int, code: Code, error: Exception | None = None) -> None:
         owing.add(self)
+        self.session.replace_handler(REPLY, self._reply)  # the compiled core would bypass it
         before(self, stream, code, error)
 
     def _reply(self: ClientConnection, flags: int, method: int, stream: int, *rest: Any) -> None:
