@@ -56,7 +56,7 @@ demo-consensus: env-test ## a replicated store (NODES=3) whose leader is killed 
 demo-transactions: env-test ## the shop in each transaction scheme, with killed servers and a lost reply
 	@$(RUN) examples.transactions.demo $(ARGS)
 
-bench: bench-programs env-test env-bench ## compare rpcfw with other frameworks in 10 minutes (QUICK=1, COMPARE=old.json, RESULTS=new.json)
+bench: bench-programs env-test env-bench ## compare rpcfw with other frameworks in 17 minutes (QUICK=1, COMPARE=old.json, RESULTS=new.json)
 	@$(RUN) benchmarks --json $(RESULTS) $(if $(QUICK),--quick) $(if $(COMPARE),--compare $(COMPARE)) $(ARGS)
 bench-consensus: env-test env-bench ## replicated writes per second with rpcfw.raft and with PySyncObj
 	@$(RUN) benchmarks.consensus $(ARGS)

@@ -3,7 +3,7 @@ ratios.
 
     python -m benchmarks [--quick] [--only get_order,echo] [--subjects rpcfw,grpc.aio] [--json FILE] [--compare OLD]
 
-`make bench` installs what it needs and runs it. It takes about 10 minutes on two cores, with --quick under 2.
+`make bench` installs what it needs and runs it. It takes about 17 minutes on two cores, and much less with --quick.
 """
 
 from __future__ import annotations

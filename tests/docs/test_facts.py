@@ -287,11 +287,14 @@ def test_every_page_is_two_clicks_from_the_readme() -> None:
 
 def test_the_readme_has_the_measured_speed() -> None:
     text = " ".join((ROOT / "README.md").read_text(encoding="utf-8").split())
-    results = load(ROOT / "benchmarks/results/latest.json")
-    ours, grpc = (results.cell(Workload.GET_ORDER, 64, name) for name in ("rpcfw", "grpc.aio"))
-    fastest = min(results.ratio(ours, peer) for peer in results.peers(Workload.GET_ORDER, 64))
-    assert f"{results.ratio(ours, grpc):.0f} times as many calls per second as grpc.aio" in text
-    assert f"{fastest:.0f} times as many as the fastest other library" in text
+    over_grpc, over_any = [], []
+    for path in [ROOT / "benchmarks/results/latest.json", *ROOT.glob("benchmarks/results/others/*.json")]:
+        results = load(path)
+        ours, grpc = (results.cell(Workload.GET_ORDER, 64, name) for name in ("rpcfw", "grpc.aio"))
+        over_grpc.append(results.ratio(ours, grpc))
+        over_any += [results.ratio(ours, peer) for peer in results.peers(Workload.GET_ORDER, 64)]
+    assert f"at least {int(min(over_grpc))} times as many calls per second as grpc.aio" in text
+    assert f"at least {int(min(over_any))} times as many as the fastest other library" in text
 
 
 def test_the_readme_is_short() -> None:
