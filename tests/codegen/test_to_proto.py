@@ -171,6 +171,7 @@ def test_the_lock_is_not_executed_and_other_generated_modules_are_kept(app, proj
     assert not Path("executed").exists()
 
 
+@pytest.mark.integration
 def test_ruff_does_not_reformat_the_lock(app, project):
     app()
     assert "already formatted" in run_tool("ruff", "format", "--check", "app_proto_lock.py", cwd=project.root)
