@@ -26,7 +26,7 @@ def resolve(
     Args:
         base: The options that only exist on the command line.
         sources: The values of ``--config``.
-        flags: The other options, in the layout of the `rpcfw` table. None stands for an option that was not given.
+        flags: The other options, in the layout of the `rpcfw` table. Options that were not given are None.
     """
     flags = {
         name: {key: value for key, value in table.items() if value is not None}

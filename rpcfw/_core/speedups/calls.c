@@ -17,7 +17,7 @@ static PyObject *make_call, *unary, *current_call, *serving, *call_connection, *
 static PyObject *method_slot, *kind_slot, *timeout_slot;
 static PyObject *get_running_loop, *forever;
 
-/* Read the attribute that a slot descriptor stands for. This needs no lookup if the object is of the slot's class. */
+/* Read an attribute through its slot descriptor. No lookup is needed if the object is of the slot's class. */
 static inline PyObject *read_slot(PyObject *object, PyObject *slot) {
     if (Py_IS_TYPE(object, PyDescr_TYPE(slot))) {
         PyObject *value = *(PyObject **)((char *)object + ((PyMemberDescrObject *)slot)->d_member->offset);

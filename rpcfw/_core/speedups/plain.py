@@ -366,7 +366,7 @@ _MAX_DOUBLINGS = 10
 
 
 def load_of(node: Any, now: float, unknown_s: float) -> float:
-    """Return a server's load as `PowerOfTwo` defines it. `unknown_s` stands in for a latency not yet measured."""
+    """Return a server's load as `PowerOfTwo` defines it. If its latency is unknown, use `unknown_s`."""
     weight: float = node.weight
     if weight <= 0:
         return math.inf
