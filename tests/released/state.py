@@ -227,7 +227,9 @@ async def record_transactions(work: Path, target: Path, *, is_replicated: bool) 
         coordinator = to_coordinator.stub(Coordinator)
         async with servers.connect_to(urls["stock"], [Transactions(coordinator).enlist]) as to_stock:
             for gid, method in TRANSACTIONS.items():
-                query(work / "stock.db", f"INSERT INTO stock VALUES ('{gid}', 10, 0, 100)")
+                # The stock server runs on this loop, and may hold the write lock.
+                insert = f"INSERT INTO stock VALUES ('{gid}', 10, 0, 100)"
+                await asyncio.to_thread(query, work / "stock.db", insert)
                 await coordinator.begin(gid, 3600.0, "ada")
                 scheme = gid.partition("-")[0]
                 stock = to_stock.stub(servers.SHOPS.get(f"{scheme}-legacy", servers.SHOPS[scheme]).Stock)
