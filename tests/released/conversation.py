@@ -25,7 +25,7 @@ from typing import Any
 import msgpack
 
 HEADER = struct.Struct("<IBBHII")
-HELLO, REQUEST, REPLY, ITEMS, CREDIT, RESET, PING, PONG, GOAWAY, CHUNK = range(10)
+HELLO, REQUEST, REPLY, ITEMS, CREDIT, RESET, PING, PONG, GOAWAY, CHUNK, REFERENCE, COMPRESSED = range(12)
 END, METADATA, ERROR = 1, 2, 4
 CLIENT, SERVER = "client", "server"
 PATIENCE_S = 20.0
@@ -95,11 +95,34 @@ def load(path: Path) -> list[Said]:
 # ------------------------------------------------------------------------------------------------ what was said
 
 
+def unpack(body: bytes) -> Any:
+    """Decode a message. The name of an unset pydantic field, which is sent as `str 32`, gets the suffix " (unset)"."""
+    unpacker = msgpack.Unpacker(strict_map_key=False)
+    unpacker.feed(body)
+
+    def read_key() -> Any:
+        is_unset = body[unpacker.tell()] == 0xDB
+        key = unpacker.unpack()
+        return f"{key} (unset)" if is_unset else key
+
+    def read() -> Any:
+        first = body[unpacker.tell()]
+        if first >> 4 == 0x8 or first in (0xDE, 0xDF):
+            return {read_key(): read() for _ in range(unpacker.read_map_header())}
+        if first >> 4 == 0x9 or first in (0xDC, 0xDD):
+            return [read() for _ in range(unpacker.read_array_header())]
+        return unpacker.unpack()
+
+    return read()
+
+
 class Heard:
     """What one side has said in one stream, as the release reads it.
 
     Attributes:
         steps: how far it is: items, and messages that begin or end the call.
+        arguments: the arguments of the request.
+        is_compressed: whether any part of a message was compressed.
         items: all of them.
         ends: replies and resets, each with its flags, metadata and value; errors without their text, for that is for
             people.
@@ -107,6 +130,8 @@ class Heard:
 
     def __init__(self) -> None:
         self.steps = 0
+        self.arguments: Any = None
+        self.is_compressed = False
         self.items: list[Any] = []
         self.ends: list[Any] = []
         self._parts = b""
@@ -115,26 +140,33 @@ class Heard:
         if frame.kind == CHUNK:
             self._parts += frame.body
             return
+        if frame.kind == COMPRESSED:
+            part = zlib.decompress(frame.body[4:])
+            assert len(part) == int.from_bytes(frame.body[:4], "little")
+            self._parts += part
+            self.is_compressed = True
+            return
         body, self._parts = self._parts + frame.body, b""
         if frame.kind == ITEMS:
-            self.items += msgpack.unpackb(body) if body else []
+            self.items += unpack(body) if body else []
             self.steps += frame.extra + (frame.flags & END)
         elif frame.kind == REPLY:
-            self.ends.append((frame.flags, *_reply(frame.flags, body)))
+            self.ends.append((frame.flags, *_message(frame.flags, body)))
             self.steps += 1
         elif frame.kind == RESET:
             self.ends.append(("reset", frame.extra))
             self.steps += 1
         elif frame.kind == REQUEST:
+            _, self.arguments = _message(frame.flags, body)
             self.steps += 1
 
 
-def _reply(flags: int, body: bytes) -> tuple[Any, Any]:
+def _message(flags: int, body: bytes) -> tuple[Any, Any]:
     metadata = {}
     if flags & METADATA:
         length = int.from_bytes(body[:4], "little")
         metadata, body = msgpack.unpackb(body[4 : 4 + length]), body[4 + length :]
-    value = msgpack.unpackb(body, strict_map_key=False) if body else None
+    value = unpack(body) if body else None
     if flags & ERROR:
         value = {name: told for name, told in value.items() if name != "message"}
     return metadata, value
@@ -234,7 +266,11 @@ async def play_client(said: Sequence[Said], host: str, port: int) -> dict[int, H
 
 
 class RecordedServer:
-    """Answers each call as the server did; calls that it was not asked have no answer."""
+    """Answers each call as the server did; calls that it was not asked have no answer.
+
+    Attributes:
+        received: the client's messages, by the ID of the recorded stream that answered them.
+    """
 
     def __init__(self, said: Sequence[Said]) -> None:
         self._hello = next(frame for who, frame in said if who == SERVER and frame.kind == HELLO)
@@ -242,6 +278,7 @@ class RecordedServer:
         for who, frame in said:
             self._streams[frame.stream].append((who, frame))
         self._tasks: set[asyncio.Task[None]] = set()
+        self.received: dict[int, Heard] = {}
 
     @contextlib.asynccontextmanager
     async def listening(self) -> AsyncIterator[str]:
@@ -274,6 +311,7 @@ class RecordedServer:
 
     async def _answer(self, request: Frame, progress: Progress, writer: asyncio.StreamWriter) -> None:
         recorded = self._take(request)
+        self.received[recorded[0][1].stream] = progress.heard[request.stream]
         asked = Heard()
         for who, frame in recorded:
             if who == CLIENT:
@@ -296,8 +334,12 @@ class RecordedServer:
 
 def scenes_of(release: Path) -> ModuleType:
     """The module that has a release's scenes."""
-    name = f"scenes_of_{release.name}"
-    spec = util.spec_from_file_location(name, release / "wire" / "scenes.py")
+    return import_file(f"scenes_of_{release.name}", release / "wire" / "scenes.py")
+
+
+def import_file(name: str, path: Path) -> ModuleType:
+    """Run a file of a release as a module with the given name, and return the module."""
+    spec = util.spec_from_file_location(name, path)
     assert spec is not None
     assert spec.loader is not None
     module = sys.modules[name] = util.module_from_spec(spec)

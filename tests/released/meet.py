@@ -53,7 +53,7 @@ async def call(release: Path, address: str, registry: str) -> None:
     import rpcfw
 
     module = scenes_of(release)
-    scenes = module.SCENES
+    scenes = module.SCENES | getattr(module, "LIVE_SCENES", {})
     for connect in (
         lambda **options: rpcfw.connect(address, **options),
         lambda **options: rpcfw.connect(address, cluster=rpcfw.ClusterOptions(), **options),

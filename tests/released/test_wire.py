@@ -10,6 +10,7 @@ import pytest
 
 import rpcfw
 from tests.released.conversation import (
+    CLIENT,
     RESET,
     SERVER,
     RecordedServer,
@@ -48,6 +49,7 @@ async def test_a_server_answers_a_client_of_the_release_as_its_own_did(release: 
         assert [
             _known(end, old) for end, old in zip(answered[stream].ends, before.ends, strict=True)
         ] == before.ends
+        assert answered[stream].is_compressed == before.is_compressed
     scenes.look_after(scene, shop)
 
 
@@ -62,8 +64,14 @@ def _known(end: Any, old: Any) -> Any:
 @pytest.mark.parametrize(("release", "scene"), SCENES)
 async def test_a_client_understands_a_server_of_the_release(release: Path, scene: str) -> None:
     scenes, said = scenes_of(release), load(release / "wire" / f"{scene}.json")
+    server = RecordedServer(said)
     async with (
-        RecordedServer(said).listening() as address,
+        server.listening() as address,
         rpcfw.connect(address, **client_options(scenes, scene)) as client,
     ):
         await scenes.SCENES[scene](client)
+    if scene in getattr(scenes, "SAME_REQUESTS", ()):
+        for stream, before in heard_from(said, CLIENT).items():
+            now = server.received[stream]
+            assert (now.arguments, now.items) == (before.arguments, before.items)
+            assert now.is_compressed == before.is_compressed
