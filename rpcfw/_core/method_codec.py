@@ -23,11 +23,12 @@ from rpcfw._core.codec import (
     plan_of_arguments,
     plan_of_items,
 )
-from rpcfw._core.codec.foreign import holds_arrays, holds_references, nested_types
 from rpcfw._core.codec.plan import in_one_buffer
-from rpcfw._core.hints import class_hints
+from rpcfw._core.codec.pydantic_types import holds_arrays, holds_references, nested_types
+from rpcfw._core.codec.structure import fields_of
+from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
-from rpcfw._core.interface.spec import REQUIRED, CallKind, MethodSpec
+from rpcfw._core.interface.spec import CallKind, MethodSpec
 from rpcfw._core.references import is_reference
 from rpcfw.errors import Code, InterfaceError, RpcError
 
@@ -135,12 +136,12 @@ class ErrorCodec:
         self.plan: ArgumentsPlan | None = None
         self._names: tuple[str, ...] = ()
         if dataclasses.is_dataclass(error):
-            hints = class_hints(error)
-            fields = [field for field in dataclasses.fields(error) if field.init]
+            fields = fields_of(error)
             self._names = tuple(field.name for field in fields)
-            self.plan = plan_of_arguments(
-                error.__name__, [(f.name, hints[f.name], _default(f)) for f in fields], REQUIRED, reveal=False
-            )
+            specs = [
+                (each.name, each.type, each.factory() if each.factory else each.default) for each in fields
+            ]
+            self.plan = plan_of_arguments(error.__name__, specs, REQUIRED, reveal=False)
 
     def encode(self, error: Exception) -> bytes:
         """Encode an error. Raises MessageError if a field cannot be serialized."""
@@ -178,12 +179,6 @@ def _check_references(spec: MethodSpec) -> None:
                 raise InterfaceError(
                     f"{spec.path}: {part!r} requires a service; put @rpcfw.service on {part.interface_name}"
                 )
-
-
-def _default(field: dataclasses.Field[Any]) -> Any:
-    if field.default is not dataclasses.MISSING:
-        return field.default
-    return field.default_factory() if field.default_factory is not dataclasses.MISSING else REQUIRED
 
 
 @functools.lru_cache(maxsize=4096)

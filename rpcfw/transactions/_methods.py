@@ -7,9 +7,9 @@ from collections.abc import Callable
 from typing import Any
 
 from rpcfw._core.call import Handler
+from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface import CallKind, MethodSpec, Parameter
 from rpcfw._core.interface.dependencies import dependencies_of
-from rpcfw._core.interface.spec import REQUIRED
 from rpcfw._core.method_codec import codec_of
 from rpcfw._server.dependencies import dependency_handler
 from rpcfw._server.offload import Executors

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from rpcfw._cli.notation import DEFAULT_ENDPOINT
 from rpcfw._cli.output import CommandError, Exit, say
 from rpcfw._cli.serve.module_server import dropped_settings, server_of
-from rpcfw._core.codec.foreign import nested_types
+from rpcfw._core.codec.pydantic_types import nested_types
 from rpcfw._core.hints import signature_of
 from rpcfw._core.interface import spec_of, specs_of
 from rpcfw._core.references import is_reference

@@ -6,7 +6,8 @@ import enum
 from collections.abc import Iterator, Sequence
 from typing import Any, Literal, get_args, get_origin
 
-from rpcfw._core.codec.structure import bare, fields_of, is_union, sort_of
+from rpcfw._core.codec.structure import bare, fields_of, is_union
+from rpcfw._core.hints.shape import sort_of
 
 _MAX_SHOWN = 12
 

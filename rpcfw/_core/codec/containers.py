@@ -12,18 +12,10 @@ import functools
 import re
 from typing import Any, Literal, get_args, get_origin
 
-from rpcfw._core.codec.structure import (
-    LISTS,
-    bare,
-    fields_of,
-    is_union,
-    parts_of,
-    remembered,
-    sort_of,
-    unqualified,
-)
+from rpcfw._core.codec.structure import LISTS, bare, fields_of, is_union, parts_of, remembered, unqualified
 from rpcfw._core.custom_types import custom_of, described_of
 from rpcfw._core.hints import MAPS
+from rpcfw._core.hints.shape import sort_of
 
 GUARDED_BYTES = 64 * 1024
 """Smaller messages are not checked, as they cannot hold more than 65,536 containers."""

@@ -9,7 +9,8 @@ from collections.abc import Callable
 from typing import Any, Union, get_args, get_origin
 
 from rpcfw._core.codec.choices import choices_of
-from rpcfw._core.codec.structure import bare, fields_of, is_union, sort_of
+from rpcfw._core.codec.structure import bare, fields_of, is_union
+from rpcfw._core.hints.shape import sort_of
 
 Choose = Callable[[Any], Any]
 

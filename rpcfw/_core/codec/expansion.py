@@ -17,19 +17,11 @@ from typing import Any, get_origin
 import msgspec
 
 from rpcfw._core.codec.dataclass_unions import Choose, chooser_of, joins_dataclasses
-from rpcfw._core.codec.foreign import adapter_of, holds_foreign, is_foreign
-from rpcfw._core.codec.structure import (
-    AnyInstance,
-    Sort,
-    fields_of,
-    is_union,
-    parts_of,
-    remembered,
-    sort_of,
-    unqualified,
-)
+from rpcfw._core.codec.pydantic_types import adapter_of, holds_foreign, is_foreign
+from rpcfw._core.codec.structure import AnyInstance, fields_of, is_union, parts_of, remembered, unqualified
 from rpcfw._core.hints import aliased, annotations_of, class_hints, is_alias, rebuilt, set_annotations
 from rpcfw._core.hints import parts_of as parts_in
+from rpcfw._core.hints.shape import Sort, sort_of
 
 _MAX_EXPANDED_REFERENCES = 64
 """A recursive alias is expanded until its last level would contain this many references to itself."""

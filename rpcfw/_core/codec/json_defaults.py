@@ -10,7 +10,8 @@ import dataclasses
 from collections.abc import Callable
 from typing import Any, Final, get_origin
 
-from rpcfw._core.codec.structure import fields_of, parts_of, sort_of
+from rpcfw._core.codec.structure import fields_of, parts_of
+from rpcfw._core.hints.shape import sort_of
 
 _OUTSIDE_MODELS: Final = ("dataclass", "struct", "typed dict", "named tuple")
 

@@ -14,10 +14,17 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 
+from rpcfw._core.codec.constraints import rules_of
 from rpcfw._core.codec.containers import holds_models
-from rpcfw._core.codec.custom import is_known_to_pydantic, read_custom, wire_codecs
+from rpcfw._core.codec.custom_inputs import is_known_to_pydantic, read_custom, wire_codecs
 from rpcfw._core.codec.expansion import Deeper, decoder_of, read_deeper
-from rpcfw._core.codec.foreign import (
+from rpcfw._core.codec.json_defaults import default_setter
+from rpcfw._core.codec.json_limits import MAX_DEPTH, check_json
+from rpcfw._core.codec.models import pack_foreign
+from rpcfw._core.codec.plan import ArgumentsPlan, Plan, plan_of
+from rpcfw._core.codec.problems import MessageError, abridged, explain_decoding
+from rpcfw._core.codec.projection import projection_of
+from rpcfw._core.codec.pydantic_types import (
     adapter_of,
     holds_custom,
     holds_encoded,
@@ -26,27 +33,12 @@ from rpcfw._core.codec.foreign import (
     nested_types,
     wire_types,
 )
-from rpcfw._core.codec.json_defaults import default_setter
-from rpcfw._core.codec.json_limits import MAX_DEPTH, check_json
-from rpcfw._core.codec.models import pack_foreign
-from rpcfw._core.codec.plan import ArgumentsPlan, Plan, plan_of
-from rpcfw._core.codec.problems import MessageError, abridged, explain_decoding
-from rpcfw._core.codec.projection import projection_of
-from rpcfw._core.codec.rules import rules_of
-from rpcfw._core.codec.structure import (
-    LISTS,
-    bare,
-    fields_of,
-    is_union,
-    parts_of,
-    remembered,
-    sort_of,
-    unqualified,
-)
+from rpcfw._core.codec.structure import LISTS, bare, fields_of, is_union, parts_of, remembered, unqualified
 from rpcfw._core.codec.validators import decodable, json_validator_of, known_custom, unpack_foreign
 from rpcfw._core.custom_types import ArrayType, CustomType, custom_of, described_of
 from rpcfw._core.custom_types.arrays import to_lists
 from rpcfw._core.hints import MAPS
+from rpcfw._core.hints.shape import sort_of
 
 _DIGITS_AS_ZEROS = bytes.maketrans(b"123456789", b"000000000")
 _LONG_NUMBER = b"0" * 19

@@ -9,7 +9,8 @@ from typing import Annotated, Any, get_args, get_origin
 
 import msgspec
 
-from rpcfw._core.codec.foreign import (
+from rpcfw._core.codec.built_ins import converter_of
+from rpcfw._core.codec.pydantic_types import (
     adapter_of,
     holds_custom,
     is_encoded,
@@ -18,10 +19,10 @@ from rpcfw._core.codec.foreign import (
     nested_types,
     writer_of,
 )
-from rpcfw._core.codec.plain import converter_of
-from rpcfw._core.codec.structure import is_native, is_union, sort_of
+from rpcfw._core.codec.structure import is_native, is_union
 from rpcfw._core.codec.unset import marked_name, with_marks
 from rpcfw._core.custom_types import custom_of, described_of
+from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.speedups.choice import records
 
 _MISSING = object()

@@ -18,6 +18,8 @@ import msgspec
 
 from rpcfw._core.codec.array_data import completed, receiving_arrays, sending_arrays
 from rpcfw._core.codec.choices import types_at
+from rpcfw._core.codec.compiled_decoder import quick_decoder
+from rpcfw._core.codec.constraints import rules_of
 from rpcfw._core.codec.containers import (
     GUARDED_BYTES,
     check_containers,
@@ -25,7 +27,7 @@ from rpcfw._core.codec.containers import (
     holds_many,
     holds_models,
 )
-from rpcfw._core.codec.custom import wire_codecs
+from rpcfw._core.codec.custom_inputs import wire_codecs
 from rpcfw._core.codec.encoders import (
     Buffer,
     Encoded,
@@ -37,11 +39,9 @@ from rpcfw._core.codec.encoders import (
     vectored,
 )
 from rpcfw._core.codec.expansion import Hook, decoder_of
-from rpcfw._core.codec.foreign import holds_arrays, holds_secrets
 from rpcfw._core.codec.problems import MessageError, explain_decoding, explain_encoding
-from rpcfw._core.codec.records import quick_decoder
-from rpcfw._core.codec.rules import rules_of
-from rpcfw._core.codec.structure import LISTS, bare, parts_of, sort_of
+from rpcfw._core.codec.pydantic_types import holds_arrays, holds_secrets
+from rpcfw._core.codec.structure import LISTS, bare, parts_of
 from rpcfw._core.codec.unset import expose_marks, find_mark, without_marks
 from rpcfw._core.codec.validators import (
     decodable,
@@ -50,6 +50,7 @@ from rpcfw._core.codec.validators import (
     validator_of,
 )
 from rpcfw._core.hints import MAPS
+from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.speedups.choice import records
 
 _BINARY_HEAD_BYTES = 5

@@ -13,10 +13,10 @@ from typing import Any
 
 import msgspec
 
+from rpcfw._core.codec.built_ins import converter_of
 from rpcfw._core.codec.choices import choices_at, class_at
 from rpcfw._core.codec.containers import ContainersError
-from rpcfw._core.codec.foreign import is_secret, writer_of
-from rpcfw._core.codec.plain import converter_of
+from rpcfw._core.codec.pydantic_types import is_secret, writer_of
 
 _STEP = re.compile(r"\.([^.\[\]]+)|\[([^\]]*)\]")
 _AT = re.compile(r"(?P<what>.*?)(?P<where>(?: - at (?:`\$[^`]*`|`key` in `\$[^`]*`))*)$", re.DOTALL)

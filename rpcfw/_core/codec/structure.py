@@ -5,7 +5,6 @@ Types are checked when a service is declared (see `interface`), so they are vali
 
 from __future__ import annotations
 
-import dataclasses
 import datetime
 import decimal
 import enum
@@ -16,7 +15,8 @@ from collections.abc import Callable, Container, Iterator
 from typing import Annotated, Any, Final, Literal, NewType, TypeVar, Union, get_args, get_origin
 
 from rpcfw._core.custom_types import custom_of, described_of
-from rpcfw._core.hints import ARRAYS, MAPS, QUALIFIERS, SETS, aliased, class_hints, is_alias, is_typed_dict
+from rpcfw._core.hints import ARRAYS, MAPS, QUALIFIERS, SETS, aliased, is_alias
+from rpcfw._core.hints.shape import Field, Shape, Sort, read_shape, sort_of
 
 SCALARS: dict[Any, tuple[type, ...]] = {
     type(None): (type(None),),
@@ -40,16 +40,8 @@ LISTS = (*ARRAYS, *SETS)
 """Collections that are sent as an array."""
 
 T = TypeVar("T")
-Sort = Literal["", "dataclass", "struct", "model", "typed dict", "named tuple"]
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Field:
-    """The attribute name, serialized name and type of a field."""
-
-    attribute: str
-    name: str
-    type: Any
+OUTSIDE_MODELS: tuple[Sort, ...] = ("dataclass", "struct", "typed dict", "named tuple")
+"""The kinds of classes that msgspec decodes."""
 
 
 class AnyInstance(type):
@@ -87,21 +79,6 @@ def unqualified(declared: Any) -> Any:
     return declared
 
 
-def sort_of(cls: Any) -> Sort:
-    """Return the kind of a class: "struct", "dataclass", "model", "typed dict", "named tuple", or "" for any other."""
-    if not isinstance(cls, type):
-        return ""
-    if hasattr(cls, "__struct_fields__"):
-        return "struct"
-    if dataclasses.is_dataclass(cls):
-        return "dataclass"
-    if hasattr(cls, "__pydantic_validator__"):
-        return "model"
-    if is_typed_dict(cls):
-        return "typed dict"
-    return "named tuple" if issubclass(cls, tuple) and hasattr(cls, "_fields") else ""
-
-
 def remembered(find: Callable[[Any], T]) -> Callable[[Any], T]:
     """Cache the results of a function that takes a type annotation. Unhashable annotations bypass the cache."""
     known = functools.lru_cache(maxsize=4096)(find)
@@ -118,29 +95,14 @@ def remembered(find: Callable[[Any], T]) -> Callable[[Any], T]:
 
 
 @remembered
+def shape_of(declared: Any) -> Shape:
+    """Return the cached description of a dataclass, pydantic model or similar class."""
+    return read_shape(declared)
+
+
 def fields_of(declared: Any) -> tuple[Field, ...]:
     """Return the fields of a dataclass, pydantic model or similar class, with its type variables substituted."""
-    cls: Any = get_origin(declared) or declared
-    if sort_of(cls) == "model":
-        return tuple(Field(name, name, _type_of_field(info)) for name, info in cls.model_fields.items())
-    hints = class_hints(cls, get_args(declared), {})
-    match sort_of(cls):
-        case "struct":
-            names = zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True)
-            return tuple(Field(attribute, name, hints[attribute]) for attribute, name in names)
-        case "dataclass":
-            return tuple(
-                Field(field.name, field.name, hints[field.name]) for field in dataclasses.fields(cls)
-            )
-        case "named tuple":
-            return tuple(Field(name, name, hints.get(name, Any)) for name in cls._fields)
-    return tuple(Field(name, name, hint) for name, hint in hints.items())
-
-
-def _type_of_field(info: Any) -> Any:
-    """Return the type of a pydantic field, with its metadata only if that defines how the type is serialized."""
-    whole = info.rebuild_annotation()
-    return whole if described_of(whole) else info.annotation
+    return shape_of(declared).fields
 
 
 def parts_of(declared: Any, inside: Container[Sort] = ()) -> Iterator[Any]:

@@ -3,7 +3,7 @@
 # Such a field is sent with its value like any other, but its name is encoded as msgpack's str 32, which encoders
 # otherwise use only for text of 64 KiB or more. Other receivers read an ordinary map.
 # msgspec does not report how a name was encoded. So `expose_marks` replaces the mark with a prefix on the name, which
-# `inputs` removes before pydantic validates the model.
+# `model_inputs` removes before pydantic validates the model.
 
 from __future__ import annotations
 

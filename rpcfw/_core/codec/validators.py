@@ -12,24 +12,17 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 
-from rpcfw._core.codec.custom import InputConverter, read_custom
+from rpcfw._core.codec.custom_inputs import InputConverter, read_custom
 from rpcfw._core.codec.dataclass_unions import joins_dataclasses
 from rpcfw._core.codec.expansion import Adapted, Deeper, adapted, read_deeper
-from rpcfw._core.codec.foreign import adapter_of, holds_custom, holds_foreign, is_encoded, nested_types
-from rpcfw._core.codec.inputs import Aliases, UnsetFields, needs_aliases, nested_schemas
+from rpcfw._core.codec.model_inputs import Aliases, UnsetFields, needs_aliases, nested_schemas
 from rpcfw._core.codec.models import pack_revealing
 from rpcfw._core.codec.problems import abridged
-from rpcfw._core.codec.structure import (
-    AnyInstance,
-    fields_of,
-    is_native,
-    is_union,
-    parts_of,
-    remembered,
-    sort_of,
-)
+from rpcfw._core.codec.pydantic_types import adapter_of, holds_custom, holds_foreign, is_encoded, nested_types
+from rpcfw._core.codec.structure import AnyInstance, fields_of, is_native, is_union, parts_of, remembered
 from rpcfw._core.codec.unset import without_marks
 from rpcfw._core.custom_types import custom_of
+from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.references import is_reference
 
 Validate = Callable[[Any], Any]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import datetime
 import decimal
 import enum
@@ -10,7 +9,8 @@ import types
 import uuid
 from typing import Annotated, Any, NewType, get_args, get_origin
 
-from rpcfw._core.hints import ARRAYS, MAPS, SETS, UnresolvedAnnotation, aliased, is_alias, is_typed_dict
+from rpcfw._core.hints import ARRAYS, MAPS, SETS, UnresolvedAnnotation, aliased, is_alias
+from rpcfw._core.hints.shape import sort_of
 
 _MAX_WRAPPERS = 100
 """Stops the unwrapping of a circular alias, which is reported when the interface is declared."""
@@ -42,12 +42,4 @@ def unwrapped(declared: Any) -> tuple[Any, list[Any]]:
 
 def has_wire_format(cls: type) -> bool:
     """Return whether a class is a supported built-in type, an enum or a class with fields, such as a dataclass."""
-    return (
-        cls in _BUILT_IN
-        or dataclasses.is_dataclass(cls)
-        or issubclass(cls, enum.Enum)
-        or hasattr(cls, "__struct_fields__")
-        or hasattr(cls, "__pydantic_validator__")
-        or is_typed_dict(cls)
-        or (issubclass(cls, tuple) and hasattr(cls, "_fields"))
-    )
+    return cls in _BUILT_IN or issubclass(cls, enum.Enum) or bool(sort_of(cls))

@@ -1,5 +1,6 @@
 """Builds service descriptions from typed Python classes. Clients, servers and codecs use these descriptions."""
 
+from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface.declare import (
     idempotent,
     local,
@@ -15,7 +16,7 @@ from rpcfw._core.interface.implementation import implemented_spec, offload_of
 from rpcfw._core.interface.kinds import Schema
 from rpcfw._core.interface.markers import Marker, check_handled
 from rpcfw._core.interface.schema import schema_of, service_schema
-from rpcfw._core.interface.spec import REQUIRED, CallKind, MethodSpec, Offload, Parameter, ServiceSpec
+from rpcfw._core.interface.spec import CallKind, MethodSpec, Offload, Parameter, ServiceSpec
 from rpcfw._core.interface.versions.compatibility import Change, compare, compare_all
 
 __all__ = [

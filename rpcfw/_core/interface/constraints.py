@@ -9,9 +9,9 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
+from rpcfw._core.hints.shape import if_loaded
 from rpcfw._core.interface.defaults import NotPlain, plain
 from rpcfw._core.interface.kinds import Schema
-from rpcfw._core.interface.libraries import if_loaded
 from rpcfw._core.interface.versions.drift import FINE, Drift, Effect, Fit
 
 _BOUNDS: Final = ("gt", "ge", "lt", "le")

@@ -12,8 +12,7 @@ import uuid
 from collections.abc import Mapping
 from typing import Any
 
-from rpcfw._core.interface.shape import UNKNOWN
-from rpcfw._core.interface.spec import REQUIRED
+from rpcfw._core.hints.shape import REQUIRED, UNKNOWN
 
 _AS_TEXT = (datetime.date, datetime.time, datetime.timedelta, decimal.Decimal, uuid.UUID)
 _CLASSES: dict[str, tuple[type, ...]] = {

@@ -1,7 +1,7 @@
 """Converts declared types to schemas, and rejects types that cannot be serialized."""
 
-# `shape` finds the fields of classes, and `unions` checks that union members are distinguishable. This module imports
-# no codec library, but accepts exactly the types that the codecs support.
+# `hints.shape` finds the fields of classes, and `unions` checks that union members are distinguishable. This module
+# imports no codec library, but accepts exactly the types that the codecs support.
 
 from __future__ import annotations
 
@@ -14,16 +14,15 @@ from typing import Any, get_args, get_origin
 
 from rpcfw._core.custom_types import ArrayType, CustomType, custom_of, described_of
 from rpcfw._core.hints import ARRAYS, MAPS, SETS, Namespace, UnresolvedAnnotation, aliased, is_alias
+from rpcfw._core.hints.shape import REQUIRED, Shape, if_loaded, read_shape, sort_of
 from rpcfw._core.interface.choices import describe_enum, describe_literal, with_one_literal
 from rpcfw._core.interface.constraints import constrained, constraints_in
 from rpcfw._core.interface.defaults import NotPlain, fits, misplaced_field, plain
 from rpcfw._core.interface.kinds import KEYS, Schema, scalar_kind, without_annotations
-from rpcfw._core.interface.libraries import if_loaded, kind_in_model, kind_of_pydantic, rules_in_model
+from rpcfw._core.interface.libraries import kind_in_model, kind_of_pydantic, rules_in_model
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._core.interface.notation import spell
 from rpcfw._core.interface.refusals import fix_for, full_label, label
-from rpcfw._core.interface.shape import Shape, UnfitMessage, shape_of
-from rpcfw._core.interface.spec import REQUIRED
 from rpcfw._core.interface.unions import settle
 from rpcfw._core.references import ReferenceType, is_reference
 from rpcfw.errors import InterfaceError
@@ -42,7 +41,7 @@ class Describer:
         self.definitions: dict[str, Schema] = {}
         self._namespace = namespace
         self._owners: dict[str, tuple[type, tuple[Any, ...]]] = {}
-        self._engines: dict[str, str] = {}
+        self._sorts: dict[str, str] = {}
         self._unions: list[tuple[str, dict[str, Any]]] = []
         self._defaults: list[tuple[str, Any, Schema]] = []
         self._known: dict[Any, Schema] = {}
@@ -58,7 +57,7 @@ class Describer:
         Raises InterfaceError if a union is ambiguous or a default does not match its type.
         """
         for path, union in self._unions:
-            problem = settle(union, self.definitions, self._engines)
+            problem = settle(union, self.definitions, self._sorts)
             if problem:
                 raise InterfaceError(f"{_at(path)}{problem}")
         for path, default, schema in self._defaults:
@@ -276,14 +275,14 @@ class Describer:
         if name in self.definitions:
             return {"kind": "ref", "name": name}
         root = path or label(declared)
+        if not sort_of(cls):
+            raise self._refusal(declared, path)
         try:
-            shape = shape_of(cls, arguments, self._namespace)
-        except UnfitMessage as error:
-            raise InterfaceError(f"{_at(path)}{label(declared)} cannot be serialized: {error}") from None
+            shape = read_shape(declared, self._namespace)
         except UnresolvedAnnotation as error:
             raise InterfaceError(f"{root}.{error.name}: {error}") from None
-        if shape is None:
-            raise self._refusal(declared, path)
+        if shape.problem:
+            raise InterfaceError(f"{_at(path)}{label(declared)} cannot be serialized: {shape.problem}")
         if shape.is_wrapper:
             return self._expand(declared, shape.fields[0].type, path)
         self._owners[name] = (cls, arguments)
@@ -300,11 +299,10 @@ class Describer:
             definition["tag"] = {"field": shape.tag[0], "value": shape.tag[1]}
         if shape.closed:
             definition["closed"] = True
-        is_dataclass = dataclasses.is_dataclass(get_origin(declared) or declared)
-        self._engines[name] = shape.engine or ("dataclass" if is_dataclass else "")
+        self._sorts[name] = shape.sort
         self.definitions[name] = definition  # before its fields are described, as they may refer to it
         outside = self._expanding, self._around, self._in_model
-        self._expanding, self._around, self._in_model = [], [], shape.engine == "pydantic"
+        self._expanding, self._around, self._in_model = [], [], shape.sort == "model"
         for field in shape.fields:
             described = self.describe(field.type, f"{root}.{field.name}")
             schema: Schema = {"name": field.name, "type": described, **describe_default(field.default)}

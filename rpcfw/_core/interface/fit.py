@@ -12,7 +12,8 @@ from types import FunctionType, MethodType
 from typing import Any
 
 from rpcfw._core.hints import signature_of
-from rpcfw._core.interface.spec import REQUIRED, MethodSpec
+from rpcfw._core.hints.shape import REQUIRED
+from rpcfw._core.interface.spec import MethodSpec
 
 
 def misfit(function: Callable[..., Any], method: MethodSpec, provided: Collection[str] = ()) -> str:

@@ -1,23 +1,10 @@
-"""Recognizes the types of msgspec, annotated_types and pydantic without importing those libraries."""
-
-# An object of such a type only exists in a program that has imported the library, so `sys.modules` has it. Some types
-# are allowed only inside pydantic models, because pydantic serializes them.
+"""Recognizes the types that pydantic serializes, without importing it. Some are allowed only inside models."""
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
 from rpcfw._core.custom_types.described import TEXT_LIKE
-
-
-def if_loaded(module: str, name: str) -> Any:
-    """Return an attribute of a module if the module has been imported.
-
-    Otherwise return an empty tuple, which never matches in `isinstance`.
-    """
-    return getattr(sys.modules.get(module), name, ())
-
 
 _KINDS = {
     "EmailStr": "str",

@@ -13,12 +13,13 @@ from types import FunctionType
 from typing import Annotated, Any, get_args, get_origin
 
 from rpcfw._core.hints import Bindings, Namespace, UnresolvedAnnotation, function_hints, signature_of
+from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface.decorated import blocking_of, is_async
 from rpcfw._core.interface.dependencies import declare_dependencies
 from rpcfw._core.interface.markers import Marker
 from rpcfw._core.interface.options import MethodOptions
 from rpcfw._core.interface.refusals import label
-from rpcfw._core.interface.spec import MAX_TIMEOUT_S, REQUIRED, CallKind, MethodSpec, Offload, Parameter
+from rpcfw._core.interface.spec import MAX_TIMEOUT_S, CallKind, MethodSpec, Offload, Parameter
 from rpcfw.errors import InterfaceError, RpcError, ServiceError
 
 _STREAM_PARAMETERS = (collections.abc.AsyncIterator, collections.abc.AsyncIterable)

@@ -11,6 +11,7 @@ import enum
 from collections.abc import Mapping
 from typing import Any, Final, Literal, TypeVar
 
+from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface.markers import Marker
 
 M = TypeVar("M", bound=Marker)
@@ -34,16 +35,6 @@ class CallKind(enum.Enum):
         self.streams_in = label in ("client stream", "bidirectional")
         self.streams_out = label in ("server stream", "bidirectional")
 
-
-class _Required(enum.Enum):
-    REQUIRED = "required"
-
-    def __repr__(self) -> str:
-        return "REQUIRED"
-
-
-REQUIRED: Final = _Required.REQUIRED
-"""Marks a parameter without a default."""
 
 MAX_TIMEOUT_S: Final = 42_949
 """The longest timeout, in seconds (11.9 hours). The wire format cannot express more."""

@@ -27,7 +27,7 @@ _FAMILY_OF = {
 _PLURALS = {"text": "text", "array": "arrays", "map": "maps"}
 
 
-def settle(union: dict[str, Any], definitions: Mapping[str, Schema], engines: Mapping[str, str]) -> str:
+def settle(union: dict[str, Any], definitions: Mapping[str, Schema], sorts: Mapping[str, str]) -> str:
     """Validate a union and sort its members, so that their order in the source does not matter.
 
     If the members are distinguished by a field's value, that field becomes the union's "discriminator". If they are
@@ -36,7 +36,7 @@ def settle(union: dict[str, Any], definitions: Mapping[str, Schema], engines: Ma
     Args:
         union: The union's schema, which is modified in place.
         definitions: The complete definitions that the members refer to.
-        engines: The library that decodes each definition, if it matters.
+        sorts: The kind of class of each definition, such as "dataclass".
 
     Returns:
         A description of the problem and its fix, or an empty string if the union is valid.
@@ -50,17 +50,15 @@ def settle(union: dict[str, Any], definitions: Mapping[str, Schema], engines: Ma
         if len(rivals) < 2:
             continue
         names = " and ".join(spell(rival, definitions) for rival in rivals)
-        field = _discriminator(rivals, definitions, engines)
+        field = _discriminator(rivals, definitions, sorts)
         if field is None:
             arrive = _PLURALS.get(family, family)
             return (
                 f"the union members {names} are ambiguous because they are all encoded as {arrive}; "
-                f"{_fix(family, rivals, engines)}"
+                f"{_fix(family, rivals, sorts)}"
             )
         union["discriminator"] = field
-    structs = [
-        member for member in members if member["kind"] == "ref" and engines[member["name"]] == "msgspec"
-    ]
+    structs = [member for member in members if member["kind"] == "ref" and sorts[member["name"]] == "struct"]
     if len({definitions[struct["name"]]["layout"] for struct in structs}) > 1:
         names = " and ".join(spell(struct, definitions) for struct in structs)
         return f"{names} are Structs, but only some are array_like; set array_like on all or none"
@@ -95,24 +93,24 @@ def _families(member: Schema, definitions: Mapping[str, Schema]) -> list[str]:
 
 
 def _discriminator(
-    rivals: list[Schema], definitions: Mapping[str, Schema], engines: Mapping[str, str]
+    rivals: list[Schema], definitions: Mapping[str, Schema], sorts: Mapping[str, str]
 ) -> str | None:
     """Return the name of the discriminator field that distinguishes the given union members, or None."""
     if not all(rival["kind"] == "ref" for rival in rivals):
         return None
     classes = [definitions[rival["name"]] for rival in rivals]
-    libraries = {engines[rival["name"]] for rival in rivals}
+    used = {sorts[rival["name"]] for rival in rivals}
     if all("tag" in cls for cls in classes):
         names = list(dict.fromkeys(cls["tag"]["field"] for cls in classes))
         candidates = names if len(names) == 1 else []
     else:
-        has_literals = libraries in ({"pydantic"}, {"dataclass"})
+        has_literals = used in ({"model"}, {"dataclass"})
         candidates = [field["name"] for field in classes[0]["fields"]] if has_literals else []
     for name in candidates:
         values = [_values_of(cls, name) for cls in classes]
         if all(values) and _are_distinct(values):
             return str(name)
-    return "" if libraries == {"dataclass"} and _have_own_fields(classes) else None
+    return "" if used == {"dataclass"} and _have_own_fields(classes) else None
 
 
 def _have_own_fields(classes: list[Schema]) -> bool:
@@ -138,8 +136,8 @@ def _are_distinct(values: list[list[Any]]) -> bool:
     return len({type(value) for value in every}) == 1 and len(set(every)) == len(every)
 
 
-def _fix(family: str, rivals: list[Schema], engines: Mapping[str, str]) -> str:
-    if all(rival["kind"] == "ref" and engines[rival["name"]] == "dataclass" for rival in rivals):
+def _fix(family: str, rivals: list[Schema], sorts: Mapping[str, str]) -> str:
+    if all(rival["kind"] == "ref" and sorts[rival["name"]] == "dataclass" for rival in rivals):
         return 'give each a field with its own Literal value, such as `kind: Literal["card"] = "card"`'
     if all(rival["kind"] == "ref" for rival in rivals):
         return "use tagged Structs (msgspec.Struct, tag=True) or pydantic models with a Literal discriminator field"

@@ -58,7 +58,7 @@ static void shape_free(Shape *shape) {
     memset(shape, 0, sizeof *shape);
 }
 
-/* Build a shape from a `Shape` of rpcfw/_core/codec/records.py. */
+/* Build a shape from a `Shape` of rpcfw/_core/codec/compiled_decoder.py. */
 static int shape_read(Shape *shape, PyObject *from) {
     PyObject *item, *cls, *fields, *state, *validate;
     if (!PyArg_ParseTuple(from, "IOOO!O!Op", &shape->scalars, &item, &cls, &PyTuple_Type, &fields, &PyTuple_Type, &state,

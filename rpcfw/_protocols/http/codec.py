@@ -15,7 +15,8 @@ from rpcfw._core.codec import ArgumentsPlan, MessageError, plan_of, plan_of_argu
 from rpcfw._core.codec.choices import choices_of
 from rpcfw._core.codec.json_limits import check_json
 from rpcfw._core.codec.json_plan import encode_json, json_decoder, json_encoder
-from rpcfw._core.codec.structure import fields_of, sort_of
+from rpcfw._core.codec.structure import fields_of
+from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.interface import REQUIRED, Parameter
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.result_error import result_error
@@ -181,10 +182,8 @@ def _message_fields(operation: Operation) -> list[tuple[str, str]]:
     for parameter in operation.in_query:
         for member in members_of(parameter.type):
             cls = get_origin(member) or member
-            names = [field.name for field in fields_of(member)] if sort_of(cls) else []
-            if sort_of(cls) == "model":
-                names += [info.alias for info in cls.model_fields.values() if info.alias]
-            owners |= dict.fromkeys(names, parameter.name)
+            for field in fields_of(member) if sort_of(cls) else ():
+                owners |= dict.fromkeys((field.name, *field.aliases), parameter.name)
     taken = {"access_token", *(parameter.name for parameter in operation.method.parameters)}
     return [(name, owner) for name, owner in owners.items() if name not in taken]
 

@@ -15,16 +15,16 @@ import json
 import re
 import uuid
 from collections.abc import Callable, Iterable, Sequence
-from typing import Annotated, Any, Final, Literal, NewType, NotRequired, Required, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, NewType, get_args, get_origin
 
 import msgspec
 
-from rpcfw._core.codec.foreign import is_foreign
 from rpcfw._core.codec.json_plan import encode_json
-from rpcfw._core.codec.structure import LISTS, bare, fields_of, is_union, sort_of
+from rpcfw._core.codec.pydantic_types import is_foreign
+from rpcfw._core.codec.structure import LISTS, bare, is_union, shape_of
 from rpcfw._core.custom_types import custom_of
 from rpcfw._core.hints import MAPS, QUALIFIERS, SETS, aliased, is_alias
-from rpcfw._core.interface import REQUIRED
+from rpcfw._core.hints.shape import REQUIRED, UNKNOWN, sort_of
 from rpcfw._core.interface.constraints import constraints_in
 
 Json = dict[str, Any]
@@ -122,7 +122,7 @@ class Schemas:
     def field(self, declared: Any, default: Any, mode: Mode) -> Json:
         """Return the schema of a field or parameter. In a request, it includes the default if that is a scalar."""
         schema = self.of(declared, mode)
-        is_shown = isinstance(default, str | int | float | enum.Enum) and default is not REQUIRED
+        is_shown = isinstance(default, str | int | float | enum.Enum) and default not in (REQUIRED, UNKNOWN)
         if mode == "validation" and is_shown and default is not msgspec.UNSET:
             value = json.loads(encode_json(default))
             return schema if value is None else {**schema, "default": value}  # infinity is encoded as null
@@ -203,29 +203,18 @@ class Schemas:
         return self.of(declared, "serialization")
 
     def _record(self, declared: Any, mode: Mode) -> Json:
-        cls = get_origin(declared) or declared
-        config, defaults = getattr(cls, "__struct_config__", None), _defaults_of(cls)
-        has_all = mode == "serialization" and not (config and config.omit_defaults)
-        properties: Json = {}
-        if config and config.tag is not None:
-            properties[config.tag_field] = _choice([config.tag])
+        shape = shape_of(declared)
+        properties: Json = {shape.tag[0]: _choice([shape.tag[1]])} if shape.tag else {}
         required = list(properties)
-        for field in fields_of(declared):
-            default = defaults.get(field.attribute, REQUIRED)
-            properties[field.name] = self.field(field.type, default, mode)
-            if sort_of(cls) == "typed dict":
-                marks = (get_origin(field.type), *map(get_origin, get_args(field.type)[:1]))
-                is_required = Required in marks or (
-                    NotRequired not in marks and field.name in cls.__required_keys__
-                )
-            else:
-                is_required = default is REQUIRED or (has_all and default is not msgspec.UNSET)
-            if is_required:
+        for field in shape.fields:
+            properties[field.name] = self.field(
+                field.type, REQUIRED if field.factory else field.default, mode
+            )
+            if field.default is REQUIRED or (mode == "serialization" and not field.may_be_absent):
                 required.append(field.name)
-        is_closed = config.forbid_unknown_fields if config else sort_of(cls) == "named tuple"
-        if sort_of(cls) == "named tuple" or (config and config.array_like):
-            return _array(list(properties.values()), len(required), is_closed=is_closed)
-        return object_of(properties, required) | ({"additionalProperties": False} if is_closed else {})
+        if shape.layout == "array":
+            return _array(list(properties.values()), len(required), is_closed=shape.closed)
+        return object_of(properties, required) | ({"additionalProperties": False} if shape.closed else {})
 
 
 def object_of(properties: Json, required: Iterable[str] | None = None) -> Json:
@@ -293,20 +282,6 @@ def _constrained(schema: Json, constraints: Json) -> Json:
         if name in keywords and (name == "pattern" or isinstance(value, int | float)):
             schema[keywords[name]] = (value + 2) // 3 * 4 if "contentEncoding" in schema else value
     return schema
-
-
-def _defaults_of(cls: Any) -> Json:
-    """Return the defaults of a class by attribute. A default factory is not called."""
-    if sort_of(cls) == "struct":
-        pairs = zip(cls.__struct_fields__[::-1], cls.__struct_defaults__[::-1], strict=False)
-        return {name: default for name, default in pairs if default is not msgspec.NODEFAULT}
-    if sort_of(cls) == "dataclass":
-        return {
-            field.name: None if field.default is dataclasses.MISSING else field.default
-            for field in dataclasses.fields(cls)
-            if field.default is not dataclasses.MISSING or field.default_factory is not dataclasses.MISSING
-        }
-    return dict(getattr(cls, "_field_defaults", {}))
 
 
 def _name_of(declared: Any) -> str:

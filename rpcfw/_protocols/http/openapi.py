@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from rpcfw._core.codec import plan_of
 from rpcfw._core.codec.json_plan import json_decoder, json_encoder
-from rpcfw._core.hints import class_hints
+from rpcfw._core.codec.structure import fields_of
 from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter, ServiceSpec, implemented_spec, specs_of
 from rpcfw._core.method_codec import codec_of
 from rpcfw._protocols.http.encodings import BINARY, EVENT_STREAM, JSON, NDJSON
@@ -210,11 +210,9 @@ def _error(error: type[Exception], schemas: Schemas) -> Json:
             details = {"type": "object", "additionalProperties": True}
             described = {"description": "An error that the method does not declare."}
         elif dataclasses.is_dataclass(error):
-            hints, names = (
-                class_hints(error),
-                [field.name for field in dataclasses.fields(error) if field.init],
+            details = object_of(
+                {each.name: schemas.of(each.type, "serialization") for each in fields_of(error)}
             )
-            details = object_of({name: schemas.of(hints[name], "serialization") for name in names})
         return described | object_of({"code": code, "reason": reason, "message": text, "details": details})
 
     return schemas.define(error, "serialization", build)

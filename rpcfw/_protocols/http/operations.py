@@ -12,9 +12,10 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, Literal, get_args, get_origin
 from urllib.parse import unquote
 
-from rpcfw._core.codec.structure import LISTS, bare, fields_of, is_union, sort_of
+from rpcfw._core.codec.structure import LISTS, bare, fields_of, is_union
 from rpcfw._core.custom_types import custom_of, described_of
 from rpcfw._core.hints import MAPS
+from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.interface import MethodSpec, Parameter
 from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.fastapi_parameters import check_parameters

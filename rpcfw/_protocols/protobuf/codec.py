@@ -16,9 +16,9 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec import MessageError, Plan, encode_value
+from rpcfw._core.codec.constraints import rules_of
 from rpcfw._core.codec.containers import ContainersError
 from rpcfw._core.codec.plan import ArgumentsPlan
-from rpcfw._core.codec.rules import rules_of
 from rpcfw._core.codec.unset import expose_marks, find_mark
 from rpcfw._protocols.protobuf.converter import ABSENT, Convert, Converter, FieldError
 from rpcfw._protocols.protobuf.expansion import MessageTooLarge, parser_of

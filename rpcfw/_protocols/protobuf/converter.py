@@ -16,7 +16,7 @@ import msgspec
 from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec.unset import PREFIX, without_marks
-from rpcfw._core.interface.shape import UNKNOWN
+from rpcfw._core.hints.shape import UNKNOWN
 from rpcfw._protocols.protobuf import well_known
 from rpcfw._protocols.protobuf.forms import Form, Member
 from rpcfw._protocols.protobuf.layout import key_type

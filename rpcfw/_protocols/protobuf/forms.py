@@ -14,15 +14,15 @@ import inspect
 from collections.abc import Callable, Iterable, Iterator
 from typing import Annotated, Any, Literal, NewType, get_args, get_origin
 
-from rpcfw._core.codec.foreign import is_encoded, is_secret
-from rpcfw._core.codec.structure import LISTS, bare, is_union
+from rpcfw._core.codec.pydantic_types import is_encoded, is_secret
+from rpcfw._core.codec.structure import LISTS, bare, is_union, shape_of
 from rpcfw._core.custom_types import custom_of, described_of
 from rpcfw._core.hints import MAPS, SETS, is_alias
+from rpcfw._core.hints.shape import UNKNOWN, Field, Shape, sort_of
 from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter
 from rpcfw._core.interface.kinds import scalar_kind
 from rpcfw._core.interface.libraries import kind_in_model
 from rpcfw._core.interface.refusals import label
-from rpcfw._core.interface.shape import UNKNOWN, Field, Shape, shape_of
 from rpcfw._protocols.protobuf.messages import ProtoEnum
 
 _TEXT = ("date", "time", "decimal", "uuid")
@@ -175,19 +175,17 @@ class Forms:
         if issubclass(cls, enum.Enum):
             choices = {member.name: member.value for member in cls}
             return self._classes.setdefault(cls, Form("enum", cls, cls.__name__, choices=choices))
-        shape = None if kind_in_model(cls) else shape_of(cls, get_args(declared), {})
-        if shape is None:
+        if kind_in_model(cls) or not sort_of(cls):
             kind = kind_in_model(cls) or "str"
             return Form("str" if kind in _TEXT else kind, needs_plan=True)
+        shape = shape_of(declared)
         if shape.is_wrapper:
             return self.of(shape.fields[0].type)
         form = Form("record", cls, label(declared), shape=shape, needs_plan=not _is_simple_dataclass(cls))
         self._classes[declared] = form
-        declarations = getattr(cls, "__dataclass_fields__", {})
         outside, self._aliases = self._aliases, []
         for field in shape.fields:
-            factory = getattr(declarations.get(field.name), "default_factory", None)
-            form.members.append(self._member(field, factory if callable(factory) else None))
+            form.members.append(self._member(field, field.factory if shape.sort == "dataclass" else None))
             form.needs_plan |= field.may_be_absent
         self._aliases = outside
         return form

@@ -13,7 +13,7 @@ from typing import Any, ClassVar, TypeVar
 
 import rpcfw
 from rpcfw._core.codec import plan_of
-from rpcfw._core.codec.foreign import nested_types
+from rpcfw._core.codec.pydantic_types import nested_types
 from rpcfw._core.hints import class_hints
 from rpcfw._core.idempotency_keys import REPLICATED
 from rpcfw._core.interface import CallKind, Marker, MethodSpec

@@ -18,8 +18,8 @@ import pytest
 import typing_extensions
 
 from rpcfw._core.codec import plan_of, plan_of_arguments
+from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface import schema_of
-from rpcfw._core.interface.spec import REQUIRED
 
 HERE = pathlib.Path(__file__)
 BINARY = "/wD+"

@@ -19,8 +19,8 @@ from hypothesis import strategies as st
 
 from rpcfw._core.codec import MessageError, Plan, encode_value, plan_of, plan_of_arguments, plan_of_items
 from rpcfw._core.codec.containers import check_containers, check_values
+from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface import schema_of
-from rpcfw._core.interface.spec import REQUIRED
 from rpcfw.errors import InterfaceError
 from tests.core.codec.samples import (
     AT,

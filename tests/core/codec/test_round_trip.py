@@ -14,8 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rpcfw._core.codec import MessageError, Plan, plan_of, plan_of_arguments, plan_of_items
+from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface import schema_of
-from rpcfw._core.interface.spec import REQUIRED
 from rpcfw.errors import InterfaceError
 from tests.core.codec.samples import AT, EXACT, PARIS, VALUES, Line, Order
 from tests.core.interface import test_schema

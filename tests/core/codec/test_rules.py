@@ -9,7 +9,7 @@ import pydantic
 import pytest
 
 from rpcfw._core.codec import encode_value, plan_of, plan_of_arguments
-from rpcfw._core.codec.rules import rules_of
+from rpcfw._core.codec.constraints import rules_of
 from rpcfw._core.interface import REQUIRED
 
 Amount = Annotated[int, pydantic.Field(ge=1, le=100)]

@@ -10,7 +10,7 @@ import pydantic
 import pytest
 
 from rpcfw._core.codec import Plan, plan_of, plan_of_arguments
-from rpcfw._core.interface.spec import REQUIRED
+from rpcfw._core.hints.shape import REQUIRED
 
 
 class V1:

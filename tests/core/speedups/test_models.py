@@ -16,7 +16,7 @@ import pytest
 from pydantic import AfterValidator, BaseModel, Field, Tag
 
 from rpcfw._core.codec import plan_of, plan_of_arguments
-from rpcfw._core.codec.records import quick_decoder
+from rpcfw._core.codec.compiled_decoder import quick_decoder
 from rpcfw._core.codec.validators import unpack_foreign
 from rpcfw._core.speedups import choice
 

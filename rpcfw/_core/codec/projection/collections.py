@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from operator import itemgetter
 from typing import Any
 
-from rpcfw._core.codec.plain import converter_of
+from rpcfw._core.codec.built_ins import converter_of
 from rpcfw._core.codec.projection.projection import (
     Predicate,
     Projection,

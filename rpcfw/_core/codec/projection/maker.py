@@ -6,16 +6,17 @@ import functools
 from typing import Any, Literal, get_args, get_origin
 
 from rpcfw._core.codec.array_data import pack_array
-from rpcfw._core.codec.foreign import adapter_of, is_encoded
 from rpcfw._core.codec.models import dump, mode_of_encoded
 from rpcfw._core.codec.problems import PlacedError
 from rpcfw._core.codec.projection.collections import fill_array, fill_map, fill_tuple
 from rpcfw._core.codec.projection.projection import Everything, Projection, always_false, reduced
 from rpcfw._core.codec.projection.records import fill_class
 from rpcfw._core.codec.projection.unions import fill_union
-from rpcfw._core.codec.structure import LISTS, SCALARS, bare, is_union, sort_of, unqualified
+from rpcfw._core.codec.pydantic_types import adapter_of, is_encoded
+from rpcfw._core.codec.structure import LISTS, SCALARS, bare, is_union, unqualified
 from rpcfw._core.custom_types import ArrayType, CustomType, custom_of
 from rpcfw._core.hints import MAPS
+from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.references import is_reference
 
 _known: dict[Any, Projection] = {}

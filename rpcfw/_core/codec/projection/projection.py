@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, get_origin
 
-from rpcfw._core.codec.foreign import holds_custom, holds_encoded
 from rpcfw._core.codec.problems import PlacedError
-from rpcfw._core.codec.structure import SCALARS, parts_of, sort_of
+from rpcfw._core.codec.pydantic_types import holds_custom, holds_encoded
+from rpcfw._core.codec.structure import SCALARS, parts_of
+from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.references import is_reference
 
 Predicate = Callable[[Any], bool]

@@ -9,7 +9,6 @@ from typing import Any, Literal, get_args, get_origin
 
 import msgspec
 
-from rpcfw._core.codec.foreign import holds_encoded, is_encoded
 from rpcfw._core.codec.models import packer_of, written_fields
 from rpcfw._core.codec.problems import PlacedError
 from rpcfw._core.codec.projection.projection import (
@@ -21,8 +20,10 @@ from rpcfw._core.codec.projection.projection import (
     mismatch,
     reduced,
 )
-from rpcfw._core.codec.structure import Field, Sort, bare, fields_of, sort_of
+from rpcfw._core.codec.pydantic_types import holds_encoded, is_encoded
+from rpcfw._core.codec.structure import bare, fields_of
 from rpcfw._core.codec.unset import with_marks
+from rpcfw._core.hints.shape import Field, Sort, sort_of
 
 
 def fill_class(made: Projection, declared: Any, cls: Any, of: Callable[[Any], Projection]) -> None:

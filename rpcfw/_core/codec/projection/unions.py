@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence, Set
 from typing import Any
 
-from rpcfw._core.codec.foreign import is_secret, writer_of
-from rpcfw._core.codec.plain import converter_of
+from rpcfw._core.codec.built_ins import converter_of
 from rpcfw._core.codec.projection.projection import Everything, Predicate, Projection, mismatch
-from rpcfw._core.codec.structure import sort_of
+from rpcfw._core.codec.pydantic_types import is_secret, writer_of
+from rpcfw._core.hints.shape import sort_of
 
 
 def fill_union(made: Projection, members: Sequence[Projection]) -> None:

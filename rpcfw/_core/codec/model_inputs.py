@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
-from rpcfw._core.codec.structure import sort_of
 from rpcfw._core.codec.unset import PREFIX, expose_marks, is_marked, without_marks
+from rpcfw._core.hints.shape import sort_of
 
 Schema = Mapping[str, Any]
 _NO_SCHEMA = ("config", "metadata", "serialization", "default", "strict_schema")

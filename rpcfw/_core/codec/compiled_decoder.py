@@ -15,8 +15,9 @@ from typing import Any, NamedTuple, get_args, get_origin
 
 import msgspec
 
-from rpcfw._core.codec.structure import fields_of, is_union, sort_of
+from rpcfw._core.codec.structure import fields_of, is_union
 from rpcfw._core.codec.validators import is_strict
+from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.speedups import choice
 
 _SCALARS = {type(None): 1, bool: 2, int: 4, float: 8, str: 16, bytes: 32}

@@ -12,11 +12,12 @@ from typing import Annotated, Any, NewType, NotRequired, Required, get_args, get
 from msgspec import UNSET
 from msgspec.structs import force_setattr
 
-from rpcfw._core.codec.foreign import is_foreign
 from rpcfw._core.codec.problems import PlacedError
-from rpcfw._core.codec.structure import bare, fields_of, parts_of, remembered, sort_of
+from rpcfw._core.codec.pydantic_types import is_foreign
+from rpcfw._core.codec.structure import bare, fields_of, parts_of, remembered
 from rpcfw._core.hints import aliased, is_alias, rebuilt
 from rpcfw._core.hints import parts_of as parts_in
+from rpcfw._core.hints.shape import sort_of
 
 Check = Callable[[Any], Any]
 """A function that validates a value and returns it, possibly modified. Raises PlacedError if the value is invalid."""

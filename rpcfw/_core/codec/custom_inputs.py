@@ -13,12 +13,13 @@ from typing import Any, Literal, get_args, get_origin
 import msgspec
 
 from rpcfw._core.codec.array_data import unpack_array
-from rpcfw._core.codec.foreign import adapter_of, holds_custom, is_encoded
 from rpcfw._core.codec.models import custom_mode, pack_revealing
 from rpcfw._core.codec.problems import MessageError, PlacedError
-from rpcfw._core.codec.structure import bare, fields_of, is_union, remembered, sort_of, unqualified
+from rpcfw._core.codec.pydantic_types import adapter_of, holds_custom, is_encoded
+from rpcfw._core.codec.structure import bare, fields_of, is_union, remembered, unqualified
 from rpcfw._core.custom_types import ArrayType, CustomType, custom_of
 from rpcfw._core.hints import MAPS
+from rpcfw._core.hints.shape import sort_of
 
 Convert = Callable[[Any], Any]
 

@@ -13,21 +13,20 @@ from collections.abc import Callable, Iterator
 from typing import Annotated, Any, NewType, get_origin
 
 from rpcfw._core.codec.structure import (
+    OUTSIDE_MODELS,
     AnyInstance,
-    Sort,
     bare,
     fields_of,
     is_native,
     is_union,
     remembered,
-    sort_of,
 )
 from rpcfw._core.custom_types import ArrayType, custom_of, described_of
 from rpcfw._core.hints import aliased, is_alias, parts_of
+from rpcfw._core.hints.shape import Sort, sort_of
 from rpcfw._core.references import is_reference
 
-_OUTSIDE_MODELS: tuple[Sort, ...] = ("dataclass", "struct", "typed dict", "named tuple")
-_ALL_SORTS: tuple[Sort, ...] = (*_OUTSIDE_MODELS, "model")
+_ALL_SORTS: tuple[Sort, ...] = (*OUTSIDE_MODELS, "model")
 _ENCODINGS = frozenset({"EncodedBytes", "EncodedStr", "Json", "ImportString"})
 _WRITTEN_AS_TEXT = frozenset({"_BaseUrl", "_BaseMultiHostUrl", "NameEmail"})
 _TEXT_LIKE = (
@@ -77,8 +76,6 @@ def nested_types(declared: Any, inside: tuple[Sort, ...] = _ALL_SORTS) -> Iterat
             pending.append(part.declared)
         elif get_origin(part) is not Annotated and custom_of(part):
             continue
-        elif "model" in inside and sort_of(part) == "model":
-            pending += [info.rebuild_annotation() for info in part.model_fields.values()]
         elif get_origin(part) is not Annotated and sort_of(get_origin(part) or part) in inside:
             pending += [field.type for field in fields_of(part)]
         else:
@@ -132,13 +129,13 @@ def _alternatives(declared: Any) -> tuple[Any, ...]:
 @remembered
 def holds_encoded(declared: Any) -> bool:
     """Return whether an annotation uses `Base64Bytes` or a similar pydantic type outside a pydantic model."""
-    return "pydantic" in sys.modules and any(map(_is_encoding, nested_types(declared, _OUTSIDE_MODELS)))
+    return "pydantic" in sys.modules and any(map(_is_encoding, nested_types(declared, OUTSIDE_MODELS)))
 
 
 @remembered
 def holds_foreign(declared: Any) -> bool:
     """Return whether an annotation contains a pydantic-only type, such as `HttpUrl`, outside a pydantic model."""
-    return "pydantic" in sys.modules and any(map(is_foreign, nested_types(declared, _OUTSIDE_MODELS)))
+    return "pydantic" in sys.modules and any(map(is_foreign, nested_types(declared, OUTSIDE_MODELS)))
 
 
 @remembered

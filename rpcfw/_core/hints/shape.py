@@ -1,0 +1,273 @@
+"""Reads the fields and wire layout of a class, for schemas, the codecs of all formats and OpenAPI."""
+
+# Dataclasses, msgspec Structs, pydantic models, TypedDicts and NamedTuples are recognised by their attributes, so that
+# neither msgspec nor pydantic is imported. `interface` checks whether the types of the fields can be sent.
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import enum
+import sys
+import types
+import typing
+from collections.abc import Callable, Iterator
+from typing import Annotated, Any, Final, Literal, get_args, get_origin
+
+from rpcfw._core.hints.annotations import NO_NAMES, QUALIFIERS, class_hints
+from rpcfw._core.hints.deferred import import_deferred
+from rpcfw._core.hints.scope import Namespace
+from rpcfw._core.hints.variables import is_typed_dict
+
+Sort = Literal["", "dataclass", "struct", "model", "typed dict", "named tuple"]
+
+
+class _Required(enum.Enum):
+    REQUIRED = "required"
+
+    def __repr__(self) -> str:
+        return "REQUIRED"
+
+
+class _Unknown(enum.Enum):
+    UNKNOWN = "unknown"
+
+
+REQUIRED: Final = _Required.REQUIRED
+"""Marks a parameter or field without a default."""
+UNKNOWN: Final = _Unknown.UNKNOWN
+"""Represents a default that is produced by a factory and may differ each time."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Field:
+    """A field of a message class.
+
+    Attributes:
+        name: The name on the wire.
+        default: The default value, `REQUIRED` if there is none, or `UNKNOWN` if it comes from a factory.
+        may_be_absent: Whether a sender may omit the field.
+        attribute: The name in Python.
+        factory: The function that creates the default, if there is one.
+        aliases: The other names that a pydantic model accepts for the field.
+    """
+
+    name: str
+    type: Any
+    default: Any = REQUIRED
+    may_be_absent: bool = False
+    attribute: str = ""
+    factory: Callable[..., Any] | None = None
+    aliases: tuple[str, ...] = ()
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Shape:
+    """The fields and wire layout of a message class.
+
+    Attributes:
+        layout: "map" if the fields are sent by name, or "array" if they are sent by position.
+        tag: The name and value of the field that identifies the class in a union, if any.
+        closed: Whether a receiver rejects unknown fields.
+        allows_extra: Whether a receiver keeps unknown fields.
+        reads_attributes: Whether the class can be created from any object with matching attributes.
+        is_wrapper: Whether the class's only field, "root", is sent in place of the object.
+        problem: The reason why an interface cannot use the class, or an empty string.
+    """
+
+    fields: tuple[Field, ...]
+    layout: Literal["map", "array"] = "map"
+    sort: Sort = ""
+    tag: tuple[str, str | int] | None = None
+    closed: bool = False
+    allows_extra: bool = False
+    reads_attributes: bool = False
+    is_wrapper: bool = False
+    problem: str = ""
+
+
+def sort_of(cls: Any) -> Sort:
+    """Return the kind of a message class, or an empty string for anything else."""
+    if not isinstance(cls, type):
+        return ""
+    if hasattr(cls, "__struct_fields__"):
+        return "struct"
+    if dataclasses.is_dataclass(cls):
+        return "dataclass"
+    if hasattr(cls, "__pydantic_validator__"):
+        return "model"
+    if is_typed_dict(cls):
+        return "typed dict"
+    return "named tuple" if issubclass(cls, tuple) and hasattr(cls, "_fields") else ""
+
+
+def read_shape(declared: Any, namespace: Namespace = NO_NAMES) -> Shape:
+    """Return the structure of a message class, with its type variables substituted.
+
+    Raises UnresolvedAnnotation if the type of a field cannot be resolved.
+    """
+    cls = get_origin(declared) or declared
+    if (sort := sort_of(cls)) == "model":
+        return _model(cls)
+    read = {
+        "dataclass": _dataclass,
+        "struct": _struct,
+        "typed dict": _typed_dict,
+        "named tuple": _named_tuple,
+    }
+    return read[sort](cls, class_hints(cls, get_args(declared), namespace))
+
+
+def if_loaded(module: str, name: str) -> Any:
+    """Return an attribute of a module if the module has been imported.
+
+    Otherwise return an empty tuple, which never matches in `isinstance`.
+    """
+    return getattr(sys.modules.get(module), name, ())
+
+
+def _dataclass(cls: Any, hints: dict[str, Any]) -> Shape:
+    problems = [
+        f"field {name!r} is an InitVar, which is not stored on the instance; make it a regular field"
+        for name, hint in hints.items()
+        if isinstance(hint, dataclasses.InitVar) or hint is dataclasses.InitVar
+    ]
+    if hasattr(cls, "__pydantic_validator__"):
+        problems[:0] = [
+            "pydantic dataclasses are not supported because their validators would not run; "
+            "use pydantic.BaseModel or a standard library dataclass instead"
+        ]
+    fields = tuple(
+        _field(
+            field.name,
+            hints[field.name],
+            REQUIRED if field.default is dataclasses.MISSING else field.default,
+            None if field.default_factory is dataclasses.MISSING else field.default_factory,
+        )
+        for field in dataclasses.fields(cls)
+        if field.init or not issubclass(cls, BaseException)  # an error is recreated by calling its class
+    )
+    return Shape(fields, sort="dataclass", problem=next(iter(problems), ""))
+
+
+def _named_tuple(cls: Any, hints: dict[str, Any]) -> Shape:
+    defaults = cls._field_defaults
+    fields = (_field(name, hints.get(name, Any), defaults.get(name, REQUIRED)) for name in cls._fields)
+    return Shape(tuple(fields), "array", "named tuple", closed=True)
+
+
+def _struct(cls: Any, hints: dict[str, Any]) -> Shape:
+    config = cls.__struct_config__
+    given: tuple[Any, ...] = cls.__struct_defaults__
+    defaults: tuple[Any, ...] = (REQUIRED,) * (len(cls.__struct_fields__) - len(given)) + given
+    names = cls.__struct_encode_fields__
+    fields = []
+    for attribute, name, default in zip(cls.__struct_fields__, names, defaults, strict=True):
+        factory = default.factory if isinstance(default, if_loaded("msgspec._core", "Factory")) else None
+        default = REQUIRED if default is if_loaded("msgspec", "NODEFAULT") else default
+        field = _field(attribute, hints[attribute], default, factory)
+        may_be_absent = field.may_be_absent or (config.omit_defaults and default is not REQUIRED)
+        fields.append(dataclasses.replace(field, name=name, may_be_absent=may_be_absent))
+    return Shape(
+        tuple(fields),
+        "array" if config.array_like else "map",
+        "struct",
+        tag=None if config.tag is None else (config.tag_field, config.tag),
+        closed=config.forbid_unknown_fields,
+    )
+
+
+def _model(cls: Any) -> Shape:
+    problem, fields = _complete(cls), []
+    for name, info in getattr(cls, "model_fields", {}).items():
+        if info.exclude and not problem:
+            problem = (
+                f"field {name!r} has exclude=True, which is not supported because every field is serialized; remove "
+                "the field"
+            )
+        hint = Annotated[(info.annotation, *info.metadata)] if info.metadata else info.annotation
+        field = _field(name, hint, REQUIRED if info.is_required() else info.default, info.default_factory)
+        aliases = getattr(info.validation_alias, "choices", [info.validation_alias])
+        fields.append(dataclasses.replace(field, aliases=tuple(a for a in aliases if isinstance(a, str))))
+    config = getattr(cls, "model_config", {})
+    return Shape(
+        tuple(fields),
+        sort="model",
+        closed=config.get("extra") == "forbid",
+        allows_extra=config.get("extra") == "allow",
+        reads_attributes=bool(config.get("from_attributes")),
+        is_wrapper=getattr(cls, "__pydantic_root_model__", False),
+        problem=problem,
+    )
+
+
+def _complete(cls: Any) -> str:
+    """Resolve a pydantic model's forward references, including names imported under `TYPE_CHECKING`.
+
+    Returns the reason if that fails, or an empty string.
+    """
+    names: dict[str, Any] = {}
+    modules = [cls.__module__]
+    while not getattr(cls, "__pydantic_complete__", True):
+        try:
+            cls.model_rebuild(_types_namespace=names or None)
+        except Exception as error:
+            missing = str(getattr(error, "name", ""))
+            found = None if missing in names else _deferred(modules, missing)
+            if found is None:
+                return (
+                    f"pydantic cannot build the model: {str(error).splitlines()[0]}; define the missing name, "
+                    f"then call {cls.__name__}.model_rebuild() before the service is declared"
+                )
+            names[missing] = found
+            modules.append(getattr(found, "__module__", ""))
+    return ""
+
+
+def _deferred(modules: list[str], name: str) -> Any:
+    for module in modules:
+        with contextlib.suppress(LookupError, ImportError):
+            return import_deferred(module, name)
+    return None
+
+
+def _typed_dict(cls: Any, hints: dict[str, Any]) -> Shape:
+    return Shape(tuple(_typed_dict_fields(cls, hints)), sort="typed dict")
+
+
+def _typed_dict_fields(cls: Any, hints: dict[str, Any]) -> Iterator[Field]:
+    for name, hint in hints.items():
+        # wrong if annotations are postponed, so the qualifiers below override it
+        required = name in cls.__required_keys__
+        metadata: list[Any] = []
+        while get_origin(hint) is Annotated or get_origin(hint) in QUALIFIERS:
+            if get_origin(hint) in (typing.Required, typing.NotRequired):
+                required = get_origin(hint) is typing.Required
+            hint, *more = get_args(hint)
+            metadata += more
+        hint = Annotated[(hint, *metadata)] if metadata else hint
+        yield Field(name, hint, REQUIRED if required else UNKNOWN, not required, name)
+
+
+_PLAIN_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
+
+
+def _field(name: str, hint: Any, default: Any, factory: Any = None) -> Field:
+    """Create a `Field` from an annotation.
+
+    `Final` is ignored. If the type includes `msgspec.UnsetType`, the sender can omit the field.
+    """
+    may_be_absent = False
+    if factory is not None:
+        default = factory() if factory in _PLAIN_FACTORIES else UNKNOWN
+    if get_origin(hint) is typing.Final:
+        hint = get_args(hint)[0]
+    if get_origin(hint) in (typing.Union, types.UnionType) and any(map(_is_unset, get_args(hint))):
+        rest = tuple(member for member in get_args(hint) if not _is_unset(member))
+        hint, may_be_absent = typing.Union[rest], True  # noqa: UP007  # `|` cannot join a tuple of members
+        default = UNKNOWN if _is_unset(type(default)) else default
+    return Field(name, hint, default, may_be_absent, name, factory)
+
+
+def _is_unset(hint: Any) -> bool:
+    return isinstance(hint, type) and hint is if_loaded("msgspec", "UnsetType")
