@@ -1,7 +1,7 @@
-"""What registries hold of a server, read and put there without rpcfw: Redis, etcd, and the network itself.
+"""What registries hold of a server, read and put there without rpcfw: Redis, etcd, ZooKeeper and the network itself.
 
-`python -m tests.released.holdings FOLDER` records it: it registers a server with the rpcfw that is imported, at a Redis
-and an etcd of its own and on loopback, and writes a file for each into the folder.
+`python -m tests.released.holdings FOLDER` records it: it registers a server with the rpcfw that is imported, at
+private servers and on loopback, and writes a file for each into the folder.
 """
 
 from __future__ import annotations
@@ -10,18 +10,20 @@ import asyncio
 import base64
 import contextlib
 import json
+import re
 import socket
 import struct
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
 import aiohttp
 import redis.asyncio
+from kazoo.client import KazooClient
 
 from rpcfw import Endpoint, Registration, open_registry
-from tests.registry.servers import Etcd, Redis, owned
+from tests.registry.servers import Etcd, Redis, ZooKeeper, owned
 
 GROUP = "released"
 """Of the zeroconf registries, so that they see nobody else on this host."""
@@ -106,6 +108,46 @@ class EtcdHoldings:
             return await answer.json()
 
 
+class ZooKeeperHoldings:
+    """The registrations in a ZooKeeper. The random token in a node's name is replaced with zeros."""
+
+    file = "zookeeper.json"
+
+    def __init__(self, port: int) -> None:
+        self._hosts = f"127.0.0.1:{port}"
+        self.url = f"zookeeper://{self._hosts}"
+
+    async def dump(self) -> Holdings:
+        def read() -> Holdings:
+            held, folder = {}, f"/rpcfw/{SERVER.service}"
+            with self._client() as client:
+                for name in client.get_children(folder):
+                    masked = re.sub(r"(?<=@).*", lambda token: "0" * len(token[0]), name)
+                    held[f"{folder}/{masked}"] = client.get(f"{folder}/{name}")[0].decode()
+            return held
+
+        return await asyncio.to_thread(read)
+
+    async def restore(self, held: Holdings) -> None:
+        def write() -> None:
+            with self._client() as client:
+                for path, data in held.items():
+                    if not client.exists(path):
+                        client.create(path, data.encode(), makepath=True)
+
+        await asyncio.to_thread(write)
+
+    @contextlib.contextmanager
+    def _client(self) -> Iterator[KazooClient]:
+        client = KazooClient(self._hosts)
+        client.start()
+        try:
+            yield client
+        finally:
+            client.stop()
+            client.close()
+
+
 class NetworkHoldings:
     """The packets that a server sends to the multicast address of loopback."""
 
@@ -166,17 +208,21 @@ def _plain(text: str) -> str:
     return base64.b64decode(text).decode()
 
 
-Place = RedisHoldings | EtcdHoldings | NetworkHoldings
+Place = RedisHoldings | EtcdHoldings | ZooKeeperHoldings | NetworkHoldings
 
 
 @contextlib.asynccontextmanager
-async def places() -> AsyncIterator[list[Place]]:
-    """An empty one of each kind."""
-    with owned(Redis()) as in_redis, owned(Etcd()) as in_etcd:
+async def places(stored: Path | None = None) -> AsyncIterator[list[Place]]:
+    """Yield an empty registry of each kind, or of each kind that is recorded in a release's `stored` folder."""
+    with owned(Redis()) as in_redis, owned(Etcd()) as in_etcd, owned(ZooKeeper()) as in_zookeeper:
         await asyncio.gather(in_redis.start(), in_etcd.start())
+        found: list[Place] = [RedisHoldings(in_redis.port), EtcdHoldings(in_etcd.port)]
+        if stored is None or (stored / ZooKeeperHoldings.file).exists():
+            await in_zookeeper.start()
+            found.append(ZooKeeperHoldings(in_zookeeper.port))
         network = NetworkHoldings()
         async with network.listening():
-            yield [RedisHoldings(in_redis.port), EtcdHoldings(in_etcd.port), network]
+            yield [*found, network]
 
 
 @contextlib.asynccontextmanager
