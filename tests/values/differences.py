@@ -1,0 +1,145 @@
+"""The only differences that the test permits between a sent value and the value that arrives.
+
+The manual lists the same rows in docs/guide/messages.md, under "Differences between protocols".
+"""
+
+from __future__ import annotations
+
+import base64
+import math
+from collections.abc import Callable
+from datetime import timedelta
+from decimal import Decimal
+from typing import Any, NamedTuple
+
+from tests.values.shapes import Place
+
+BINARY, GRPC, JSON = ("native", "gRPC"), ("gRPC",), ("JSON",)
+EVERYWHERE = (*BINARY, *JSON)
+
+
+class Difference(NamedTuple):
+    protocols: tuple[str, ...]
+    text: str
+    applies: Callable[[Place], bool]
+    arrives: Callable[[Any, Any], bool] | None = None  # compares sent and received; None permits a rejection
+    only_responses: bool = False
+
+
+def _leaf(kind, test=lambda value: True):
+    return lambda place: place.shape.kind == kind and test(place.value)
+
+
+def _is_not_finite(place):
+    return place.shape.kind in ("float", "Decimal") and not math.isfinite(place.value)
+
+
+DIFFERENCES = {
+    "int-range": Difference(
+        EVERYWHERE, "An int of 2**64 or more is rejected", _leaf("int", lambda value: value >= 2**64)
+    ),
+    "int64": Difference(
+        GRPC, "An int of 2**63 or more is rejected", _leaf("int", lambda value: value >= 2**63)
+    ),
+    "utc-offset": Difference(
+        BINARY,
+        "An aware datetime arrives as the same instant in UTC",
+        _leaf("datetime", lambda value: value.tzinfo),
+        lambda sent, got: sent == got and not got.utcoffset(),
+    ),
+    "naive-datetime": Difference(
+        GRPC, "A naive datetime is rejected", _leaf("datetime", lambda value: not value.tzinfo)
+    ),
+    "duration-range": Difference(
+        GRPC,
+        "A timedelta of more than 10,000 years is rejected",
+        _leaf("timedelta", lambda value: value > timedelta(3_652_500)),
+    ),
+    "dict-order": Difference(
+        GRPC,
+        "The order of a dict's keys is lost",
+        lambda place: place.shape.kind in ("dict", "Any") and isinstance(place.value, dict),
+        lambda sent, got: type(got) is dict and sent == got,
+    ),
+    "any-builtins": Difference(
+        EVERYWHERE,
+        "Any arrives as built-in types: a tuple as a list, and a Decimal as a str",
+        _leaf("Any", lambda value: isinstance(value, tuple | Decimal)),
+        lambda sent, got: got == (list(sent) if isinstance(sent, tuple) else str(sent)),
+    ),
+    "any-bytes": Difference(
+        JSON,
+        "Bytes in Any arrive as a str: base64, or text in a model",
+        _leaf("Any", lambda value: type(value) is bytes),
+        lambda sent, got: got in (base64.b64encode(sent).decode(), sent.decode()),
+    ),
+    "any-whole-float": Difference(
+        GRPC,
+        "A whole float in Any or in an extra field arrives as an int",
+        _leaf("Any", lambda value: type(value) is float),
+        lambda sent, got: type(got) is int and sent == got,
+    ),
+    "any-json-only": Difference(
+        GRPC,
+        "Bytes and ints above 2**53 in Any are rejected",
+        _leaf("Any", lambda value: type(value) is bytes or (type(value) is int and value > 2**53)),
+    ),
+    "extra-fields": Difference(
+        GRPC, "A model with extra fields may be rejected", _leaf("model", lambda value: value.model_extra)
+    ),
+    "masked-secret": Difference(
+        EVERYWHERE,
+        "A secret in a result, a server stream or an error arrives masked",
+        _leaf("SecretStr"),
+        lambda sent, got: type(got) is type(sent) and got.get_secret_value() == "**********",
+        only_responses=True,
+    ),
+    "decimal-nan": Difference(
+        ("native",),
+        "NaN for a Decimal may be rejected, as in pydantic, and is then rejected over gRPC too",
+        _leaf("Decimal", lambda value: not math.isfinite(value)),
+    ),
+    "json-nan": Difference(JSON, "NaN and infinity are rejected, for a float and a Decimal", _is_not_finite),
+    "json-nan-in-model": Difference(
+        JSON,
+        "A model writes a float NaN or infinity as null, as in FastAPI",
+        lambda place: place.in_model and place.shape.kind == "float" and _is_not_finite(place),
+        lambda sent, got: got is None,
+        only_responses=True,
+    ),
+    "json-bytes-in-model": Difference(
+        JSON,
+        "A model's bytes are text, as in FastAPI, so bytes that are not UTF-8 are rejected",
+        lambda place: place.in_model and place.shape.kind == "bytes" and not place.value.isascii(),
+    ),
+    "json-bool-keys": Difference(
+        JSON, "A method with bool dict keys outside a model is not available", lambda place: False
+    ),
+    "json-set-fields": Difference(
+        JSON, "A response has every field, and does not say which were set", lambda place: False
+    ),
+}
+"""The last two rows concern a whole method or body, so the test looks them up by name."""
+
+
+def permitted_change(trip, place, got):
+    """Return the name of the row that permits `got` to arrive for a part of a value, or None."""
+    rows = _rows(trip, place)
+    return next((name for name, row in rows if row.arrives and row.arrives(place.value, got)), None)
+
+
+def permitted_rejections(trip, root):
+    """Return the name of each row that permits rejecting a value, with the path that it applies to."""
+    return [
+        (name, place.path) for place in root.walk() for name, row in _rows(trip, place) if not row.arrives
+    ]
+
+
+def _rows(trip, place):
+    for name, row in DIFFERENCES.items():
+        if (
+            trip.protocol in row.protocols
+            and not (row.only_responses and trip.is_request)
+            and row.applies(place)
+        ):
+            yield name, row

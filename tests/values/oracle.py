@@ -1,0 +1,199 @@
+"""Decides whether a value arrived unchanged, and whether its validators and serializers ran once."""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import json
+from datetime import datetime, time
+from decimal import Decimal
+
+from pydantic import SecretStr
+
+from tests.values.differences import permitted_change
+from tests.values.json_values import PARSERS, layout, read_leaf
+from tests.values.prelude import SERIALS
+from tests.values.programs import Example
+from tests.values.shapes import MODELS, SETS, Place
+
+
+@dataclasses.dataclass
+class Trip:
+    """One call: an example in one position over one protocol, and the findings about it."""
+
+    example: Example
+    protocol: str
+    position: str
+    faults: list[tuple[str, str]] = dataclasses.field(default_factory=list)  # kind and detail
+    differences: set[str] = dataclasses.field(default_factory=set)
+    outcome: str = "arrived"
+    request: str = ""  # the JSON body
+
+    @property
+    def is_request(self):
+        return self.position in ("argument", "upload")
+
+    @property
+    def is_json_request(self):
+        return self.is_request and self.protocol == "JSON"
+
+    def fail(self, kind, detail):
+        self.faults.append((kind, detail))
+
+    def changed(self, kind, place, got):
+        if name := permitted_change(self, place, got):
+            self.differences.add(name)
+        else:
+            self.fail(kind, f"payload{place.path}: sent {_exact(place.value)}, received {_exact(got)}")
+
+
+def compare(trip, place, got):
+    """Compare a received object with the expected one, at every depth."""
+    shape, value = place.shape, place.value
+    if shape.is_leaf:
+        return _compare_leaf(trip, place, got)
+    if shape.kind == "hooked" or (shape.kind == "optional" and value is not None and got is not None):
+        return compare(trip, place.children()[""], got)
+    if type(got) is not type(value):
+        return trip.changed(f"{shape.kind} arrives as another type", place, got)
+    expected, received = place.children(), place._replace(value=got).children()
+    if expected.keys() != received.keys():
+        return trip.changed(
+            f"{shape.kind} has other {'extra fields' if shape.kind in MODELS else 'items'}", place, got
+        )
+    if shape.kind == "dict" and [*expected] != [*received]:
+        trip.changed("dict has another order", place._replace(value=dict.fromkeys(value)), dict.fromkeys(got))
+    if shape.kind in MODELS and value.model_fields_set != got.model_fields_set:
+        sent, arrived = value.model_fields_set, got.model_fields_set
+        kind = "an unset field arrives as set" if arrived - sent else "a set field arrives as unset"
+        trip.fail(kind, f"payload{place.path}: sent {sorted(sent)}, received {sorted(arrived)}")
+    if "password" in getattr(got, "__dict__", ()):
+        trip.fail("an undeclared field arrives", f"payload{place.path}.password")
+    for step, child in expected.items():
+        compare(trip, child, received[step].value)
+    return None
+
+
+def compare_json(trip, place, data):
+    """Compare a parsed JSON response with the expected object, at every depth."""
+    if place.shape.is_leaf:
+        return _compare_leaf(trip, place, read_leaf(place, data))
+    if place.shape.kind in MODELS and len(place.value.model_fields_set) < len(place.shape.fields):
+        trip.differences.add("json-set-fields")
+    expected = layout(place, is_request=False)
+    if isinstance(expected, Place):
+        return compare_json(trip, expected, data)
+    if "omit_defaults=True" in place.shape.options and isinstance(data, dict):
+        expected = {key: part for key, part in expected.items() if key in data or not _is_default(part)}
+    if isinstance(expected, dict) and isinstance(data, dict) and expected.keys() == data.keys():
+        if place.shape.kind == "dict" and [*expected] != [*data]:
+            trip.changed("dict has another order", place, data)
+        pairs = [(part, data[key]) for key, part in expected.items()]
+    elif isinstance(expected, list) and isinstance(data, list) and len(expected) == len(data):
+        if place.shape.kind in SETS:
+            data = sorted(data, key=lambda item: repr(read_leaf(expected[0], item)))
+        pairs = zip(expected, data, strict=True)
+    else:
+        pairs = [(expected, data)]
+    for part, item in pairs:
+        if isinstance(part, Place):
+            compare_json(trip, part, item)
+        elif part != item:
+            trip.changed(f"{place.shape.kind} has other items", place, data)
+    return None
+
+
+def _is_default(part):
+    return isinstance(part, Place) and repr(part.value) == part.field.default_repr
+
+
+def _compare_leaf(trip, place, got):
+    value, kind = place.value, place.shape.kind
+    if kind == "int" and value in SERIALS and (trip.is_json_request or trip.example.form != "instance"):
+        value = got if type(got) is int and got in SERIALS else value  # the factory has run again
+    if kind == "Decimal" and type(value) is int and type(got) is Decimal:  # a default of 0
+        value = Decimal(value)
+    if kind == "SecretStr" and value and value == got and not (trip.is_request or place.is_optional):
+        trip.fail("a secret is not masked", f"payload{place.path}")
+    if type(value) is not type(got):
+        trip.changed(f"{kind} arrives as {type(got).__name__}", place, got)
+    elif _exact(value) != _exact(got):
+        trip.changed(f"{kind} changes", place, got)
+
+
+def _exact(value):
+    """Return text that differs whenever two values do: in digits, sign, offset or order."""
+    if isinstance(value, SecretStr):
+        return f"SecretStr({value.get_secret_value()!r})"
+    return value.isoformat() if isinstance(value, datetime | time) else repr(value)
+
+
+def check_hooks(trip, root, calls):
+    """Check how often each validator and serializer ran on each side, and what it received."""
+    sender, receiver = ("client", "server") if trip.is_request else ("server", "client")
+    counts = collections.Counter((side, name) for side, name, _ in calls)
+    places = collections.defaultdict(list, {name: [] for _, name, _ in calls})
+    for place in root.walk():
+        for name in place.shape.hooks:
+            places[name].append(place)
+    for name, found in places.items():
+        least, most = sum(not place.is_optional for place in found), len(found)
+        if name.startswith("serializer"):
+            role, bounds = "serializer", {sender: (least, most)}
+            if not any(place.is_optional for place in root.walk()):  # a receiver may serialize a default
+                bounds[receiver] = 0, 0
+        else:
+            role = "validator"
+            bounds = {
+                sender: (0, 0 if trip.example.form == "instance" else most),
+                receiver: (least, sum(not place.is_unset for place in found)),
+            }
+        for side, (low, high) in bounds.items():
+            if not low <= counts[side, name] <= high and (trip.protocol, side) != ("JSON", "client"):
+                amount = "too rarely" if counts[side, name] < low else "too often"
+                if role == "validator" and side == receiver and high < counts[side, name] <= most:
+                    amount = "for an unset field"
+                in_model = any(place.in_model or place.shape.kind in MODELS for place in found)
+                where = "in a model" if in_model else "outside a model"
+                trip.fail(
+                    f"a {role} {where} runs {amount} on the {'sender' if side == sender else 'receiver'}",
+                    f"{name} ran {counts[side, name]} times instead of {low} to {high}",
+                )
+    for side, name, given in calls:
+        if places[name] and (side == receiver or name.startswith("serializer")):
+            _check_input(trip, name, places[name], given)
+
+
+def _check_input(trip, name, places, given):
+    shape = places[0].shape
+    while shape.kind == "hooked":
+        shape = shape.items[0]
+    if not name.startswith(("before", "wrap")):
+        may_vary = not shape.is_leaf or shape.kind in ("Any", "Decimal")
+        is_right = may_vary or type(given) in {type(place.value) for place in places}
+    elif shape.kind == "model" and isinstance(given, dict):
+        keys = {key for field in shape.fields for key in (field.name, field.read_as)}
+        is_right = given.keys() <= keys | {"extra1"}
+    elif trip.is_json_request and shape.kind in PARSERS.keys() - {"Decimal"}:
+        is_right = type(given) is str
+    else:
+        is_container = trip.is_json_request and shape.fields and shape.kind != "root model"
+        is_right = not is_container or isinstance(given, dict | list)
+    if not is_right:
+        trip.fail(
+            f"a {name.rstrip('0123456789')} hook does not receive the real input",
+            f"{name} received {given!r}",
+        )
+
+
+def comparable(data, *, has_sets):
+    """Return JSON text without the details that vary between two conversions of one value."""
+
+    def clean(part):
+        if isinstance(part, dict):
+            return {key: clean(item) for key, item in part.items()}
+        if isinstance(part, list):
+            return sorted(map(clean, part), key=repr) if has_sets else [*map(clean, part)]
+        return "serial" if type(part) is int and part in SERIALS else part
+
+    return json.dumps(clean(data), sort_keys=True)

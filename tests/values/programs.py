@@ -1,0 +1,302 @@
+"""Generates the source text of a module with random types and a service, and the examples that use it."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import random
+import sys
+import types
+from typing import NamedTuple
+
+from tests.values.samples import FORMS, LEAVES, Sampler, forms_of
+from tests.values.shapes import MODELS, RECORDS, SETS, Member, Shape
+
+EXAMPLES_PER_PROGRAM = 4
+SERVICE = """
+class Failed{number}(rpcfw.ServiceError):
+    payload: Payload
+
+@rpcfw.service("program{number}.Values")
+class Values:
+    async def argument(self, payload: Payload) -> None:
+        mailbox.received.append(payload)
+    async def upload(self, payload: AsyncIterator[Payload]) -> None:
+        mailbox.received += [item async for item in payload]
+    async def result(self) -> Payload:
+        return mailbox.outgoing
+    async def download(self) -> AsyncIterator[Payload]:
+        yield mailbox.outgoing
+    @rpcfw.method(raises=[Failed{number}])
+    async def error(self) -> None:
+        raise Failed{number}(mailbox.outgoing)
+"""
+OPTIONS = {
+    "dataclass": ["slots=True", "frozen=True", "kw_only=True"],
+    "model": ['extra="allow"|extra="forbid"', "strict=True", "from_attributes=True", "populate_by_name=True"],
+    "struct": ['rename="upper"', "tag=True", "array_like=True|omit_defaults=True", "frozen=True"],
+}
+BASES = {"model": "BaseModel", "struct": "Struct", "typed dict": "TypedDict", "named tuple": "NamedTuple"}
+KEYS = ["str", "str", "str", "int", "int", "UUID", "date", "Role", "Level", "bool"]
+SET_ITEMS = ["int", "str", "UUID", "date", "Role", "bytes"]
+SERIALIZED = ["int", "str", "float", "Decimal", "date", "datetime", "UUID", "Role"]
+# A union has at most one member of each group, so that JSON can distinguish them.
+UNION_GROUPS = [["int", "float", "Level"], ["bool"], ["str", "date", "UUID", "Role", "datetime", "Decimal"]]
+VALIDATORS = ("before", "after", "wrap")
+
+
+class Scope(NamedTuple):
+    depth: int  # the remaining levels of nesting
+    in_model: bool = False
+    modes: tuple[str, ...] = (*VALIDATORS, "serializer")  # the hooks that may appear
+    may_be_strict: bool = True
+
+    def below(self, hooks=(), *, is_strict=False):
+        # pydantic itself cannot validate JSON strictly once a before or wrap validator has received it.
+        return self._replace(
+            modes=tuple(mode for mode in self.modes if not (is_strict and mode in ("before", "wrap"))),
+            may_be_strict=self.may_be_strict
+            and not any(name.startswith(("before", "wrap")) for name in hooks),
+        )
+
+
+@dataclasses.dataclass
+class Example:
+    number: int
+    program: Program
+    form: str
+    definitions: str
+    expected: str
+    sent: str
+
+    def source(self):
+        sent = "expected" if self.sent == self.expected else self.sent
+        return f"{self.program.types}{self.definitions}expected = {self.expected}\nsent = {sent}\n"
+
+
+class Program:
+    def __init__(self, seed, number):
+        self.seed, self.number = seed, number
+        self._rng = random.Random(f"{seed} program {number}")
+        self._ids, self._classes = itertools.count(1), []
+        self.shape = self._shape(Scope(self._rng.choice([1, 1, 1, 2, 2, 3])), records=0.7)
+        self.types = "".join(self._classes) + f"Payload = {self.shape.text}\n"
+        self.service = SERVICE.format(number=number)
+        self.module = types.ModuleType(f"program{number}")
+
+    def load(self):
+        """Execute the program. Raises InterfaceError if rpcfw rejects its types."""
+        sys.modules[self.module.__name__] = self.module  # forward references are resolved there
+        self.execute(f"from tests.values.prelude import *\n{self.types}")
+        for field in (field for part in self.shape.parts() for field in part.fields if field.default):
+            field.default_repr = repr(eval(field.default, vars(self.module)))
+        self.execute(self.service)
+
+    def execute(self, source):
+        exec(compile(source, self.module.__name__, "exec", dont_inherit=True), vars(self.module))
+
+    def example(self, number):
+        rng = random.Random(f"{self.seed} example {number}")
+        forms = [form for form in FORMS if any(form in forms_of(part) for part in self.shape.parts())]
+        weights = [{"unrelated": 1, "row": 6, "bare generic": 6}.get(form, 3) for form in forms]
+        sampler = Sampler(rng, rng.choices(["instance", *forms], [8, *weights])[0])
+        expected, sent = sampler.draw(self.shape)
+        form = "instance" if sent == expected else sampler.form
+        if sent != expected and (form == "instance" or (form == "unrelated" and "Unrelated" not in sent)):
+            form = "int for Decimal"
+        return Example(number, self, form, "".join(sampler.subclasses.values()), expected, sent)
+
+    def _shape(self, scope, records=0.35):
+        rng, inner = self._rng, scope._replace(depth=scope.depth - 1)
+        if scope.modes and rng.random() < 0.1:
+            shape = self._hooked(scope, records)
+            name = shape.hooks[0]
+            note = f"{_mode(name).title()}Validator(hook('{name}'))"
+            if _mode(name) == "serializer":
+                note = f"PlainSerializer(hook('{name}'), return_type={shape.text})"
+            shape.text = f"Annotated[{shape.text}, {note}]"
+            return shape
+        if scope.depth > 0 and rng.random() < records:
+            kinds = ["model"] * 6 + ["dataclass"] * 3 + ["typed dict", "named tuple", "root model"]
+            return self._record(rng.choice(kinds + ["struct"] * 3 * (not scope.in_model)), inner)
+        if scope.depth < 0 or rng.random() < 0.55:
+            return _leaf(rng.choice([*LEAVES, "int", "int", "Decimal", "Decimal", "datetime"]))
+        kind = rng.choice(["optional", "list"] * 3 + ["dict", "union"] * 2 + ["tuple", "pair", *SETS])
+        if kind == "union":
+            return self._union(scope)
+        item = _leaf(rng.choice(SET_ITEMS)) if kind in SETS else self._shape(rng.choice([scope, inner]))
+        if kind == "optional":
+            is_nullable = any(part.kind in ("optional", "Any") for part in item.parts(stop=RECORDS))
+            return item if is_nullable else Shape(kind, f"Optional[{item.text}]", [item])
+        if kind in ("dict", "pair"):
+            first = _leaf(rng.choice(KEYS)) if kind == "dict" else self._shape(inner)
+            return Shape(kind, f"{kind.replace('pair', 'tuple')}[{first.text}, {item.text}]", [first, item])
+        return Shape(kind, f"{kind}[{item.text}{', ...' * (kind == 'tuple')}]", [item])
+
+    def _hooked(self, scope, records=0.35):
+        name = f"{self._rng.choice(scope.modes)}{next(self._ids)}"
+        if _mode(name) == "serializer":
+            item = _leaf(self._rng.choice(SERIALIZED))
+        else:
+            item = self._shape(scope.below([name]), records)
+        return Shape("hooked", item.text, [item], hooks=[name])
+
+    def _union(self, scope):
+        rng = self._rng
+        # pydantic cannot distinguish the last leaf of a group, nor most leaves after a before or wrap validator.
+        count = 1 if not scope.may_be_strict else -1 if scope.in_model else None
+        groups = [group[:count] or group for group in rng.sample(UNION_GROUPS, 2)]
+        members = [_leaf(rng.choice(group)) for group in groups]
+        if scope.depth > 0 and rng.random() < 0.7:
+            # pydantic may try each member more than once, so members have no hooks.
+            inner = scope._replace(depth=scope.depth - 1, modes=())
+            kind = rng.choice(["dataclass", "model"] + ["struct"] * (not scope.in_model))
+            members[rng.choice([0, 0, 1]) :] = []
+            members += [self._record(kind, inner, is_member=True) for _ in range(2)]
+        elif rng.random() < 0.3:
+            members.append(Shape("list", "list[int]", [_leaf("int")]))
+        return Shape("union", f"Union[{', '.join(member.text for member in members)}]", members)
+
+    def _record(self, kind, scope, *, is_member=False):
+        rng, is_model = self._rng, kind in MODELS
+        name = f"{kind.title().replace(' ', '')}{self.number}x{next(self._ids)}"
+        shape = Shape(kind, name)
+        shape.options = {rng.choice(text.split("|")) for text in OPTIONS.get(kind, ()) if rng.random() < 0.3}
+        shape.options -= set() if scope.may_be_strict else {"strict=True"}
+        if is_member and kind == "struct":
+            shape.options = shape.options - {"array_like=True"} | {"tag=True"}
+        scope = scope.below(is_strict="strict=True" in shape.options)
+        if scope.modes and kind in ("model", "dataclass", "struct") and rng.random() < 0.25:
+            shape.hooks = [f"{rng.choice(scope.modes) if is_model else 'post_init'}{next(self._ids)}"]
+        scope = scope.below(shape.hooks)._replace(in_model=scope.in_model or is_model)
+        if kind == "root model":
+            shape.fields = [Member("root", self._shape(scope), "root", "root")]
+            self._classes.append(f"class {name}(RootModel[{shape.fields[0].shape.text}]):\n    pass\n")
+            return shape
+        methods = [_class_hook(hook) for hook in shape.hooks]
+        annotations, is_generic = {}, not is_member and rng.random() < 0.15
+        for index in range(rng.choice([1, 1, 2, 2, 3, 4])):
+            is_decorated = (
+                kind == "model" and scope.modes and rng.random() < 0.2 and not (is_generic and index == 0)
+            )
+            field = self._field(shape, self._hooked(scope) if is_decorated else self._shape(scope))
+            methods += [_field_hook(field)] if is_decorated else []
+            if index == 0 and is_generic:
+                shape.text, annotations[field] = f"{name}[{field.shape.text}]", "T"
+            elif rng.random() < 0.55 and not (is_member and index == 0):
+                self._add_default(kind, field)
+        if is_member and is_model:
+            self._field(shape, _leaf(f"Literal['{name}']"), "kind")
+        # pydantic itself runs the model validators and serializers of a nested recursive model twice.
+        may_recurse = not (kind == "named tuple" or is_generic or is_member or (is_model and shape.hooks))
+        if may_recurse and rng.random() < 0.12:
+            collection, text, default = rng.choice([("list", "list", "[]"), ("optional", "Optional", "None")])
+            field = self._field(shape, Shape(collection, f"{text}['{name}']", [shape]))
+            field.presence, field.default = (
+                ("not required", "") if kind == "typed dict" else ("constant", default)
+            )
+        if kind in ("model", "dataclass", "struct") and rng.random() < 0.1:
+            self._field(shape, _leaf("int")).presence = "varying"
+        if kind == "model" and rng.random() < 0.12:
+            shape.options.add("computed")
+            methods.append("@computed_field\n    @property\n    def computed(self) -> int: return 42")
+        shape.fields.sort(key=lambda field: field.presence != "required")
+        lines = [
+            _declaration(kind, field, annotations.get(field, field.shape.text)) for field in shape.fields
+        ]
+        self._classes.append(
+            _header(shape, is_generic) + "".join(f"    {line}\n" for line in lines + methods)
+        )
+        return shape
+
+    def _field(self, owner, shape, name=None):
+        field = Member(name := name or f"f{next(self._ids)}", shape, name, name)
+        if 'rename="upper"' in owner.options:
+            field.read_as = field.written_as = name.upper()
+        elif owner.kind in ("model", "struct") and name != "kind" and self._rng.random() < 0.15:
+            field.read_as = field.written_as = f"{name}Alias"
+            if owner.kind == "model" and self._rng.random() < 0.3:
+                field.written_as = f"{name}Out"
+        owner.fields.append(field)
+        return field
+
+    def _add_default(self, kind, field):
+        if kind == "typed dict":
+            field.presence = "not required"
+            return
+        field.default = Sampler(self._rng, is_ordinary=True, depth=2).draw(field.shape)[0]
+        if field.shape.kind == "Decimal" and self._rng.random() < 0.15:
+            field.default = "0"
+        is_mutable = field.default != "None" and field.shape.contains(*RECORDS, "list", "set", "dict", "Any")
+        needs_factory = (is_mutable and kind != "model") or self._rng.random() < 0.15
+        is_empty = field.default in ("[]", "{}")
+        field.presence = "factory" if needs_factory and not is_empty and kind != "named tuple" else "constant"
+
+
+def _leaf(kind):
+    return Shape(kind, kind)
+
+
+def _mode(hook):
+    return hook.rstrip("0123456789")
+
+
+def _header(shape, is_generic):
+    options = sorted(shape.options - {"computed"})
+    generic = ["Generic[T]"] * is_generic
+    if shape.kind == "dataclass":
+        return f"@dataclass({', '.join(options)})\nclass {shape.name}({''.join(generic)}):\n".replace(
+            "()", ""
+        )
+    return f"class {shape.name}({', '.join([BASES[shape.kind], *generic, *options])}):\n"
+
+
+def _declaration(kind, field, annotation):
+    if field.presence == "not required":
+        return f"{field.name}: NotRequired[{annotation}]"
+    arguments = []
+    if field.presence == "varying":
+        arguments = ["default_factory=next_serial"]
+    elif field.presence == "factory":
+        factory = "unrecorded(lambda: {})" if field.shape.contains(*RECORDS) else "lambda: {}"
+        arguments = [f"default_factory={factory.format(field.default)}"]
+    elif field.default in ("[]", "{}") and kind != "named tuple":
+        arguments = [f"default_factory={'list' if field.default == '[]' else 'dict'}"]
+    elif field.default:
+        arguments = [f"default={field.default}"]
+    if field.read_as != field.written_as:
+        arguments += [f"validation_alias='{field.read_as}'", f"serialization_alias='{field.written_as}'"]
+    elif field.read_as.endswith("Alias"):
+        arguments.append(f"{'alias' if kind == 'model' else 'name'}='{field.read_as}'")
+    if arguments in ([], [f"default={field.default}"]):
+        return f"{field.name}: {annotation}" + f" = {field.default}" * len(arguments)
+    function = {"model": "Field", "struct": "msgspec.field", "dataclass": "dataclasses.field"}[kind]
+    return f"{field.name}: {annotation} = {function}({', '.join(arguments)})"
+
+
+def _class_hook(name):
+    mode = _mode(name)
+    if mode == "post_init":
+        return f"def __post_init__(self): seen('{name}', self)"
+    if mode == "after":
+        return f"@model_validator(mode='after')\n    def {name}(self): return seen('{name}', self)"
+    if mode == "serializer":
+        method = f"def {name}(self, handler): return handler(seen('{name}', self))"
+        return f"@model_serializer(mode='wrap')\n    {method}"
+    return _validator(f"@model_validator(mode='{mode}')", name)
+
+
+def _field_hook(field):
+    name, text = field.shape.hooks[0], field.shape.text
+    if _mode(name) == "serializer":
+        method = f"def {name}(self, value) -> {text}: return seen('{name}', value)"
+        return f"@field_serializer('{field.name}')\n    {method}"
+    return _validator(f"@field_validator('{field.name}', mode='{_mode(name)}')", name)
+
+
+def _validator(decorator, name):
+    if _mode(name) == "wrap":
+        method = f"def {name}(cls, value, handler): return handler(seen('{name}', value))"
+    else:
+        method = f"def {name}(cls, value): return seen('{name}', value)"
+    return f"{decorator}\n    @classmethod\n    {method}"

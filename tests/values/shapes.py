@@ -1,0 +1,120 @@
+"""The test's own description of a type, and a walk over a value of that type."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any, NamedTuple
+
+RECORDS = ("dataclass", "model", "struct", "typed dict", "named tuple", "root model")
+MODELS = ("model", "root model")
+SETS = ("set", "frozenset")
+
+
+@dataclasses.dataclass(eq=False)
+class Shape:
+    kind: str  # one of RECORDS, a collection, "optional", "union", "hooked", or the annotation of a leaf
+    text: str  # the annotation
+    items: list[Shape] = dataclasses.field(default_factory=list)
+    fields: list[Member] = dataclasses.field(default_factory=list)
+    options: set[str] = dataclasses.field(default_factory=set)  # class keywords, as source text
+    hooks: list[str] = dataclasses.field(default_factory=list)  # each name starts with its mode
+
+    @property
+    def name(self):
+        return self.text.partition("[")[0]
+
+    @property
+    def is_leaf(self):
+        return not (self.items or self.fields)
+
+    def parts(self, stop=(), found=None):
+        """Return this shape and all shapes in it, without entering the kinds in `stop`."""
+        found = [] if found is None else found
+        if self not in found:
+            found.append(self)
+            for part in [] if self.kind in stop else self.items + [field.shape for field in self.fields]:
+                part.parts(stop, found)
+        return found
+
+    def contains(self, *kinds):
+        return any(part.kind in kinds for part in self.parts())
+
+
+@dataclasses.dataclass(eq=False)
+class Member:
+    name: str
+    shape: Shape
+    read_as: str  # the key in a JSON request
+    written_as: str  # the key in a JSON response
+    presence: str = "required"  # or "not required", "constant", "factory", "varying"
+    default: str = ""  # source text
+    default_repr: str | None = None  # known once the program is loaded
+
+
+ANY = Shape("Any", "Any")
+
+
+class Place(NamedTuple):
+    """A part of a value, with the facts about its surroundings that the oracle needs."""
+
+    shape: Shape
+    value: Any
+    path: str = ""
+    in_model: bool = False  # pydantic's JSON format applies
+    is_exact: bool = False  # in a strict model or a union, where 2.0 is not an int
+    is_optional: bool = False  # a default, which the sender may omit
+    is_unset: bool = False  # a model's constant default, which must not be validated
+    field: Member | None = None
+
+    def children(self):
+        """Return the direct parts of the value, by their step in the path."""
+        shape, value, kind = self.shape, self.value, self.shape.kind
+        inner = self._replace(
+            in_model=self.in_model or kind in MODELS,
+            is_exact=self.is_exact or kind == "union" or "strict=True" in shape.options,
+            field=None,
+        )
+        if kind in RECORDS:
+            return inner._fields_by_step()
+        if kind == "union":
+            parts = [("", item, value) for item in shape.items if item.name == type(value).__name__]
+        elif kind in ("optional", "hooked"):
+            parts = [] if value is None and kind == "optional" else [("", shape.items[0], value)]
+        elif kind == "dict":
+            parts = [(f"[{key!r}]", shape.items[1], item) for key, item in value.items()]
+        elif kind == "pair":
+            parts = [(f"[{index}]", shape.items[index], item) for index, item in enumerate(value[:2])]
+        elif shape.items:
+            items = sorted(value, key=repr) if kind in SETS else value
+            parts = [(f"[{index}]", shape.items[0], item) for index, item in enumerate(items)]
+        else:
+            parts = []
+        return {step: inner._replace(shape=of, value=item, path=self.path + step) for step, of, item in parts}
+
+    def _fields_by_step(self):
+        value, found = self.value, {}
+        for field in self.shape.fields:
+            if isinstance(value, dict) and field.name not in value:
+                continue
+            item = value[field.name] if isinstance(value, dict) else getattr(value, field.name)
+            if self.shape.kind in MODELS:
+                is_default = field.name not in value.model_fields_set
+                is_unset = is_default and field.presence == "constant"
+            else:
+                is_default, is_unset = repr(item) == field.default_repr or field.presence == "varying", False
+            found[f".{field.name}"] = self._replace(
+                shape=field.shape,
+                value=item,
+                path=f"{self.path}.{field.name}",
+                is_optional=self.is_optional or is_default,
+                is_unset=self.is_unset or is_unset,
+                field=field,
+            )
+        for key, item in (getattr(value, "model_extra", None) or {}).items():
+            found[f".{key}"] = self._replace(shape=ANY, value=item, path=f"{self.path}.{key}")
+        return found
+
+    def walk(self):
+        yield self
+        for child in self.children().values():
+            yield from child.walk()

@@ -1,0 +1,37 @@
+"""Generated values of generated types have the same meaning over the native protocol, HTTP and gRPC.
+
+For a longer run, or to replay an example, use `python -m tests.values`.
+"""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.seed import SEED
+
+
+@pytest.mark.parametrize("core", ["default", "plain"])
+@pytest.mark.parametrize("examples", [120, pytest.param(320, marks=pytest.mark.slow)])
+def test_a_value_arrives_unchanged_or_is_rejected_clearly(core, examples):
+    first = 2 * examples + (examples if core == "plain" else 0)  # each case has its own examples
+    setting = {"RPCFW_CORE": "plain"} if core == "plain" else {}  # a process cannot change its core
+    done = subprocess.run(
+        [
+            sys.executable,
+            "-m",
+            "tests.values",
+            f"--seed={SEED}",
+            f"--first={first}",
+            f"--examples={examples}",
+        ],
+        cwd=Path(__file__).parents[2],
+        env=os.environ | setting,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    if done.returncode:
+        pytest.fail(f"{setting}\n{done.stdout}{done.stderr}", pytrace=False)
