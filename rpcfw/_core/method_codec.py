@@ -8,7 +8,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Self
 
 import msgspec
@@ -31,6 +31,9 @@ from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._core.interface.spec import CallKind, MethodSpec
 from rpcfw._core.references import is_reference
 from rpcfw.errors import Code, InterfaceError, RpcError
+
+ERROR_ARGS: Any = list[str | int | float | bool | None]
+"""The type of the `args` of a declared error that is not a dataclass."""
 
 
 class MethodCodec:
@@ -129,27 +132,37 @@ class MethodCodec:
 class ErrorCodec:
     """Encodes and decodes a declared error: the fields of a dataclass, or the `args` of any other exception."""
 
-    __slots__ = ("_names", "error", "plan")
+    __slots__ = ("error", "plan")
 
     def __init__(self, error: type[Exception]) -> None:
         self.error = error
         self.plan: ArgumentsPlan | None = None
-        self._names: tuple[str, ...] = ()
         if dataclasses.is_dataclass(error):
             fields = fields_of(error)
-            self._names = tuple(field.name for field in fields)
             specs = [
                 (each.name, each.type, each.factory() if each.factory else each.default) for each in fields
             ]
             self.plan = plan_of_arguments(error.__name__, specs, REQUIRED, reveal=False)
 
+    def values(self, error: Exception) -> tuple[Any, ...]:
+        """Return the values to send for an error."""
+        if self.plan is None:
+            return tuple(
+                arg if isinstance(arg, str | int | float | bool | None) else str(arg) for arg in error.args
+            )
+        return tuple(getattr(error, name) for name in self.plan.names)
+
+    def create(self, values: Sequence[Any]) -> Exception:
+        """Return the error for received values."""
+        if self.plan is None:
+            return self.error(*values)
+        return self.error(**dict(zip(self.plan.names, values, strict=True)))
+
     def encode(self, error: Exception) -> bytes:
         """Encode an error. Raises MessageError if a field cannot be serialized."""
+        values = self.values(error)
         if self.plan is None:
-            return encode_value(
-                [arg if isinstance(arg, str | int | float | bool | None) else str(arg) for arg in error.args]
-            )
-        values = tuple(getattr(error, name) for name in self._names)
+            return encode_value(values)
         try:
             encoded = self.plan.encode(values)
         except Exception as problem:
@@ -160,8 +173,8 @@ class ErrorCodec:
         """Decode an error. Raises MessageError if the fields do not match the class."""
         try:
             if self.plan is None:
-                return self.error(*msgspec.msgpack.decode(data, type=list[str | int | float | bool | None]))
-            return self.error(**dict(zip(self._names, self.plan.decode(data), strict=True)))
+                return self.create(msgspec.msgpack.decode(data, type=ERROR_ARGS))
+            return self.create(self.plan.decode(data))
         except Exception as problem:  # from the decoder, or from the error's own __init__ or __post_init__
             explained = None if self.plan is None else self.plan.decoding_error(problem, data)
             raise explained or MessageError(str(problem)) from problem

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
-from rpcfw._core.codec import plan_of
-from rpcfw._core.codec.json_plan import json_encoder
+from rpcfw._core.codec.json_writer import json_encoder
 from rpcfw.transactions._context import current
 from rpcfw.transactions._outbox import Topic
 
@@ -25,7 +24,7 @@ def redis_stream(redis: Any, topic: Topic[T], stream: str | None = None) -> Call
         topic: The topic of the messages.
         stream: The name of the stream. Defaults to the name of the topic.
     """
-    encode = json_encoder(topic.type, plan_of(topic.type))
+    encode = json_encoder(topic.type)
 
     async def append(message: T) -> None:
         fields = {

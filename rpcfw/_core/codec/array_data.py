@@ -88,12 +88,6 @@ def sending_arrays(encode: Callable[[Any], Any], *, borrow: bool = False) -> Cal
     return encode_in_parts
 
 
-def completed(message: bytes) -> bytes:
-    """Return the message that is being encoded, with the data of its arrays in place."""
-    held = _sending.get()
-    return b"".join(_with_data(message, held)) if held else message
-
-
 def receiving_arrays(decode: Callable[[Buffer], Any]) -> Callable[[Buffer], Any]:
     """Wrap a decoder so that large arrays share the memory of the message."""
 

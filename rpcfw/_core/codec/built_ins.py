@@ -9,7 +9,7 @@ import datetime
 import decimal
 import functools
 import numbers
-from collections.abc import Callable, Mapping, Sequence, Set, ValuesView
+from collections.abc import Callable, Collection, Mapping, Sequence, Set, ValuesView
 from typing import Any
 
 
@@ -76,3 +76,16 @@ def converter_of(cls: type) -> Callable[[Any], Any] | None:
         if issubclass(cls, base):
             return convert
     return None
+
+
+def items_of(value: Any) -> Collection[Any] | None:
+    """Return the items of a value that is sent as an array, or None for any other value."""
+    if isinstance(value, list | tuple | set | frozenset):
+        return value
+    convert = (
+        None
+        if isinstance(value, str | bytes | bytearray | memoryview | Mapping)
+        else converter_of(value.__class__)
+    )
+    items = convert(value) if convert else None
+    return items if isinstance(items, list) else None

@@ -1,145 +1,121 @@
-"""Enforces the annotated_types and pydantic constraints in `Annotated` metadata, which msgspec ignores.
+"""Enforces the annotated_types and pydantic constraints and validators in `Annotated` metadata.
 
-Inside a model, pydantic enforces them itself. Elsewhere, this module passes decoded values to pydantic if their type
-has constraints or validators.
+msgspec ignores them, and inside a model pydantic enforces them itself.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from typing import Annotated, Any, NewType, NotRequired, Required, get_args, get_origin
+import contextlib
+import datetime
+import functools
+from collections.abc import Callable
+from typing import Annotated, Any, NewType, get_origin
 
-from msgspec import UNSET
-from msgspec.structs import force_setattr
+import msgspec
 
-from rpcfw._core.codec.problems import PlacedError
-from rpcfw._core.codec.pydantic_types import is_foreign
-from rpcfw._core.codec.structure import bare, fields_of, parts_of, remembered
-from rpcfw._core.hints import aliased, is_alias, rebuilt
-from rpcfw._core.hints import parts_of as parts_in
+from rpcfw._core.codec.model_inputs import forget_unset
+from rpcfw._core.codec.models import data_converter
+from rpcfw._core.codec.problems import PlacedError, explain_conversion
+from rpcfw._core.codec.pydantic_types import is_foreign, is_input_validator, nested_types, serializers_of
+from rpcfw._core.codec.structure import unqualified
+from rpcfw._core.codec.unset import without_marks
+from rpcfw._core.codec.walker import Convert
+from rpcfw._core.custom_types import custom_of
+from rpcfw._core.custom_types.classes import unwrapped
+from rpcfw._core.hints import aliased, is_alias, parts_of, rebuilt
 from rpcfw._core.hints.shape import sort_of
-
-Check = Callable[[Any], Any]
-"""A function that validates a value and returns it, possibly modified. Raises PlacedError if the value is invalid."""
-Fields = list[tuple[str, str, Check | None, "Classes"]]
-"""The fields of a class, as tuples of attribute name, serialized name, validator and nested classes."""
-Classes = Mapping[type, Fields]
-"""Maps classes to their fields. Each parameterization of a generic class has its own list of fields."""
 
 _MAKERS = ("annotated_types", "pydantic", "pydantic_core")
 
 
-@remembered
-def rules_of(declared: Any) -> Check | None:
-    """Return a function that enforces a type's `Annotated` constraints and validators, or None if it has none.
+def has_constraints(declared: Any) -> bool:
+    """Return whether a type is `Annotated` with a constraint or a validator."""
+    return get_origin(declared) is Annotated and any(map(_is_rule, declared.__metadata__))
 
-    Raises TypeError if pydantic cannot build a validator for the constraints.
+
+def validator_of_constraints(declared: Any, is_complete: Callable[[Any], bool]) -> Convert | None:
+    """Return a function that enforces the constraints of a type and its items on a decoded value, or None.
+
+    The function raises PlacedError. It ignores the fields of classes, and the types for which `is_complete` is true.
+
+    Raises:
+        TypeError: pydantic cannot build a validator for the constraints.
     """
-    known: list[tuple[Any, Fields]] = []
-    classes = _classes_in(declared, known)
-    own = _own_rules(declared)
-    if not _drop_fields_without_rules(known):
-        return own
-
-    def check(value: Any) -> Any:
-        _visit(value, classes)
-        return value if own is None else own(value)
-
-    return check
+    if not any(map(has_constraints, nested_types(declared, ()))):
+        return None
+    readable = _readable(unqualified(declared), is_complete)
+    return _validator(readable, declared) if any(map(_has_user_rules, nested_types(readable, ()))) else None
 
 
-def _classes_in(declared: Any, known: list[tuple[Any, Fields]]) -> Classes:
-    """Find the dataclasses and Structs in a type annotation."""
-    # Returns a mapping from each outermost class to its fields. Every class found, at any depth, is also added to
-    # `known`.
-    found: dict[type, Fields] = {}
-    for part in parts_of(declared, inside=("typed dict", "named tuple")):
-        cls = get_origin(part) or part
-        if sort_of(cls) in ("dataclass", "struct"):
-            found[cls] = _fields_in(part, known)
-    return found
+def input_validator(declared: Any, converter: Callable[..., Convert], *, is_json: bool) -> Convert:
+    """Return a function that passes built-in data to a type's validators, and converts their output to the type.
 
-
-def _fields_in(declared: Any, known: list[tuple[Any, Fields]]) -> Fields:
-    for other, fields in known:
-        if other == declared:
-            return fields
-    fields = []
-    known.append((declared, fields))  # before its fields, as the class may be recursive
-    for field in fields_of(declared):
-        classes = _classes_in(field.type, known)
-        fields.append((field.attribute, field.name, _own_rules(field.type), classes))
-    return fields
-
-
-def _drop_fields_without_rules(known: list[tuple[Any, Fields]]) -> bool:
-    """Remove the fields that have no constraints or validators, since they do not need to be validated.
-
-    Returns True if any fields are left.
+    Args:
+        declared: A type whose metadata has a validator that takes the input, or a serializer.
+        converter: Returns the converter for a type, as `targets.converter_of` does.
+        is_json: Whether the data is JSON or text from a URL.
     """
-    ruled: set[int] = set()
+    from pydantic import BeforeValidator
 
-    def leads(field: tuple[str, str, Check | None, Classes]) -> bool:
-        return field[2] is not None or any(id(inner) in ruled for inner in field[3].values())
+    inner, notes = unwrapped(declared)
+    limits = [note for note in notes if isinstance(note, msgspec.Meta)]
+    plain = Annotated[(inner, *limits)] if limits else inner
+    convert = functools.cache(
+        functools.partial(converter, plain)
+    )  # on first use, as the type may be recursive
+    rules = [*filter(_is_rule, notes)]
+    first = next((place for place, note in enumerate(rules) if is_input_validator(note)), len(rules))
+    is_plain = all(map(_is_plain, nested_types(inner, ())))
 
-    while found := {id(fields) for _, fields in known if any(map(leads, fields))} - ruled:
-        ruled |= found
-    for _, fields in known:
-        fields[:] = filter(leads, fields)
-    return bool(ruled)
+    def convert_output(value: Any) -> Any:
+        if is_plain:  # msgspec does not accept every value that it creates, such as a Flag
+            with contextlib.suppress(NotImplementedError, TypeError):
+                value = data_converter(datetime.datetime, reveal=True)(value)
+        try:
+            return convert(is_lax=True)(value)
+        except ValueError as error:
+            raise _InnerError(explain_conversion(error, value, plain)) from None
 
+    rules.insert(first, BeforeValidator(convert_output))
+    readable = _readable(inner, lambda part: not _is_plain(part))  # `convert` validates the other parts
+    validate = _validator(Annotated[(readable, *rules)], declared)
+    is_typed = is_plain and not is_json and not serializers_of(declared, is_json=False)
 
-def _visit(value: Any, classes: Classes) -> None:
-    """Apply `Annotated` constraints and validators to the objects nested in a newly decoded value.
+    def validate_input(data: Any) -> Any:
+        given = without_marks(data)
+        if is_typed:
+            with contextlib.suppress(ValueError):  # the sender's date or UUID is text on the wire
+                given = convert()(given)
+        value = validate(given)
+        forget_unset(value, data)
+        return value
 
-    The objects can safely be modified in place, because no other code refers to them yet.
-    """
-    if isinstance(value, list | tuple | set | frozenset):
-        parts = [(f"[{place}]", part, classes) for place, part in enumerate(value)]
-    elif isinstance(value, dict):
-        parts = [(f"[{key!r}]", part, classes) for key, part in value.items()]
-    else:
-        parts = []
-        for attribute, name, check, classes_there in classes.get(type(value), ()):
-            inside = getattr(value, attribute, None)
-            if check is not None and inside is not UNSET:
-                inside = _within(f".{name}", check, inside)
-                replace = force_setattr if hasattr(value, "__struct_fields__") else object.__setattr__
-                replace(value, attribute, inside)
-            parts.append((f".{name}", inside, classes_there))
-    for step, part, classes_there in parts:
-        _within(step, _visit, part, classes_there)
-
-
-def _within(step: str, check: Callable[..., Any], *given: Any) -> Any:
-    try:
-        return check(*given)
-    except PlacedError as error:
-        raise error.within(step) from None
+    return validate_input
 
 
-def _has_rules(declared: Any) -> bool:
-    return any(map(_is_rule, _notes(declared)))
+def _is_plain(declared: Any) -> bool:
+    """Return whether converting a type, without its items, runs no code of the user."""
+    target = get_origin(declared) or declared
+    return not (
+        has_constraints(declared)
+        or is_alias(declared)
+        or sort_of(target)
+        or custom_of(declared)
+        or is_foreign(declared)
+    )
 
 
-def _notes(declared: Any, around: tuple[Any, ...] = ()) -> Iterator[Any]:
-    """Yield the `Annotated` metadata of a type and of any TypedDict or NamedTuple fields in it."""
-    # `around` holds the aliases and classes that are currently being visited.
-    if is_foreign(declared):  # pydantic already checked the constraints during decoding
-        return
-    while isinstance(declared, NewType) or is_alias(declared):
-        if declared in around:
-            return
-        around = (*around, declared)
-        declared = declared.__supertype__ if isinstance(declared, NewType) else aliased(declared)
-    if get_origin(declared) is Annotated:
-        yield from declared.__metadata__
-        declared = get_args(declared)[0]
-    if sort_of(declared) in ("typed dict", "named tuple") and declared not in around:
-        for field in fields_of(declared):
-            yield from _notes(field.type, (*around, declared))
-    for part in get_args(declared):
-        yield from _notes(part, around)
+class _InnerError(ValueError):
+    """Carries the error of a nested value through pydantic."""
+
+    def __init__(self, error: PlacedError) -> None:
+        self.error = error
+
+
+def _has_user_rules(declared: Any) -> bool:
+    return has_constraints(declared) and not all(
+        isinstance(note, _Instance) for note in declared.__metadata__
+    )
 
 
 def _is_rule(note: Any) -> bool:
@@ -166,48 +142,26 @@ class _Instance:
         return is_instance_schema(self._cls)
 
 
-def _readable(declared: Any, around: tuple[Any, ...] = ()) -> Any:
-    """Convert a type to one that pydantic supports.
-
-    pydantic does not support msgspec Structs or, before Python 3.12, `typing.TypedDict`.
-    """
-    if is_foreign(declared):
+def _readable(declared: Any, is_complete: Callable[[Any], bool], around: tuple[Any, ...] = ()) -> Any:
+    """Convert a type to one for which pydantic only enforces the metadata."""
+    if is_complete(declared) or declared in around:
         return Any
-    while isinstance(declared, NewType):
-        declared = declared.__supertype__
+    if isinstance(declared, NewType):
+        return _readable(declared.__supertype__, is_complete, around)
     if is_alias(declared):
-        return declared
+        return _readable(aliased(declared), is_complete, (*around, declared))
     cls = get_origin(declared) or declared
-    if sort_of(cls) in ("dataclass", "struct"):
-        return Annotated[Any, _Instance(cls)]
-    if sort_of(cls) != "typed dict":
-        return rebuilt(declared, tuple(_readable(part, around) for part in parts_in(declared)))
-    if declared in around:  # it is recursive
-        return dict[str, Any]
-    from typing_extensions import TypedDict
-
-    fields: dict[str, Any] = {}
-    for field in fields_of(declared):
-        hint = get_args(field.type)[0] if get_origin(field.type) in (Required, NotRequired) else field.type
-        hint = _readable(hint, (*around, declared))
-        fields[field.name] = hint if field.name in cls.__required_keys__ else NotRequired[hint]
-    make: Any = TypedDict  # type checkers want literal fields in a call of TypedDict
-    made = make(cls.__name__, fields)
-    made.__pydantic_config__ = {"arbitrary_types_allowed": True}
-    return made
+    if sort_of(cls):
+        return dict if sort_of(cls) == "typed dict" else Annotated[Any, _Instance(cls)]
+    return rebuilt(declared, tuple(_readable(part, is_complete, around) for part in parts_of(declared)))
 
 
-def _own_rules(declared: Any) -> Check | None:
-    """Return a function that checks the constraints on a type, and on its items if the type is a collection."""
-    if not _has_rules(declared):
-        return None
+def _validator(readable: Any, declared: Any) -> Convert:
     from pydantic import ConfigDict, PydanticUserError, TypeAdapter, ValidationError
     from pydantic_core import SchemaError
 
-    has_own = sort_of(bare(declared)) in ("typed dict", "model")
-    config = None if has_own else ConfigDict(arbitrary_types_allowed=True)
     try:
-        validate = TypeAdapter(_readable(declared), config=config).validate_python
+        validate = TypeAdapter(readable, config=ConfigDict(arbitrary_types_allowed=True)).validate_python
     except (PydanticUserError, SchemaError) as error:
         problem = " ".join(str(error).split())
         raise TypeError(
@@ -220,6 +174,8 @@ def _own_rules(declared: Any) -> Check | None:
         except ValidationError as error:
             problem = error.errors()[0]
             steps = "".join(f"[{step!r}]" for step in problem["loc"])
+            if isinstance(inner := problem.get("ctx", {}).get("error"), _InnerError):
+                raise inner.error.within(steps) from None
             raise PlacedError(problem["msg"], f", got {problem['input']!r:.60}", steps) from None
         except TypeError as error:  # for example, a length constraint on a number
             raise PlacedError(

@@ -2,8 +2,8 @@
 
 # The `projection` package selects the fields, and msgspec encodes them.
 # Usually every object has exactly its declared class, which is quick to check. Otherwise the value is reduced to the
-# declared fields. If it is not an instance of the declared class, the result is also decoded as the receiver would
-# decode it, so that an invalid value raises an error on the sending side.
+# declared fields. If it is not an instance of the declared class, it is validated first, so that an invalid value
+# raises an error on the sending side.
 
 from __future__ import annotations
 
@@ -11,8 +11,11 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from rpcfw._core.codec.instances import instance_maker
 from rpcfw._core.codec.models import encoder_with, pack_foreign, pack_revealing
-from rpcfw._core.codec.projection import Projection, holds_messages, projection_of, reduced
+from rpcfw._core.codec.projection import Projection, projection_of, reduced
+from rpcfw._core.codec.pydantic_types import holds_messages
+from rpcfw._core.codec.walker import same
 from rpcfw._core.speedups.choice import records
 
 Buffer = bytes | bytearray | memoryview
@@ -29,16 +32,17 @@ encode_revealing: Callable[[Any], bytes] = encoder_with(pack_revealing).encode
 _UNKNOWN = object()
 
 
-def encoder_of(
-    declared: Any, check: Callable[[bytes], object], encode_value: Callable[[Any], bytes]
-) -> Callable[[Any], bytes]:
-    """Return the encoder for a declared type.
+def checked(declared: Any) -> Callable[[Any], Any]:
+    """Return a function that validates and converts a value, unless it is an instance of the declared class."""
+    projection = projection_of(declared)
+    if projection.is_open or projection.is_encoded:
+        return same
+    classes = tuple(projection.predicates)
+    return lambda value: value if isinstance(value, classes) else instance_maker(declared)(value)
 
-    Args:
-        declared: The type.
-        check: Raises an error if a receiver would reject the encoded message.
-        encode_value: Encodes a value that has no undeclared fields to remove.
-    """
+
+def encoder_of(declared: Any, encode_value: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
+    """Return the encoder for a declared type. `encode_value` encodes a value that has no undeclared fields."""
     projection = projection_of(declared)
     if projection.is_open:
         return encode_value
@@ -46,11 +50,10 @@ def encoder_of(
     only = classes[0] if len(classes) == 1 else None
     predicate = predicates[only] if only is not None else None
 
+    check = checked(declared)
+
     def encode_reduced(value: Any) -> bytes:
-        data = encode_value(reduced(projection, value))
-        if not isinstance(value, classes):
-            check(data)
-        return data
+        return encode_value(reduced(projection, check(value)))
 
     if only is not None and predicate is None:
 

@@ -5,12 +5,16 @@ Both steps follow pydantic's core schema, so they also apply to nested models.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import msgspec
 
+from rpcfw._core.codec.models import dump, pack_foreign, pack_revealing, packer_of, written_fields
+from rpcfw._core.codec.pydantic_types import adapter_of, holds_encoded, holds_secrets
+from rpcfw._core.codec.structure import fields_of, shape_of
 from rpcfw._core.codec.unset import PREFIX, expose_marks, is_marked, without_marks
 from rpcfw._core.hints.shape import sort_of
 
@@ -22,6 +26,9 @@ _EMPTY_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, b
 _EMPTY: tuple[Any, ...] = (None, "", b"", [], {})
 _NESTED = (dict, list)
 _ANY: Schema = {"type": "any"}
+_encode = msgspec.msgpack.Encoder(enc_hook=pack_revealing).encode
+"""Makes values comparable with received data."""
+_encode_masked = msgspec.msgpack.Encoder(enc_hook=pack_foreign).encode
 
 
 def nested_schemas(schema: Any) -> Iterator[Schema]:
@@ -151,18 +158,20 @@ class UnsetFields(_Walker):
     # it. Any other unset field, such as an ID from a default factory, is validated and then removed from
     # `model_fields_set`.
 
-    def __init__(
-        self, schema: Schema, validate: Callable[[Any], Any], encode: Callable[[Any], bytes]
-    ) -> None:
+    def __init__(self, schema: Schema, validate: Callable[[Any], Any]) -> None:
         super().__init__(schema)
         self._validate = validate
-        self._encode = encode
-        self._defaults: dict[tuple[int, bool], bytes | None] = {}
+        self._defaults: dict[tuple[int, bool], tuple[tuple[Any, bytes], ...]] = {}
+        unions = (part["choices"] for part in nested_schemas(schema) if "choices" in part)
+        choices = (each for some in unions for each in (some.values() if isinstance(some, Mapping) else some))
+        self._members = {
+            self._resolve(each[0] if isinstance(each, tuple) else each)[1].get("cls") for each in choices
+        }
 
     def __call__(self, value: Any) -> Any:
         """Validate decoded data with pydantic, and exclude unset fields from `model_fields_set`."""
         result = self._validate(self._walk(self._schema, value))
-        self._forget(result, value)
+        forget_unset(result, value)
         return result
 
     def _other(self, value: Any) -> Any:
@@ -175,72 +184,92 @@ class UnsetFields(_Walker):
             field = fields.get(name)
             if field is None:
                 given[name] = without_marks(part)
-            elif name == key or owner["type"] != "model" or not self._is_default(field, part):
+            elif (
+                name == key
+                or owner["type"] != "model"
+                or not self._is_default(owner["cls"], name, field, part)
+            ):
                 given[name] = self._walk(field["schema"], part)
         return given
 
-    def _is_default(self, field: Schema, value: Any) -> bool:
+    def _is_default(self, model: Any, name: str, field: Schema, value: Any) -> bool:
         is_empty = value in _EMPTY
         key = id(field), is_empty
         if key not in self._defaults:
-            self._defaults[key] = self._encoded_default(field, is_empty)
-        default = self._defaults[key]
-        return default is not None and default == self._encode(value)
+            is_tag = model in self._members and _tags_of(field)  # a union needs it to select the model
+            self._defaults[key] = () if is_tag else _sent_defaults(model, name, field["schema"], is_empty)
+        return any(value == data or _encode(value) == encoded for data, encoded in self._defaults[key])
 
-    def _encoded_default(self, field: Schema, is_empty: bool) -> bytes | None:
-        """Return the serialized default of a pydantic field, or None if the field must always be validated."""
-        # Validation is required if the default is not constant, or if the field may be the discriminator of a union. A
-        # custom default factory may have side effects, so it is called at most once, and only if the received value is
-        # empty.
-        schema = field["schema"]
-        factory = None if schema.get("default_factory_takes_data") else schema.get("default_factory")
-        if _tags_of(field) or not (
-            "default" in schema or factory in _EMPTY_FACTORIES or (factory and is_empty)
-        ):
-            return None
-        try:
-            data = self._encode(schema["default"] if factory is None else factory())
-        except (NotImplementedError, OverflowError, TypeError, ValueError):
-            return None
-        return self._encode(msgspec.msgpack.decode(expose_marks(data) or data))
 
-    def _forget(self, result: Any, value: Any) -> None:
-        """Remove the fields that the sender did not set from `model_fields_set`, in every nested pydantic model."""
-        if not isinstance(value, _NESTED):
-            return
-        is_model = hasattr(result, "__pydantic_fields_set__")
-        if is_model and result.__pydantic_root_model__:
-            self._forget(result.root, value)
-            return
-        pairs: Any = ()
-        if isinstance(value, list):
-            if isinstance(result, set | frozenset):
-                by_content = {self._content(item): item for item in value}
-                pairs = [(item, by_content.get(self._content(item))) for item in result]
-            elif isinstance(result, list | tuple) and len(result) == len(value):
-                pairs = zip(result, value, strict=True)
-        elif isinstance(result, dict):
-            if result.keys() == value.keys():
-                pairs = [(result[key], part) for key, part in value.items()]
-            elif len(result) == len(value):  # the keys were converted
-                pairs = zip(result.values(), value.values(), strict=True)
-        elif is_model or sort_of(type(result)):
-            pairs = self._forget_fields(result, value)
-        for inner, part in pairs:
-            self._forget(inner, part)
+def _sent_defaults(model: Any, name: str, schema: Schema, is_empty: bool) -> tuple[tuple[Any, bytes], ...]:
+    """Return the forms in which the default of a pydantic field arrives, or nothing if it is not constant."""
+    # A custom default factory may have side effects, so it is called at most once, and only if the received value is
+    # empty.
+    factory = None if schema.get("default_factory_takes_data") else schema.get("default_factory")
+    if not ("default" in schema or factory in _EMPTY_FACTORIES or (factory and is_empty)):
+        return ()
+    declared, forms = model.model_fields[name].rebuild_annotation(), []
+    with contextlib.suppress(Exception):  # a serializer may need other fields, so the value must be validated
+        default = schema["default"] if factory is None else factory()
+        if name in written_fields(model) and not model.__pydantic_decorators__.model_serializers:
+            blank = object.__new__(model)
+            blank.__setstate__({"__dict__": {name: default}, "__pydantic_fields_set__": set()})
+            default = packer_of(model)(blank)[name]
+        elif holds_encoded(declared):
+            default = dump(adapter_of(declared).serializer, default, mode="python", warnings=False)
+        for encode in (_encode, _encode_masked) if holds_secrets(declared) else (_encode,):
+            encoded = encode(default)
+            forms.append(msgspec.msgpack.decode(expose_marks(encoded) or encoded))
+    return tuple((data, _encode(data)) for data in forms)
 
-    def _forget_fields(self, result: Any, value: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
-        given: set[str] = getattr(result, "__pydantic_fields_set__", set())
-        for key, part in value.items():
-            if type(key) is str:
-                name = key.removeprefix(PREFIX)
-                if name != key:
-                    given.discard(name)
-                if isinstance(part, _NESTED):
-                    yield getattr(result, name, None), part
 
-    def _content(self, item: Any) -> bytes:
-        return self._encode(without_marks(msgspec.msgpack.decode(self._encode(item))))
+def forget_unset(result: Any, value: Any) -> None:
+    """Remove the fields that the sender did not set from `model_fields_set`, in every nested pydantic model."""
+    if not isinstance(value, _NESTED):
+        return
+    is_model = hasattr(result, "__pydantic_fields_set__")
+    if is_model and result.__pydantic_root_model__:
+        forget_unset(result.root, value)
+        return
+    pairs: Any = ()
+    if isinstance(value, list):
+        if isinstance(result, set | frozenset):
+            by_content = {_content(item): item for item in value}
+            pairs = [(item, by_content.get(_content(item))) for item in result]
+        elif isinstance(result, list | tuple) and len(result) == len(value):
+            pairs = zip(result, value, strict=True)
+        elif (
+            sort_of(type(result)) == "struct"
+        ):  # its tag is first, and the defaults at its end may be omitted
+            pairs = zip(
+                msgspec.structs.astuple(result), value[bool(shape_of(type(result)).tag) :], strict=False
+            )
+    elif isinstance(result, dict):
+        if result.keys() == value.keys():
+            pairs = [(result[key], part) for key, part in value.items()]
+        elif len(result) == len(value):  # the keys were converted
+            pairs = zip(result.values(), value.values(), strict=True)
+    elif is_model or sort_of(type(result)):
+        pairs = _forget_fields(result, value)
+    for inner, part in pairs:
+        forget_unset(inner, part)
+
+
+def _forget_fields(result: Any, value: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
+    given: set[str] = getattr(result, "__pydantic_fields_set__", set())
+    fields = fields_of(type(result)) if isinstance(result, msgspec.Struct) else ()
+    attributes = {field.name: field.attribute for field in fields}
+    for key, part in value.items():
+        if type(key) is str:
+            name = key.removeprefix(PREFIX)
+            if name != key:
+                given.discard(name)
+            if isinstance(part, _NESTED):
+                yield getattr(result, attributes.get(name, name), None), part
+
+
+def _content(item: Any) -> bytes:
+    return _encode(without_marks(msgspec.msgpack.decode(_encode(item))))
 
 
 class Aliases(_Walker):

@@ -20,7 +20,7 @@ from rpcfw._core.codec.pydantic_types import (
     writer_of,
 )
 from rpcfw._core.codec.structure import is_native, is_union
-from rpcfw._core.codec.unset import marked_name, with_marks
+from rpcfw._core.codec.unset import PREFIX, marked_name, with_marks, with_prefixes
 from rpcfw._core.custom_types import custom_of, described_of
 from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.speedups.choice import records
@@ -32,6 +32,8 @@ _unconverted: dict[type, tuple[tuple[str, ...], tuple[Any, ...], bool, bool]] = 
 
 Each has its field names, its keys for unset fields, whether it is simple, and whether it contains other models.
 """
+_prefixed: dict[type, tuple[tuple[str, ...], tuple[Any, ...], bool, bool]] = {}
+"""Like `_unconverted`, with text as the keys for unset fields."""
 
 
 def _custom_writer(cls: type) -> Callable[[Any], Any] | None:
@@ -41,13 +43,13 @@ def _custom_writer(cls: type) -> Callable[[Any], Any] | None:
     return next((custom.encode for custom in map(custom_of, cls.__mro__) if custom), None)
 
 
-def _hook(write_secret: Callable[[Any], Any]) -> Callable[[Any], Any]:
+def _hook(
+    write_secret: Callable[[Any], Any], pack_model: Callable[[Any], Callable[[Any], Any]]
+) -> Callable[[Any], Any]:
     @functools.lru_cache(maxsize=_MAX_CACHED)
     def packer(cls: Any) -> Callable[[Any], Any]:
         if hasattr(cls, "__pydantic_decorators__"):
-            pack = packer_of(cls)
-            is_root = getattr(cls, "__pydantic_root_model__", False)
-            return pack if is_root else lambda value: with_marks(value, pack(value))
+            return pack_model(cls)
         convert = (
             write_secret if is_secret(cls) else converter_of(cls) or writer_of(cls) or _custom_writer(cls)
         )
@@ -62,17 +64,50 @@ def _hook(write_secret: Callable[[Any], Any]) -> Callable[[Any], Any]:
 
     if records is None:
         return pack_any
-    return functools.partial(records.fields_of_model, _unconverted, pack_any, None)
+    known = _unconverted if pack_model is _marking_packer else _prefixed
+    return functools.partial(records.fields_of_model, known, pack_any, None)
 
 
-pack_foreign = _hook(mask_of)
+def _marking_packer(model: Any) -> Callable[[Any], Any]:
+    pack = packer_of(model)
+    is_root = getattr(model, "__pydantic_root_model__", False)
+    return pack if is_root else lambda value: with_marks(value, pack(value))
+
+
+def _prefixing_packer(model: Any) -> Callable[[Any], Any]:
+    pack, mark = packer_of(model), PREFIX.__add__
+    if model in _unconverted:
+        names = _unconverted[model][0]
+        _prefixed.setdefault(model, (names, tuple(map(mark, names)), False, False))
+        return lambda value: with_marks(value, pack(value), mark)
+    pack_marked = _marking_packer(model)
+    return lambda value: with_prefixes(pack_marked(value))
+
+
+def _reveal(secret: Any) -> Any:
+    return secret.get_secret_value()
+
+
+pack_foreign = _hook(mask_of, _marking_packer)
 """The msgspec `enc_hook` for types that msgspec does not support natively.
 
 Models become maps of their fields, and values such as numpy scalars become built-in ones. Secrets are masked. Anything
 else is rejected.
 """
-pack_revealing = _hook(lambda secret: secret.get_secret_value())
+pack_revealing = _hook(_reveal, _marking_packer)
 """The msgspec `enc_hook` for call arguments. Unlike `pack_foreign`, it does not mask pydantic secrets."""
+
+
+@functools.cache
+def data_converter(*kept: type, reveal: bool) -> Callable[[Any], Any]:
+    """Return a function that copies a value as built-in data, in which the names of unset fields start with `PREFIX`.
+
+    Binary values and instances of the classes in `kept` are not converted to text.
+    """
+    hook = _hook(_reveal if reveal else mask_of, _prefixing_packer)
+    return functools.partial(
+        msgspec.to_builtins, builtin_types=(bytes, bytearray, memoryview, *kept), enc_hook=hook
+    )
 
 
 def encoder_with(hook: Any) -> msgspec.msgpack.Encoder:

@@ -1,8 +1,7 @@
 """The `Plan` class, which holds the encoder and decoder for one type."""
 
 # A plan is created once per type and consists mostly of C functions. The declared type determines the library: msgspec
-# for built-in types, dataclasses and Structs, pydantic-core for pydantic models, and a pydantic TypeAdapter for unions
-# of models, which msgspec cannot distinguish.
+# for built-in types, dataclasses and Structs, and pydantic-core for pydantic models.
 
 from __future__ import annotations
 
@@ -16,10 +15,9 @@ from typing import Any, get_origin
 
 import msgspec
 
-from rpcfw._core.codec.array_data import completed, receiving_arrays, sending_arrays
+from rpcfw._core.codec.array_data import receiving_arrays, sending_arrays
 from rpcfw._core.codec.choices import types_at
 from rpcfw._core.codec.compiled_decoder import quick_decoder
-from rpcfw._core.codec.constraints import rules_of
 from rpcfw._core.codec.containers import (
     GUARDED_BYTES,
     check_containers,
@@ -27,28 +25,25 @@ from rpcfw._core.codec.containers import (
     holds_many,
     holds_models,
 )
-from rpcfw._core.codec.custom_inputs import wire_codecs
 from rpcfw._core.codec.encoders import (
     Buffer,
     Encoded,
     bytes_encoder,
+    checked,
     encode_revealing,
     encode_value,
     encoder_of,
     reducer_of,
     vectored,
 )
-from rpcfw._core.codec.expansion import Hook, decoder_of
 from rpcfw._core.codec.problems import MessageError, explain_decoding, explain_encoding
+from rpcfw._core.codec.projection import projection_of, reduced
 from rpcfw._core.codec.pydantic_types import holds_arrays, holds_secrets
-from rpcfw._core.codec.structure import LISTS, bare, parts_of
+from rpcfw._core.codec.structure import LISTS, bare, fields_of, parts_of
+from rpcfw._core.codec.targets import Dialect, converter_of, decoder_of
 from rpcfw._core.codec.unset import expose_marks, find_mark, without_marks
-from rpcfw._core.codec.validators import (
-    decodable,
-    unpack_foreign,
-    unpack_marked,
-    validator_of,
-)
+from rpcfw._core.codec.validators import BUILT_IN, MARKED, validator_of
+from rpcfw._core.codec.walker import Convert, same
 from rpcfw._core.hints import MAPS
 from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.speedups.choice import records
@@ -96,6 +91,20 @@ class Plan:
             return binary.obj
         return self.decode(head + binary)
 
+    def reducer(self, finish: Convert) -> Convert:
+        """Return a function that removes undeclared fields from a value, for another format. It raises PlacedError.
+
+        `finish` is applied to the result unless that is the value itself.
+        """
+        projection, check = projection_of(self.type), checked(self.type)
+        passes = projection.passes
+        return lambda value: value if passes(value) else finish(reduced(projection, check(value)))
+
+    def converter(self, dialect: Dialect) -> Convert:
+        """Return a function that validates the built-in data of another format. It raises ValueError."""
+        is_model = sort_of(self.type) == "model"
+        return functools.partial(dialect.hook, self.type) if is_model else converter_of(self.type, dialect)
+
     def encoding_error(self, error: Exception, value: Any, references: Container[int] = ()) -> MessageError:
         """Convert an exception from `encode` to an error that says which part of the value cannot be serialized."""
         return error if isinstance(error, MessageError) else explain_encoding(error, value, references)
@@ -120,21 +129,13 @@ def plan_of(declared: Any, *, reveal: bool = False) -> Plan:
 def _make_plan(declared: Any, reveal: bool) -> Plan:
     decode, decode_small = _decoders(declared)
 
-    def check(data: bytes) -> None:
-        data = completed(data)
-        try:
-            decode(data)
-        except Exception as error:
-            raise explain_decoding(error, data, decode, declared) from None
-
-    encode = encoder_of(declared, check, encode_revealing if reveal else encode_value)
+    encode = encoder_of(declared, encode_revealing if reveal else encode_value)
     if holds_arrays(declared):
         return Plan(declared, sending_arrays(encode), decode, decode_small)
     return Plan(declared, bytes_encoder(encode) if declared is bytes else encode, decode, decode_small)
 
 
 _known_plan = functools.lru_cache(maxsize=4096)(_make_plan)
-wire_codecs["native"] = plan_of
 
 
 def plan_of_items(item: Any, *, reveal: bool = False) -> Plan:
@@ -206,9 +207,7 @@ def _make_arguments_plan(
 ) -> ArgumentsPlan:
     specs: list[tuple[str, Any, Any]] = []
     for field, declared, default in fields:
-        specs.append(
-            (field, decodable(declared), msgspec.field() if default is required else _default(default))
-        )
+        specs.append((field, declared, msgspec.field() if default is required else _default(default)))
     optional = [default is not required for _, _, default in fields]
     in_order = optional == sorted(optional)
     record = msgspec.defstruct(name, specs, frozen=True, kw_only=not in_order)
@@ -276,6 +275,26 @@ class ArgumentsPlan(Plan):
     """The parameters declared as `bytes`: their encoded names and their positions. Longer names come first."""
     decode_record: Callable[[Buffer], Any] = dataclasses.field(kw_only=True)
 
+    def reducer(self, finish: Convert) -> Convert:
+        """Return a function that removes undeclared fields from the arguments, and returns them by name."""
+        names = self.names
+        reduce = reducer_of([(field.name, field.type) for field in fields_of(self.type)]) or same
+
+        def reduce_by_name(values: tuple[Any, ...]) -> Any:
+            result = reduce(values)
+            by_name = dict(zip(names, result))  # noqa: B905  # `strict` is slow
+            return by_name if result is values else finish(by_name)
+
+        return reduce_by_name
+
+    def converter(self, dialect: Dialect) -> Convert:
+        """Return a function that validates the built-in data of arguments by name, and returns a tuple."""
+        return _to_tuple(converter_of(self.type, dialect))
+
+    def record(self, values: Sequence[Any]) -> Any:
+        """Return the arguments as an instance of `type`, which is a `msgspec.Struct`."""
+        return self.type(**dict(zip(self.names, values, strict=True)))
+
     def decode_parts(self, head: bytes, binary: memoryview) -> Any:
         """Decode the arguments of a call from two buffers.
 
@@ -299,15 +318,11 @@ def _decoders(
     """Return two decoders for a type: one that enforces size limits, and one that does not."""
     # The second is for small messages. `parts` are the field types, if `declared` is a class generated for one method.
     # `positional` has the names of those fields, if the class accepts them by position.
-    decode = _model_decoder(declared) or _msgspec_decoder(declared, unpack_foreign)
+    decode = _model_decoder(declared) or decoder_of(declared, BUILT_IN)
     parts = parts or [declared]
     if any(map(holds_models, parts)):
         decode = _with_unset_fields(declared, parts, decode)
-    rules = rules_of(declared) if any(map(rules_of, parts)) else None
-    if rules is None:
-        decode = quick_decoder(declared, decode, list(zip(positional, parts, strict=False)))
-    else:
-        decode = _then(decode, rules)
+    decode = quick_decoder(declared, decode, list(zip(positional, parts, strict=False)))
     if any(map(holds_secrets, parts)):
         decode = _without_values_in_errors(declared, decode)
     if not any(map(holds_many, parts)):
@@ -323,16 +338,12 @@ def _decoders(
     return receiving_arrays(decode_guarded) if any(map(holds_arrays, parts)) else decode_guarded, decode
 
 
-def _then(decode: Callable[[Buffer], Any], check: Callable[[Any], Any]) -> Callable[[Buffer], Any]:
-    return lambda data: check(decode(data))
-
-
 def _with_unset_fields(
     declared: Any, parts: Sequence[Any], decode: Callable[[Buffer], Any]
 ) -> Callable[[Buffer], Any]:
     """Wrap a decoder so that decoded pydantic models have the same `model_fields_set` as on the sender."""
-    decode_marked = _msgspec_decoder(declared, unpack_marked)
-    types = list(types_at(bare(decodable(declared)), []))
+    decode_marked = decoder_of(declared, MARKED)
+    types = list(types_at(bare(declared), []))
     has_other_maps = any(map(_has_other_maps, parts))
 
     def decode_any(data: Buffer) -> Any:
@@ -367,11 +378,6 @@ def _without_values_in_errors(declared: Any, decode: Callable[[Buffer], Any]) ->
         raise MessageError(summary)  # outside of the handler, so that it has no context
 
     return decode_quietly
-
-
-def _msgspec_decoder(declared: Any, hook: Hook) -> Callable[[Buffer], Any]:
-    decode: Callable[[Buffer], Any] = decoder_of(decodable(declared), hook).decode
-    return decode
 
 
 def _model_decoder(declared: Any) -> Callable[[Buffer], Any] | None:

@@ -6,7 +6,9 @@
 from __future__ import annotations
 
 import datetime
+import enum
 import json
+import math
 import re
 from collections.abc import Callable, Container, Iterator
 from typing import Any
@@ -62,6 +64,19 @@ class PlacedError(MessageError):
         problem, found, path = self._parts
         return PlacedError(problem, found, step + path)
 
+    def without_value(self) -> PlacedError:
+        """Return a copy of this error that does not show the value."""
+        problem, _, path = self._parts
+        return PlacedError(problem, "", path)
+
+
+def mismatch(expected: str, value: Any) -> PlacedError:
+    """Return the error for a value that does not match its declared type."""
+    if value is None or type(value) in (bool, int, float, str):  # in the words of the receiver's validation
+        wire = {"a list": "array", "a dict": "object"}.get(expected, expected)
+        return PlacedError(f"expected `{wire}`, got `{'null' if value is None else type(value).__name__}`")
+    return PlacedError(f"expected {expected}, got {type(value).__name__}")
+
 
 def abridged(error: Exception) -> Exception:
     """Return a short replacement for a pydantic error with thousands of entries, or else the error itself.
@@ -103,6 +118,8 @@ def explain_decoding(
         shown = "; ".join(f"{place}, got {_shown(problem['input'])}" for place, problem in located_problems)
         return MessageError(shown, "; ".join(places))
     cause = error.__cause__
+    if isinstance(cause, PlacedError) and isinstance(error, msgspec.ValidationError):
+        return cause.within(steps_of(str(error)))
     if (
         isinstance(error, msgspec.ValidationError)
         and cause is not None
@@ -130,15 +147,43 @@ def explain_decoding(
     return MessageError(summary + found, summary)
 
 
+def explain_conversion(
+    error: Exception, data: Any, declared: Any, *, has_secrets: bool = False
+) -> PlacedError:
+    """Convert an error from validating built-in data to an error that includes the field path and the value."""
+    if not isinstance(error, PlacedError):
+        try:
+            packed = msgspec.msgpack.encode(data, enc_hook=_as_empty)
+        except (NotImplementedError, OverflowError, RecursionError, TypeError, ValueError):
+            packed = b""
+        explained = explain_decoding(error, packed, bytes, declared)
+        path, _, problem = explained.summary.removeprefix("failed to decode ").partition(": ")
+        steps = "" if path in ("the value", "the message") else path if path.startswith("[") else f".{path}"
+        found = (
+            str(explained).removeprefix(explained.summary)
+            if str(explained).startswith(explained.summary)
+            else ""
+        )
+        error = PlacedError(problem, found, steps) if problem else PlacedError(path)
+    return error.without_value() if has_secrets else error
+
+
 def explain_encoding(error: Exception, value: Any, references: Container[int] = ()) -> MessageError:
     """Convert an encoding error to an error that names the first part of `value` that cannot be serialized.
 
     `references` contains the `id` of each object that is passed by reference. These objects are not serialized.
     """
-    for path, part in _parts("", value, 0, references):
+    is_unsupported = isinstance(
+        error, TypeError | NotImplementedError
+    )  # otherwise, an object may be an ORM row
+    for path, part in _parts("", value, 0, references, opens_objects=not is_unsupported):
         place = path or "the value"
         try:
-            msgspec.msgpack.encode(part, enc_hook=_as_empty)
+            msgspec.msgpack.encode(part, enc_hook=_as_empty if is_unsupported else lambda _: None)
+            if isinstance(part, float) and not math.isfinite(part) and "NaN" in str(error):
+                return MessageError(f"{place}: {error}")
+            if isinstance(part, bytes) and "utf-8" in str(error):  # in the JSON of a model
+                part.decode()
         except RecursionError:
             return MessageError(f"{place}: nested too deeply, or contains itself")
         except OverflowError:
@@ -162,7 +207,9 @@ def _as_empty(value: Any) -> Any:
     raise NotImplementedError(f"objects of type {type(value).__qualname__} cannot be serialized")
 
 
-def _parts(path: str, value: Any, depth: int, skipped: Container[int]) -> Iterator[tuple[str, Any]]:
+def _parts(
+    path: str, value: Any, depth: int, skipped: Container[int], *, opens_objects: bool
+) -> Iterator[tuple[str, Any]]:
     """Yield the scalars in a value, with their paths."""
     if id(value) in skipped:
         return
@@ -170,17 +217,22 @@ def _parts(path: str, value: Any, depth: int, skipped: Container[int]) -> Iterat
         yield path, value
     elif isinstance(value, dict):
         for key, part in value.items():
-            yield from _parts(f"{path}.{key}" if path else str(key), part, depth + 1, skipped)
+            yield from _parts(
+                f"{path}.{key}" if path else str(key), part, depth + 1, skipped, opens_objects=opens_objects
+            )
     elif isinstance(value, list | tuple | set | frozenset):
         for index, part in enumerate(value):
-            yield from _parts(f"{path}[{index}]", part, depth + 1, skipped)
+            yield from _parts(f"{path}[{index}]", part, depth + 1, skipped, opens_objects=opens_objects)
     else:
         names = getattr(type(value), "__struct_fields__", None) or getattr(
             type(value), "__dataclass_fields__", None
         )
         fields = {name: getattr(value, name) for name in names} if names else getattr(value, "__dict__", None)
         if hasattr(type(value), "__pydantic_validator__") or names:
-            yield from _parts(path, fields or {}, depth + 1, skipped)
+            yield from _parts(path, fields or {}, depth + 1, skipped, opens_objects=opens_objects)
+        elif opens_objects and fields and not (isinstance(value, enum.Enum | type) or is_secret(type(value))):
+            fields = {name: part for name, part in fields.items() if not name.startswith("_")}
+            yield from _parts(path, fields or {}, depth + 1, skipped, opens_objects=opens_objects)
         else:
             yield path, value
 
@@ -191,6 +243,12 @@ def _path_of(message: str) -> str:
     match = _AT.match(message)
     pieces = re.findall(r"`\$([^`]*)`", match["where"]) if match else []
     return "".join(reversed(pieces)).removeprefix(".")
+
+
+def steps_of(message: str) -> str:
+    """Return the path in a msgspec error message, in the form that `PlacedError.within` takes."""
+    path = _path_of(message)
+    return f".{path}" if path and not path.startswith("[") else path
 
 
 def _steps(path: str) -> list[tuple[str, str]]:

@@ -10,7 +10,7 @@ import ipaddress
 import pathlib
 import sys
 from collections.abc import Callable, Iterator
-from typing import Annotated, Any, NewType, get_origin
+from typing import Annotated, Any, NewType, get_args, get_origin
 
 from rpcfw._core.codec.structure import (
     OUTSIDE_MODELS,
@@ -22,6 +22,7 @@ from rpcfw._core.codec.structure import (
     remembered,
 )
 from rpcfw._core.custom_types import ArrayType, custom_of, described_of
+from rpcfw._core.custom_types.classes import unwrapped
 from rpcfw._core.hints import aliased, is_alias, parts_of
 from rpcfw._core.hints.shape import Sort, sort_of
 from rpcfw._core.references import is_reference
@@ -118,6 +119,55 @@ def is_foreign(declared: Any) -> bool:
     return hasattr(target, "__get_pydantic_core_schema__") or issubclass(target, _TEXT_LIKE)
 
 
+@remembered
+def is_adapted(declared: Any) -> bool:
+    """Return whether pydantic validates all of a type that is not itself a model."""
+    if "pydantic" not in sys.modules:
+        return False
+    if is_foreign(declared):
+        return True
+    inner = bare(declared)
+    inner = bare(get_args(inner)[0]) if get_origin(inner) is list and get_args(inner) else inner
+    parts = [part for part in nested_types(inner, ()) if bare(part) is part and not is_union(part)]
+    parts = [part for part in parts if part is not type(None)]
+    is_models = all(sort_of(part) == "model" for part in parts)
+    return is_models and (len(parts) > 1 or (bool(parts) and sees_input(declared)))
+
+
+def serializers_of(declared: Any, *, is_json: bool = True) -> list[Any]:
+    """Return the `PlainSerializer` and `WrapSerializer` in a type's own metadata that apply to a format."""
+    notes = [note for note in _own_notes(declared) if hasattr(note, "when_used")]
+    return [note for note in notes if is_json or not note.when_used.startswith("json")]
+
+
+def sees_input(declared: Any) -> bool:
+    """Return whether a type's own metadata has a validator or serializer whose data may not match the type."""
+    return takes_input(declared) or bool(serializers_of(declared, is_json=False))
+
+
+def takes_input(declared: Any) -> bool:
+    """Return whether a type's own metadata has a validator that runs before the type is checked."""
+    return any(map(is_input_validator, _own_notes(declared)))
+
+
+def reads_input(model: Any, name: str = "") -> bool:
+    """Return whether a model has a validator that receives its input, or the input of the field `name`."""
+    decorators = model.__pydantic_decorators__
+    found = [
+        each for each in decorators.field_validators.values() if name and {name, "*"} & {*each.info.fields}
+    ]
+    return any(each.info.mode != "after" for each in (*decorators.model_validators.values(), *found))
+
+
+def is_input_validator(note: Any) -> bool:
+    """Return whether an item of `Annotated` metadata is a validator that runs before the type is checked."""
+    return bool(_pydantic_names(type(note)) & {"BeforeValidator", "WrapValidator", "PlainValidator"})
+
+
+def _own_notes(declared: Any) -> list[Any]:
+    return unwrapped(declared)[1] if "pydantic" in sys.modules else []
+
+
 def _alternatives(declared: Any) -> tuple[Any, ...]:
     if isinstance(declared, NewType):
         return (declared.__supertype__,)
@@ -128,14 +178,9 @@ def _alternatives(declared: Any) -> tuple[Any, ...]:
 
 @remembered
 def holds_encoded(declared: Any) -> bool:
-    """Return whether an annotation uses `Base64Bytes` or a similar pydantic type outside a pydantic model."""
-    return "pydantic" in sys.modules and any(map(_is_encoding, nested_types(declared, OUTSIDE_MODELS)))
-
-
-@remembered
-def holds_foreign(declared: Any) -> bool:
-    """Return whether an annotation contains a pydantic-only type, such as `HttpUrl`, outside a pydantic model."""
-    return "pydantic" in sys.modules and any(map(is_foreign, nested_types(declared, OUTSIDE_MODELS)))
+    """Return whether an annotation uses a serializer, `Base64Bytes` or a similar type outside a pydantic model."""
+    parts = nested_types(declared, OUTSIDE_MODELS) if "pydantic" in sys.modules else ()
+    return any(_is_encoding(part) or serializers_of(part) for part in parts)
 
 
 @remembered
@@ -145,9 +190,27 @@ def holds_custom(declared: Any) -> bool:
 
 
 @remembered
+def holds_unknown(declared: Any) -> bool:
+    """Return whether a type contains a class that pydantic cannot create or serialize, such as a msgspec Struct."""
+    return holds_custom(declared) or any(
+        sort_of(get_origin(part) or part) == "struct" for part in nested_types(declared)
+    )
+
+
+@remembered
 def holds_arrays(declared: Any) -> bool:
     """Return whether a type contains a numpy array at any depth."""
     return any(isinstance(custom_of(part), ArrayType) for part in nested_types(declared))
+
+
+@remembered
+def holds_messages(declared: Any) -> bool:
+    """Return whether a type contains a dataclass or similar class, a custom type, or a type like `Base64Bytes`."""
+    return (
+        any(sort_of(get_origin(part) or part) or is_reference(part) for part in nested_types(declared, ()))
+        or holds_encoded(declared)
+        or holds_custom(declared)
+    )
 
 
 def wire_types(declared: Any) -> list[Any]:
@@ -192,6 +255,16 @@ def adapter_of(declared: Any) -> Any:
             f"pydantic failed to build a validator for {declared}: {str(error).splitlines()[0]}; replace the "
             "unsupported type with a dataclass or a pydantic model"
         ) from error
+
+
+def serializing_type(declared: Any, *, is_json: bool) -> Any:
+    """Return a type for pydantic that applies the serializers in an annotation's own metadata."""
+    inner, notes = unwrapped(declared)[0], serializers_of(declared, is_json=is_json)
+    try:
+        adapter_of(inner)
+    except TypeError:
+        inner = Any
+    return Annotated[(inner, *notes)]
 
 
 @functools.lru_cache(maxsize=4096)

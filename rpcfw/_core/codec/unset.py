@@ -11,7 +11,7 @@ import enum
 import functools
 import re
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, get_origin
 
 import msgspec
@@ -44,7 +44,7 @@ def marked_name(name: str) -> Any:
     return make("MarkedName", {"KEY": msgspec.Raw(b"\xdb" + len(text).to_bytes(4, "big") + text)}).KEY
 
 
-def with_marks(model: Any, fields: Any) -> Any:
+def with_marks(model: Any, fields: Any, mark: Callable[[str], Any] = marked_name) -> Any:
     """Mark the fields of a serialized pydantic model that were not set explicitly."""
     # The key of each field that is not in `model_fields_set` is replaced with a special key that the receiver
     # recognizes.
@@ -53,22 +53,25 @@ def with_marks(model: Any, fields: Any) -> Any:
     if given is None or not isinstance(fields, dict) or declared.keys() <= given:
         return fields
     return {
-        name if name in given or name not in declared else marked_name(name): value
-        for name, value in fields.items()
+        name if name in given or name not in declared else mark(name): value for name, value in fields.items()
     }
 
 
-def with_text_keys(value: Any) -> Any:
-    """Return a copy of serialized data in which the dict keys can be sorted."""
-    # The keys of unset pydantic fields are enum members (see `marked_name`), so they are converted to strings.
+def with_text_keys(value: Any, as_text: Callable[[bytes], str] = bytes.hex) -> Any:
+    """Return a copy of serialized data in which the keys of unset fields (see `marked_name`) are strings."""
     if type(value) is list:
-        return list(map(with_text_keys, value))
+        return [with_text_keys(item, as_text) if type(item) in (list, dict) else item for item in value]
     if type(value) is not dict:
         return value
     return {
-        bytes(key.value).hex() if isinstance(key, _MarkedName) else key: with_text_keys(part)
+        as_text(bytes(key.value)) if isinstance(key, _MarkedName) else key: with_text_keys(part, as_text)
         for key, part in value.items()
     }
+
+
+def with_prefixes(value: Any) -> Any:
+    """Return a copy of serialized data in which the names of unset fields start with `PREFIX`."""
+    return with_text_keys(value, lambda key: PREFIX + key[len(_MARK) + 1 :].decode())
 
 
 def _layout(head: int) -> tuple[int, int, int]:

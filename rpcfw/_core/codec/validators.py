@@ -1,122 +1,134 @@
-"""Decodes pydantic models by passing the decoded built-in values to the model's validator."""
-
-# pydantic is imported only if a declared type needs it. A program that declares a model has imported pydantic itself,
-# so checking `sys.modules` is enough.
+"""The hooks that create pydantic models, registered classes and arrays from the built-in data of each format."""
 
 from __future__ import annotations
 
+import contextlib
+import enum
 import functools
-import sys
 from collections.abc import Callable
-from typing import Any, get_args, get_origin
+from typing import Any, get_origin
 
 import msgspec
 
-from rpcfw._core.codec.custom_inputs import InputConverter, read_custom
-from rpcfw._core.codec.dataclass_unions import joins_dataclasses
-from rpcfw._core.codec.expansion import Adapted, Deeper, adapted, read_deeper
+from rpcfw._core.codec.array_data import unpack_array
+from rpcfw._core.codec.constraints import has_constraints
 from rpcfw._core.codec.model_inputs import Aliases, UnsetFields, needs_aliases, nested_schemas
-from rpcfw._core.codec.models import pack_revealing
-from rpcfw._core.codec.problems import abridged
-from rpcfw._core.codec.pydantic_types import adapter_of, holds_custom, holds_foreign, is_encoded, nested_types
-from rpcfw._core.codec.structure import AnyInstance, fields_of, is_native, is_union, parts_of, remembered
+from rpcfw._core.codec.models import custom_mode
+from rpcfw._core.codec.problems import PlacedError, abridged, explain_conversion
+from rpcfw._core.codec.pydantic_types import adapter_of, holds_unknown, is_encoded, is_foreign, nested_types
+from rpcfw._core.codec.structure import LISTS, SCALARS, AnyInstance, bare, is_union, remembered
+from rpcfw._core.codec.targets import Deferred, Dialect, converter_of, read_deferred
+from rpcfw._core.codec.unions import members_of
 from rpcfw._core.codec.unset import without_marks
-from rpcfw._core.custom_types import custom_of
-from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.codec.walker import Convert, Walker, same
+from rpcfw._core.custom_types import ArrayType, CustomType, custom_of
+from rpcfw._core.hints import MAPS, parts_of
+from rpcfw._core.hints.shape import Field, sort_of
 from rpcfw._core.references import is_reference
-
-Validate = Callable[[Any], Any]
-
-
-def unpack_foreign(declared: Any, value: Any) -> Any:
-    """Decode a type that msgspec does not support, by passing the value to its pydantic validator."""
-    if declared is object:
-        return value
-    if is_reference(declared):
-        return declared.decode(value)
-    if isinstance(declared, type) and issubclass(declared, Deeper):
-        return read_deeper(declared, value, unpack_foreign)
-    validate = validator_of(declared)
-    if validate is not None:
-        try:
-            return validate(value)
-        except ValueError as error:
-            raise abridged(error) from error.__cause__
-    if custom := known_custom(declared):
-        return read_custom(custom, value)
-    raise NotImplementedError(f"{declared!r} cannot be serialized")
-
 
 known_custom = remembered(custom_of)
 
 
-def unpack_marked(declared: Any, value: Any) -> Any:
-    """Validate decoded data with pydantic, leaving the fields that the sender did not set out of `model_fields_set`."""
-    if isinstance(declared, type) and issubclass(declared, Deeper):
-        return read_deeper(declared, value, unpack_marked)
-    validate = _marked_validator_of(declared)
-    if validate is not None:
-        try:
-            return validate(value)
-        except ValueError as error:
-            raise abridged(error) from error.__cause__
-    return unpack_foreign(declared, without_marks(value) if known_custom(declared) else value)
+def _hook(
+    find_validator: Callable[[Any], Convert | None], dialect: Callable[[], Dialect]
+) -> Callable[[Any, Any], Any]:
+    """Return the function with which msgspec creates the types that it does not support, such as pydantic models."""
+
+    def unpack(declared: Any, value: Any) -> Any:
+        validate = find_validator(declared)
+        if validate is not None:
+            try:
+                return validate(value)
+            except ValueError as error:
+                raise abridged(error) from error.__cause__
+        if declared is object:
+            return value
+        if is_reference(declared):
+            return declared.decode(value)
+        if isinstance(declared, type) and issubclass(declared, Deferred):
+            return read_deferred(declared, value, dialect())
+        if custom := known_custom(declared):
+            return read_custom(custom, value, dialect())
+        raise NotImplementedError(f"{declared!r} cannot be serialized")
+
+    return unpack
+
+
+def read_custom(custom: CustomType | ArrayType, value: Any, dialect: Dialect) -> Any:
+    """Validate built-in data and convert it to a custom type. Raises ValueError."""
+    if dialect is MARKED:
+        value, dialect = without_marks(value), BUILT_IN
+    if isinstance(custom, ArrayType):
+        return unpack_array(custom, value)
+    try:
+        wire = _wire_converter(custom.cls, dialect)(value)
+    except ValueError as error:
+        summary = explain_conversion(error, value, custom.wire_type).summary
+        raise ValueError(f"invalid {custom.name}: {summary.removeprefix('the value: ')}") from None
+    return custom.decode(wire)
 
 
 @functools.lru_cache(maxsize=4096)
-def _marked_validator_of(declared: Any) -> Validate | None:
+def _wire_converter(cls: type, dialect: Dialect) -> Convert:
+    custom: Any = custom_of(cls)
+    return converter_of(custom.wire_type, dialect)
+
+
+@functools.lru_cache(maxsize=4096)
+def is_known_to_pydantic(cls: type) -> bool:
+    """Return whether pydantic has its own JSON format for a registered class, which it then uses in models."""
+    try:
+        adapter_of(cls)
+    except TypeError:
+        return False
+    return True
+
+
+@functools.lru_cache(maxsize=4096)
+def _marked_validator_of(declared: Any) -> Convert | None:
     validate = validator_of(declared)
-    return None if validate is None else UnsetFields(_core_schema(declared), validate, _encode)
-
-
-_encode = msgspec.msgpack.Encoder(enc_hook=pack_revealing).encode
+    return None if validate is None else UnsetFields(_core_schema(declared), validate)
 
 
 @functools.lru_cache(maxsize=4096)
-def validator_of(declared: Any) -> Validate | None:
+def validator_of(declared: Any) -> Convert | None:
     """Return a function that builds a model from a dict keyed by field name, or None if the type is not a model."""
     validator = getattr(declared, "__pydantic_validator__", None)
     if validator is None:
         return None
     schema = _core_schema(declared)
-    if issubclass(get_origin(declared) or declared, Adapted):
-        validate = _by_name(validator, schema, also_as_json=is_strict(schema))
-    else:
-        validate = _by_name(validator, schema)
-        validate = _after_conversion(declared, validate) if is_strict(schema) else validate
-    return _with_custom_types(declared, validate, is_json=False) if holds_custom(declared) else validate
+    validate: Convert = functools.partial(validator.validate_python, by_alias=False, by_name=True)
+    if needs_aliases(schema):
+        validate = _then(Aliases(schema), validator.validate_python)
+    return _prepared(declared, validate, BUILT_IN)
 
 
 @functools.lru_cache(maxsize=4096)
-def json_validator_of(model: Any) -> Validate | None:
-    """Return a validator for parsed JSON if a model has custom types, which pydantic's JSON mode rejects."""
-    if not holds_custom(model):
+def _json_validator_of(declared: Any) -> Convert | None:
+    validator = getattr(declared, "__pydantic_validator__", None)
+    if validator is None:
         return None
-    validate: Validate = model.__pydantic_validator__.validate_python
-    if not isinstance(model, AnyInstance) and is_strict(_core_schema(model)):
-        validate = _after_conversion(model, validate)
-    return _with_custom_types(model, validate, is_json=True)
+    if holds_unknown(declared):  # pydantic's JSON mode rejects them
+        return _prepared(declared, validator.validate_python, JSON)
+    return _then(msgspec.json.encode, validator.validate_json)
 
 
-def _with_custom_types(declared: Any, validate: Validate, *, is_json: bool) -> Validate:
-    """Wrap a pydantic validator so that registered classes and arrays are converted first."""
+BUILT_IN: Dialect = Dialect(_hook(validator_of, lambda: BUILT_IN))
+"""The data of a msgpack or protobuf message."""
+MARKED: Dialect = Dialect(_hook(_marked_validator_of, lambda: MARKED))
+"""Like `BUILT_IN`, but the names of fields that are not in `model_fields_set` start with `unset.PREFIX`."""
+JSON: Dialect = Dialect(_hook(_json_validator_of, lambda: JSON), is_json=True)
+"""Parsed JSON. Models use their aliases and pydantic's JSON mode."""
+
+
+def _prepared(declared: Any, validate: Convert, dialect: Dialect) -> Convert:
+    """Wrap a pydantic validator so that the values that it cannot create in Python mode are converted first."""
     inner = declared.declared if isinstance(declared, AnyInstance) else declared
-    convert = InputConverter(is_json=is_json).of(inner)
-    return lambda value: validate(convert(value))
+    return _then(_ModelInput(dialect, is_strict=is_strict(_core_schema(declared))).of(inner), validate)
 
 
-def _by_name(validator: Any, schema: Any, *, also_as_json: bool = False, **options: Any) -> Validate:
-    """Return a function that validates a value whose keys are field names rather than aliases."""
-    rename = Aliases(schema) if needs_aliases(schema) else None
-    if rename is None:
-        options |= {"by_alias": False, "by_name": True}
-    validate: Validate = functools.partial(validator.validate_python, **options)
-    if also_as_json:
-        validate = _also_as_json(validate, functools.partial(validator.validate_json, **options))
-    return validate if rename is None else lambda value: validate(rename(value))
-
-
-# ------------------------------------------------------------------------------------------------ strict models
+def _then(first: Convert, second: Convert) -> Convert:
+    return second if first is same else lambda value: second(first(value))
 
 
 def _core_schema(declared: Any) -> Any:
@@ -128,96 +140,75 @@ def is_strict(schema: Any) -> bool:
     return any(part.get("strict") or part.get("config", {}).get("strict") for part in nested_schemas(schema))
 
 
-def _after_conversion(model: Any, validate: Validate) -> Validate:
-    """Wrap the validator of a strict model so that values sent as strings, such as dates, are converted first.
+class _ModelInput(Walker):
+    """Creates the custom types in a model's input, and for strict mode also dates, tuples and so on."""
 
-    A value that cannot be converted is passed on, so that pydantic reports the error.
-    """
-    infos = getattr(model, "model_fields", {})
-    convert = {
-        field.name: _converter(field.type)
-        for field in fields_of(model)
-        if not holds_custom(field.type)
-        and not (infos and any(map(is_encoded, nested_types(infos[field.name].rebuild_annotation(), ()))))
-    }
-    is_root = getattr(model, "__pydantic_root_model__", False)
+    def __init__(self, dialect: Dialect, *, is_strict: bool) -> None:
+        super().__init__()
+        self._dialect = dialect
+        self.keeps_classes = is_strict
 
-    def validate_converted(value: Any) -> Any:
-        if is_root and convert:
-            return validate(convert["root"](value))
-        if isinstance(value, dict):
-            value = {name: convert[name](part) if name in convert else part for name, part in value.items()}
-        return validate(value)
+    def of(self, declared: Any) -> Convert:
+        if custom := custom_of(declared):
+            is_pydantics = self._dialect.is_json and is_known_to_pydantic(custom.cls)
+            return same if is_pydantics else functools.partial(self._read, custom)
+        if is_encoded(declared):
+            return same
+        inner = bare(declared)
+        target = get_origin(inner) or inner
+        if sort_of(target) == "struct":
+            return self._if_valid(inner)
+        if not self.keeps_classes:
+            if _is_ambiguous(inner) and not self._dialect.is_json:
+                return _ModelInput(self._dialect, is_strict=True).inside(inner)
+            is_needed = holds_unknown(declared) or any(map(_is_ambiguous, nested_types(declared)))
+            return self.inside(declared) if is_needed else same
+        if is_union(inner) or sort_of(target) in ("model", "typed dict"):
+            return self.inside(declared)
+        if sort_of(target) == "named tuple":
+            return _then(self.inside(declared), lambda items: tuple(items) if type(items) is list else items)
+        if target in (set, frozenset) and not any(map(has_constraints, parts_of(inner))):
+            return self._if_valid(inner)  # the items must be hashable, so they cannot remain data
+        if target is tuple or target in LISTS or target in MAPS:
+            return self.inside(declared)
+        return same if target in (Any, object, bool, int, float, str) else self._if_valid(inner)
 
-    return validate_converted
+    def field(self, owner: Any, field: Field) -> Convert:
+        convert = self.of(field.type)
+        if convert is not same and sort_of(owner) == "model" and custom_mode(owner, field.name):
+            return _if_possible(convert)  # the field's serializer may have another format
+        return convert
 
+    def key(self, declared: Any) -> Convert:
+        return self.of(declared)
 
-def _converter(declared: Any) -> Validate:
-    from pydantic import ValidationError
+    def _if_valid(self, declared: Any) -> Convert:
+        """Return a converter that passes invalid values on, so that pydantic reports the error."""
+        if is_foreign(declared):
+            return _if_possible(functools.partial(adapter_of(declared).validate_python, strict=False))
+        convert = functools.cache(lambda: converter_of(declared, self._dialect))
+        return _if_possible(lambda value: convert()(value))  # noqa: PLW0108  # built on first use
 
-    read: Validate
-    if not is_native(declared) or holds_foreign(declared):
-        adapter = adapter_of(declared)
-        read = _by_name(adapter.validator, adapter.core_schema, strict=False)
-    elif _joins_models(declared) or any(map(joins_dataclasses, nested_types(declared))):
-        adapter = adapter_of(declared)
-        read = _by_name(adapter.validator, adapter.core_schema, also_as_json=True)
-    else:
-        read = functools.partial(msgspec.convert, type=declared, dec_hook=unpack_foreign)
-
-    def convert(value: Any) -> Any:
-        try:
-            return read(value)
-        except (ValidationError, msgspec.ValidationError):
+    def _read(self, custom: CustomType | ArrayType, value: Any) -> Any:
+        if isinstance(value, custom.cls):  # in a dict that the sender passed in place of a model
             return value
-
-    return convert
-
-
-def _also_as_json(validate_python: Validate, validate_json: Validate) -> Validate:
-    """Return a validator that falls back to JSON mode, in which strict models accept a string for a date."""
-    from pydantic import ValidationError
-
-    def validate(value: Any) -> Any:
         try:
-            return validate_python(value)
-        except ValidationError:
-            if _holds_binary(value):  # JSON does not support it
-                raise
-            return validate_json(msgspec.json.encode(value))
-
-    return validate
+            return read_custom(custom, value, self._dialect)
+        except ValueError as error:
+            raise PlacedError(str(error)) from None
 
 
-def _holds_binary(value: Any) -> bool:
-    if isinstance(value, dict):
-        return any(map(_holds_binary, value.values()))
-    return any(map(_holds_binary, value)) if isinstance(value, list) else isinstance(value, bytes)
+def _is_ambiguous(declared: Any) -> bool:
+    """Return whether pydantic could choose the wrong member of a union, such as `int` for the text of a Decimal."""
+    members = [*map(bare, members_of(declared))] if is_union(declared) else []
+    scalars = [each for each in members if each in SCALARS or isinstance(each, enum.EnumType)]
+    return len(scalars) > 1 and not {*scalars} <= {bool, int, float, str, bytes}
 
 
-# --------------------------------------------------------------------------------------------- unions of models
+def _if_possible(convert: Convert) -> Convert:
+    def convert_or_keep(value: Any) -> Any:
+        with contextlib.suppress(ValueError):
+            return convert(value)
+        return value
 
-
-def decodable(declared: Any) -> Any:
-    """Return the type that msgspec should decode for an annotation."""
-    # This is a placeholder class if pydantic must decode the type.
-    # Only pydantic can distinguish the models in a union. The placeholder class has a validator, so `unpack_foreign`
-    # treats it as a model. Raises TypeError if the type is not supported.
-    if "pydantic" not in sys.modules or not _joins_models(declared):
-        return declared
-    try:
-        return adapted(declared)
-    except TypeError as error:
-        problem = str(error).replace("contains a pydantic type", "contains a union of pydantic models")
-        raise TypeError(problem) from error
-
-
-@remembered
-def _joins_models(declared: Any) -> bool:
-    """Return whether a type contains a union that includes a model."""
-    return any(
-        is_union(part)
-        and len(set(get_args(part)) - {type(None)}) > 1
-        and any(sort_of(get_origin(inner) or inner) == "model" for inner in parts_of(part))
-        for part in parts_of(declared, inside=("dataclass", "typed dict", "named tuple"))
-    )
+    return convert_or_keep

@@ -22,12 +22,12 @@ _BUILT_IN = frozenset(
 
 
 def unwrapped(declared: Any) -> tuple[Any, list[Any]]:
-    """Return the type inside `Annotated`, NewTypes and aliases, and the metadata of `Annotated`."""
+    """Return the type inside `Annotated`, NewTypes and aliases, and the metadata of `Annotated`, innermost first."""
     notes: list[Any] = []
     for _ in range(_MAX_WRAPPERS):
         if get_origin(declared) is Annotated:
             declared, *inner = get_args(declared)
-            notes += inner
+            notes[:0] = inner
         elif isinstance(declared, NewType):
             declared = declared.__supertype__
         elif is_alias(declared):

@@ -8,6 +8,7 @@ from rpcfw._core.hints.annotations import (
     SETS,
     class_hints,
     function_hints,
+    is_as_written,
     namespace_of,
 )
 from rpcfw._core.hints.deferred import import_deferred
@@ -30,6 +31,7 @@ __all__ = [
     "function_hints",
     "import_deferred",
     "is_alias",
+    "is_as_written",
     "is_typed_dict",
     "namespace_of",
     "parts_of",

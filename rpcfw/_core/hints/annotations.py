@@ -16,7 +16,7 @@ from typing import Any, Final, get_origin
 
 from rpcfw._core.hints.scope import Namespace, Scope
 from rpcfw._core.hints.variables import Bindings, class_bindings, completed, is_typed_dict, substitute
-from rpcfw._core.hints.written import annotations_of, set_annotations
+from rpcfw._core.hints.written import annotations_of
 
 NO_NAMES: Final[Namespace] = MappingProxyType({})
 
@@ -51,18 +51,28 @@ def class_hints(
 
     Type variables are replaced with `arguments`. Raises UnresolvedAnnotation if an annotation cannot be resolved.
     """
-    # If other libraries could not resolve the annotations, the resolved types are stored on the class. Codecs read them
-    # later, when the enclosing function's locals no longer exist.
+    # Annotations that other libraries could not resolve are remembered. Codecs read them later, when the enclosing
+    # function's locals no longer exist.
     bindings = class_bindings(cls, arguments)
     hints: dict[str, Any] = {}
     for definer, written in _definitions(cls):
-        resolved = _resolve_own(definer, written, namespace)
         own = bindings.get(definer, {})
+        resolved = _resolved.get(definer) or _resolve_own(definer, written, namespace)
         hints |= {name: completed(substitute(hint, own)) for name, hint in resolved.items()}
-        if definer is not cls and is_typed_dict(cls) and own:
-            in_own_variables = class_bindings(cls, getattr(cls, "__parameters__", ()))[definer]
-            _keep(cls, {name: substitute(hint, in_own_variables) for name, hint in resolved.items()})
     return hints
+
+
+def is_as_written(cls: type) -> bool:
+    """Return whether another library that reads a class's annotations finds the same types as `class_hints`."""
+    class_hints(cls)
+    bindings = class_bindings(cls, getattr(cls, "__parameters__", ()))
+    return not any(
+        definer in _resolved or (definer is not cls and is_typed_dict(cls) and bindings.get(definer))
+        for definer, _ in _definitions(cls)
+    )
+
+
+_resolved: MutableMapping[type, dict[str, Any]] = weakref.WeakKeyDictionary()
 
 
 def _resolve_own(definer: type, written: Mapping[str, Any], namespace: Namespace) -> dict[str, Any]:
@@ -73,7 +83,7 @@ def _resolve_own(definer: type, written: Mapping[str, Any], namespace: Namespace
     variables = getattr(definer, "__parameters__", ())
     resolved = {name: completed(hint, variables) for name, hint in found.items()}
     if resolved != (written if scope.is_wider else found):
-        _keep(definer, resolved)
+        _resolved[definer] = resolved
     return resolved
 
 
@@ -89,22 +99,9 @@ def _definitions(cls: type) -> Iterator[tuple[type, Mapping[str, Any]]]:
         origin = get_origin(parent) or parent
         if is_typed_dict(origin):
             yield from _definitions(origin)
-            inherited += [annotations_of(origin), _as_written.get(origin, {})]
-    current = annotations_of(cls)
-    written = _as_written.get(cls, current)
-    own = [name for name in written if all(fields.get(name) is not written[name] for fields in inherited)]
-    yield cls, {name: current[name] for name in own}
-
-
-_as_written: MutableMapping[type, Mapping[str, Any]] = weakref.WeakKeyDictionary()
-"""The original annotations of classes whose annotations were replaced by resolved ones."""
-
-
-def _keep(cls: type, resolved: Mapping[str, Any]) -> None:
-    """Replace a class's annotations with resolved ones."""
-    current = annotations_of(cls)
-    _as_written.setdefault(cls, current)
-    set_annotations(cls, {**current, **resolved})
+            inherited.append(annotations_of(origin))
+    written = annotations_of(cls).items()
+    yield cls, {name: hint for name, hint in written if all(other.get(name) != hint for other in inherited)}
 
 
 ARRAYS: tuple[Any, ...] = (

@@ -27,7 +27,7 @@ def annotations_of(owner: Any) -> dict[str, Any]:
 
 
 def set_annotations(cls: type, annotations: dict[str, Any]) -> None:
-    """Replace the annotations of a class."""
+    """Replace the annotations of a class that rpcfw created."""
     cls.__annotations__ = annotations
     if sys.version_info >= (3, 14):  # subclasses of a TypedDict get its fields from this function
         cls.__annotate__ = lambda _format: dict(annotations)

@@ -48,6 +48,17 @@ static inline int put_size(Output *out, unsigned brief, unsigned first, uint64_t
     return size <= UINT16_MAX ? put(out, first, size, 2, 0) : size <= UINT32_MAX && put(out, first + 1, size, 4, 0);
 }
 
+/* `PySet_Contains` for a `str`, with a shortcut for a name in its first slot. The size of `model_fields_set` does not
+   show that all fields are set, because it may also contain other names. */
+static inline int has_name(PyObject *set, PyObject *name) {
+#ifndef Py_GIL_DISABLED
+    Py_hash_t hash = ((PyASCIIObject *)name)->hash;
+    setentry *entry = ((PySetObject *)set)->table + ((size_t)hash & (size_t)((PySetObject *)set)->mask);
+    if (hash != -1 && entry->hash == hash && entry->key != NULL) return 1;
+#endif
+    return PySet_Contains(set, name);
+}
+
 static int put_value(Output *out, PyObject *value, int depth);
 
 static int put_model(Output *out, PyObject *model, int depth) {
@@ -59,7 +70,7 @@ static int put_model(Output *out, PyObject *model, int depth) {
     int fits = given != NULL && PySet_CheckExact(given) && PyDict_CheckExact(fields) && PyDict_GET_SIZE(fields) == count &&
                put_size(out, 0x80, 0xDE, (uint64_t)count);
     for (Py_ssize_t i = 0; fits && i < count; i++) {
-        int is_set = PySet_GET_SIZE(given) == count ? 1 : PySet_Contains(given, PyTuple_GET_ITEM(names, i));
+        int is_set = has_name(given, PyTuple_GET_ITEM(names, i));
         fits = is_set >= 0 && PyDict_Next(fields, &at, &name, &value) && name == PyTuple_GET_ITEM(names, i) &&
                put_text(out, name, !is_set) && put_value(out, value, depth);
     }

@@ -439,9 +439,12 @@ static PyObject *with_marks(PyObject *model, PyObject *fields, PyObject *known, 
         PyErr_Clear();
         return fields;
     }
-    if (given != NULL && PyAnySet_Check(given) && PySet_GET_SIZE(given) == PyDict_GET_SIZE(fields))
+    int is_complete = given != NULL && PyAnySet_Check(given);
+    for (Py_ssize_t i = 0; is_complete > 0 && i < PyTuple_GET_SIZE(marked); i++)
+        is_complete = has_name(given, PyTuple_GET_ITEM(PyTuple_GET_ITEM(known, 0), i));
+    if (is_complete > 0)
         result = Py_NewRef(fields);
-    else if (given != NULL && (raw == Py_None || (result = as_raw(model, table, raw)) == NULL) && !PyErr_Occurred())
+    else if (given != NULL && !is_complete && (raw == Py_None || (result = as_raw(model, table, raw)) == NULL) && !PyErr_Occurred())
         result = PyDict_New();
     int is_marking = result != NULL && result != fields && PyDict_CheckExact(result);
     for (Py_ssize_t at = 0, i = 0; is_marking && result != NULL && i < PyTuple_GET_SIZE(marked); i++) {

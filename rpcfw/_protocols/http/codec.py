@@ -11,10 +11,12 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
-from rpcfw._core.codec import ArgumentsPlan, MessageError, plan_of, plan_of_arguments
+from rpcfw._core.codec import ArgumentsPlan, MessageError, plan_of, plan_of_arguments, unions
 from rpcfw._core.codec.choices import choices_of
 from rpcfw._core.codec.json_limits import check_json
-from rpcfw._core.codec.json_plan import encode_json, json_decoder, json_encoder
+from rpcfw._core.codec.json_reader import json_decoder
+from rpcfw._core.codec.json_writer import check_representable, encode_json, json_encoder
+from rpcfw._core.codec.pydantic_types import takes_input
 from rpcfw._core.codec.structure import fields_of
 from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.interface import REQUIRED, Parameter
@@ -57,7 +59,8 @@ class OperationCodec:
         names = [parameter.name for parameter in (*operation.in_body, *in_url)]
         given = () if operation.bind else spec.parameters
         self._order = [names.index(parameter.name) for parameter in given if not parameter.is_stream]
-        self._encode = json_encoder(spec.result, method.codec.result)
+        check_representable(spec.result)
+        self._encode = json_encoder(spec.result)
         self._is_in_order = self._order == sorted(self._order) and operation.bind is None
         whole = operation.in_body[0] if operation.is_whole_body else None
         self._decode_whole = None if whole is None else json_decoder(plan_of(whole.type, reveal=True))
@@ -200,7 +203,8 @@ def _checked_json(data: bytes, name: str) -> msgspec.Raw:
 def _text_reader(parameter: Parameter) -> Callable[[list[str]], Any]:
     """Return a function that converts the occurrences of a parameter in a URL to a JSON value."""
     name, form = parameter.name, form_of(parameter.type)
-    convert = _converter(item_type(parameter.type) if form == "list" else parameter.type)
+    is_list = form == "list" and not _takes_input(parameter.type)
+    convert = _converter(item_type(parameter.type) if is_list else parameter.type)
     is_binary = members_of(parameter.type) == [bytes]
 
     def read(texts: list[str]) -> Any:
@@ -213,8 +217,15 @@ def _text_reader(parameter: Parameter) -> Callable[[list[str]], Any]:
     return read
 
 
+def _takes_input(declared: Any) -> bool:
+    """Return whether a validator of a type, or of a member of a union, must receive the text of the URL."""
+    return any(map(takes_input, unions.members_of(declared)))
+
+
 def _converter(declared: Any) -> Callable[[str], Any]:
     """Return a function that parses text as a number or boolean if the type calls for one, and keeps it otherwise."""
+    if _takes_input(declared):
+        return str
     members = members_of(declared)
     choices = [value for member in members for value in choices_of(member)]
     classes = {*members, *map(type, choices)}

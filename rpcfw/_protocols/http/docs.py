@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
-from rpcfw._core.codec.json_plan import encode_json
+from rpcfw._core.codec.json_writer import encode_json
 from rpcfw._core.metadata import Metadata
 from rpcfw._core.reflection import REFLECTION
 from rpcfw._protocols.dispatcher import ServedMethod

@@ -9,9 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from rpcfw._core.codec import MessageError
-from rpcfw._core.codec.json_defaults import default_setter
-from rpcfw._core.codec.json_plan import encode_json, json_ready
-from rpcfw._core.codec.structure import remembered
+from rpcfw._core.codec.json_writer import encode_json, json_encoder
 from rpcfw._core.method_codec import MethodCodec
 from rpcfw._protocols.dispatcher.outcomes import unreadable_exception, unsendable
 from rpcfw._protocols.http.exchange import Exchange, Headers
@@ -49,7 +47,6 @@ _CODE_OF: Final = {
     503: Code.UNAVAILABLE,
 }
 JSON_HEADERS: Final[Headers] = (("content-type", "application/json"),)
-_default_setter: Final = remembered(default_setter)
 
 
 class HttpError(RpcError):
@@ -119,14 +116,14 @@ def fail_request(exchange: Exchange, error: HttpError) -> None:
 
 def _declared_body(error: Exception, codec: MethodCodec) -> bytes:
     declared, info = codec.errors[type(error).__name__], error_info(type(error))
-    packed = declared.encode(error)
+    values = declared.values(error)
     if declared.plan is None:
-        fields: Any = {"args": msgspec.msgpack.decode(packed)}
+        fields: Any = {"args": values}
     else:
-        fields = declared.plan.decode_record(packed)
-        if (set_defaults := _default_setter(declared.plan.type)) is not None:
-            set_defaults(fields)
-        fields = json_ready(declared.plan.type, fields)
+        try:
+            fields = msgspec.Raw(json_encoder(declared.plan.type)(declared.plan.record(values)))
+        except Exception as problem:
+            raise declared.plan.encoding_error(problem, values) from problem
     return _body(info.code, info.reason, str(error) or type(error).__name__, fields)
 
 

@@ -44,6 +44,7 @@ _SPECIAL: Final = _FRAMING | {
     "grpc-encoding",
     "grpc-accept-encoding",
     "connect-timeout-ms",
+    "rpcfw-model-fields",
     TIMEOUT,
 }
 """The request headers that are not copied to the metadata as they are."""

@@ -1,4 +1,4 @@
-"""Describes Python types as JSON Schema (draft 2020-12), in the form that `json_plan` reads and writes them.
+"""Describes Python types as JSON Schema (draft 2020-12), in the form that the JSON codec reads and writes.
 
 Pydantic describes its own models and types. It is imported only if a declared type needs it.
 """
@@ -19,8 +19,8 @@ from typing import Annotated, Any, Final, Literal, NewType, get_args, get_origin
 
 import msgspec
 
-from rpcfw._core.codec.json_plan import encode_json
-from rpcfw._core.codec.pydantic_types import is_foreign
+from rpcfw._core.codec.json_writer import encode_json
+from rpcfw._core.codec.pydantic_types import is_foreign, serializers_of, serializing_type
 from rpcfw._core.codec.structure import LISTS, bare, is_union, shape_of
 from rpcfw._core.custom_types import custom_of
 from rpcfw._core.hints import MAPS, QUALIFIERS, SETS, aliased, is_alias
@@ -93,6 +93,8 @@ class Schemas:
             return self.of(arguments[0], mode)
         if is_foreign(declared) or sort_of(declared) == "model":
             return self._from_pydantic(declared, mode)
+        if origin is Annotated and mode == "serialization" and serializers_of(declared):
+            return self._from_pydantic(serializing_type(declared, is_json=True), mode)
         if origin is Annotated:
             return _annotated(self.of(arguments[0], mode), arguments[1:])
         if custom := custom_of(declared):
@@ -195,8 +197,10 @@ class Schemas:
     def _key(self, declared: Any) -> Json:
         """Return the schema of a dict key, which is always a string in JSON."""
         target = bare(declared)
+        if target is bool:
+            return {"enum": ["true", "false"]}
         if target in (int, float):
-            return {"pattern": r"^(0|[1-9][0-9]{0,18}|-[1-9][0-9]{0,17})$" if target is int else _NUMBER}
+            return {"pattern": r"^(0|[1-9][0-9]{0,18}|-[1-9][0-9]{0,18})$" if target is int else _NUMBER}
         choices = list(target) if isinstance(target, enum.EnumType) else get_args(target)
         if isinstance(target, enum.EnumType) or get_origin(target) is Literal:
             return {"enum": [str(value) for value in _choice(choices)["enum"]]}

@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from rpcfw._core.codec import plan_of
-from rpcfw._core.codec.json_plan import json_decoder, json_encoder
+from rpcfw._core.codec.json_reader import json_decoder
+from rpcfw._core.codec.json_writer import check_representable, json_encoder
 from rpcfw._core.codec.structure import fields_of
 from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter, ServiceSpec, implemented_spec, specs_of
 from rpcfw._core.method_codec import codec_of
@@ -99,7 +100,8 @@ def _is_available(method: MethodSpec) -> bool:
     try:
         for parameter in method.parameters:
             json_decoder(plan_of(parameter.type, reveal=True))
-        json_encoder(method.result, plan_of(method.result))
+        check_representable(method.result)
+        json_encoder(method.result)
     except TypeError:
         return False
     return not codec_of(method).has_references

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable
 from typing import Any
 
@@ -57,6 +58,22 @@ class _Generator(GenerateJsonSchema):
 
     def int_schema(self, schema: Any) -> JsonSchemaValue:
         return {**super().int_schema(schema), "format": "int64"}
+
+    def enum_schema(self, schema: Any) -> JsonSchemaValue:
+        described = super().enum_schema(schema)
+        if issubclass(schema["cls"], enum.Flag):  # members can be combined
+            del described["enum"]
+        return described
+
+    def dict_schema(self, schema: Any) -> JsonSchemaValue:
+        described = super().dict_schema(schema)
+        if names := described.get("propertyNames"):
+            keys = self.resolve_ref_schema(names)
+            if any(type(value) is not str for value in keys.get("enum", ())):  # a key is always text
+                described["propertyNames"] = {"enum": [*map(str, keys["enum"])]}
+            elif keys.get("type", "string") != "string":
+                del described["propertyNames"]
+        return described
 
     def set_schema(self, schema: Any) -> JsonSchemaValue:
         described = super().set_schema(schema)

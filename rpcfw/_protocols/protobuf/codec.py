@@ -1,47 +1,74 @@
 """Builds the functions that encode and decode one protobuf message.
 
-Simple types are converted directly. Types with constraints, validators or secrets pass through the native codec, so
-that they behave as in native calls. So does any value that the direct conversion rejects, such as a dict in place of a
-dataclass.
+Simple types are converted directly. Other types, and values such as a dict in place of a dataclass, are converted
+through built-in data, with the same validation and field filtering as in the other formats.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import datetime
 from collections.abc import Callable
 from typing import Any
 
-import msgspec
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
-from rpcfw._core.codec import MessageError, Plan, encode_value
-from rpcfw._core.codec.constraints import rules_of
-from rpcfw._core.codec.containers import ContainersError
-from rpcfw._core.codec.plan import ArgumentsPlan
-from rpcfw._core.codec.unset import expose_marks, find_mark
-from rpcfw._protocols.protobuf.converter import ABSENT, Convert, Converter, FieldError
-from rpcfw._protocols.protobuf.expansion import MessageTooLarge, parser_of
+from rpcfw._core.codec import MessageError, Plan
+from rpcfw._core.codec.models import data_converter
+from rpcfw._core.codec.problems import explain_conversion
+from rpcfw._core.codec.pydantic_types import holds_secrets
+from rpcfw._core.codec.unset import with_prefixes, without_marks
+from rpcfw._core.codec.validators import BUILT_IN, MARKED
+from rpcfw._protocols.protobuf.converter import ABSENT, Convert, Converter, located
+from rpcfw._protocols.protobuf.expansion import parser_of
 from rpcfw._protocols.protobuf.forms import Form
+
+Codec = tuple[Callable[[Any], bytes], Callable[[bytes], Any]]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Direction:
+    """The conventions of the messages that one side sends.
+
+    Attributes:
+        is_request: Whether the client sends them. Only requests contain the values of secrets.
+        is_described: Whether the messages of models say which of their fields are set.
+    """
+
+    is_request: bool
+    is_described: bool
 
 
 def message_codec(
-    descriptor: Any, form: Form, plan: Plan, build: Callable[[Converter], tuple[Convert, Convert]]
-) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
+    descriptor: Any,
+    form: Form,
+    plan: Plan,
+    build: Callable[[Converter], tuple[Convert, Convert]],
+    direction: Direction,
+) -> Codec:
     """Return the encoder and decoder of a message. Both raise MessageError.
 
     Args:
         descriptor: The message's descriptor.
         form: The form of the values.
-        plan: The native codec of the values.
+        plan: Filters and validates the values.
         build: Returns the writer and the reader. The reader can return `ABSENT`, which is passed on.
+        direction: The side that sends the message.
     """
     cls, parse = GetMessageClass(descriptor), parser_of(descriptor)
-    write_plain, read_plain = build(Converter(plain=True))
+    converter = Converter(plain=True, is_request=direction.is_request, is_described=direction.is_described)
+    write_plain, read_plain = build(converter)
+    as_data = data_converter(datetime.datetime, reveal=direction.is_request)
+    reduce, convert, convert_marked = (
+        plan.reducer(with_prefixes),
+        plan.converter(BUILT_IN),
+        plan.converter(MARKED),
+    )
 
     def encode_plain(value: Any) -> bytes:
         try:
-            packed = plan.encode(value)
+            data = as_data(reduce(value))
         except Exception as error:
             problem = plan.encoding_error(error, value)
             if (found := _protobuf_message_in(value)) is not None:
@@ -50,31 +77,30 @@ def message_codec(
                     f"{problem}; {name} is a protobuf message, use the interface's own class"
                 )
             raise problem from None
-        packed, fields = packed if isinstance(packed, bytes) else b"".join(packed), None
+        fields = None
         try:
-            if isinstance(plan, ArgumentsPlan) and find_mark(packed):
-                packed = expose_marks(packed) or packed
-            fields = write_plain(msgspec.msgpack.decode(packed))
+            fields = write_plain(data)
             return _serialized(cls, fields)
         except Exception as error:
-            raise MessageError(str(_located(descriptor, fields) or error)) from None
+            raise MessageError(str(located(descriptor, fields) or error)) from None
 
     def decode_plain(data: bytes) -> Any:
+        mark = converter.last_mark
         try:
             plain = read_plain(parse(data))
         except Exception as error:
             raise _decoding_error(descriptor, error) from None
         if plain is ABSENT:
             return plain
-        packed = encode_value(plain)
         try:
-            return plan.decode(packed)
-        except ContainersError as error:
-            raise MessageTooLarge(str(error)) from None
+            return convert(plain) if converter.last_mark is mark else convert_marked(plain)
         except Exception as error:
-            raise plan.decoding_error(error, packed) from None
+            problem = explain_conversion(
+                error, without_marks(plain), plan.type, has_secrets=holds_secrets(plan.type)
+            )
+        raise problem  # outside of the handler, because the original error may show a secret
 
-    if rules_of(plan.type) or any(part.needs_plan for part in form.walk()):
+    if any(part.needs_validation for part in form.walk()):
         return encode_plain, decode_plain
     write, read = build(Converter(plain=False))
     serialize: Callable[[Any], bytes] = cls.SerializeToString
@@ -122,16 +148,3 @@ def _decoding_error(descriptor: Any, error: Exception) -> MessageError:
     if isinstance(error, DecodeError):
         return MessageError(f"the data is not a valid {descriptor.full_name} message")
     return MessageError(str(error))
-
-
-def _located(descriptor: Any, fields: Any) -> FieldError | None:
-    """Return an error that names the first field that protobuf rejects, because its own errors do not."""
-    for name, value in fields.items() if isinstance(fields, dict) else ():
-        try:
-            GetMessageClass(descriptor)(**{name: value})
-        except Exception as error:
-            inner = descriptor.fields_by_name[name].message_type
-            is_nested = inner is not None and not inner.GetOptions().map_entry
-            items = (value if isinstance(value, list) else [value]) if is_nested else []
-            return FieldError(name, next(filter(None, (_located(inner, item) for item in items)), error))
-    return None

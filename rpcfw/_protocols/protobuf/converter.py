@@ -7,19 +7,25 @@ value of a message's attribute. None in place of either function means that the 
 from __future__ import annotations
 
 import dataclasses
+import datetime
+import functools
 import operator
 import struct
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import msgspec
+from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
+from rpcfw._core.codec.json_literals import truncated
+from rpcfw._core.codec.models import data_converter
 from rpcfw._core.codec.unset import PREFIX, without_marks
 from rpcfw._core.hints.shape import UNKNOWN
-from rpcfw._protocols.protobuf import well_known
+from rpcfw._protocols.protobuf import model_fields, well_known
 from rpcfw._protocols.protobuf.forms import Form, Member
 from rpcfw._protocols.protobuf.layout import key_type
+from rpcfw._protocols.protobuf.model_fields import Defaulted
 from rpcfw.errors import InterfaceError
 
 Convert = Callable[[Any], Any]
@@ -27,12 +33,20 @@ Pair = tuple[Convert | None, Convert | None]
 """A writer and a reader."""
 
 ABSENT: Final = object()
+_as_data: Final = data_converter(datetime.datetime, reveal=True)
 _SPARSE_FIELDS: Final = 4
 """With this many repeated or optional fields, it is faster to ask a message which of its fields are set."""
+_UNCONVERTED: Final[dict[int, type]] = {
+    FieldDescriptor.TYPE_BOOL: bool,
+    FieldDescriptor.TYPE_INT64: int,
+    FieldDescriptor.TYPE_DOUBLE: float,
+    FieldDescriptor.TYPE_STRING: str,
+}
+"""The class whose instances need no conversion, for the most common types of field."""
 _pack_float: Final = struct.Struct("<f").pack
 _CLASSES: Final[dict[str, tuple[type, ...]]] = {
-    "bool": (bool,), "int": (int,), "number": (int,), "float": (float,), "bytes": (bytes,), "list": (list,),
-    "map": (dict,),
+    "bool": (bool,), "int": (int,), "number": (int,), "float": (float,), "bytes": (bytes, bytearray),
+    "list": (list, tuple), "map": (dict,),
 }  # fmt: skip
 
 
@@ -45,21 +59,44 @@ class FieldError(ValueError):
         super().__init__(f"{self.path}: {self.problem}")
 
 
+def located(descriptor: Any, fields: Any) -> FieldError | None:
+    """Return an error that names the first field that protobuf rejects, because its own errors do not."""
+    for name, value in fields.items() if isinstance(fields, dict) else ():
+        try:
+            GetMessageClass(descriptor)(**{name: value})
+        except Exception as error:
+            inner = descriptor.fields_by_name[name].message_type
+            is_nested = inner is not None and not inner.GetOptions().map_entry
+            items = (value if isinstance(value, list) else [value]) if is_nested else []
+            return FieldError(name, next(filter(None, (located(inner, item) for item in items)), error))
+    return None
+
+
 class Converter:
     """Creates writers and readers.
 
     Args:
-        plain: Whether the Python values are the built-in data of a decoded native message, instead of instances of the
-            declared types. The native codec then validates the data and creates the instances.
+        plain: Whether the Python values are built-in data, instead of instances of the declared types.
+        is_request: Whether the messages are requests.
+        is_described: Whether the messages of models say which of their fields are set.
+
+    Attributes:
+        last_mark: An object that is replaced whenever a reader marks a field as unset.
     """
 
-    def __init__(self, *, plain: bool) -> None:
-        self._plain = plain
+    def __init__(self, *, plain: bool, is_request: bool = False, is_described: bool = False) -> None:
+        self._plain, self._is_request, self._is_described = plain, is_request, is_described
         self._records: dict[tuple[Form, Any], tuple[Convert, Convert]] = {}
+        self.last_mark = object()
+
+    def _mark(self, name: str) -> str:
+        self.last_mark = object()
+        return PREFIX + name
 
     def record(self, form: Form, fields: Sequence[Any]) -> tuple[Convert, Convert]:
         """Return the writer and reader of a record. An anonymous record is a tuple, unless values are plain."""
-        if len(fields) != len(form.members):
+        fields, own = fields[: len(form.members)], fields[len(form.members) :]
+        if len(fields) != len(form.members) or (own and form.shape.sort != "model"):
             raise InterfaceError(
                 f"{form.name} does not match its .proto file; run `rpcfw gen --from-proto` again"
             )
@@ -70,10 +107,36 @@ class Converter:
         writers = [pair[0] for pair in pairs]
         if not self._plain and form.cls is not None:
             return _dataclass_writer(form, fields, writers), _dataclass_reader(form, read)
-        write = _fields_writer(fields, [_checked(*each) for each in zip(form.members, writers, strict=True)])
-        return (
-            _plain_record(form, write, read) if self._plain else (write, lambda message: tuple(read(message)))
-        )
+        checked = [_checked(*each) for each in zip(form.members, writers, strict=True)]
+        if not self._plain:
+            return _fields_writer(fields, checked), lambda message: tuple(read(message))
+        if form.shape.layout == "array":
+            return _plain_array(form, _fields_writer(fields, checked), read)
+        pair = _data_writer(form, fields, checked), _data_reader(form, read)
+        if form.shape.sort != "model":
+            return pair
+        defaulted = [
+            _defaulted(*each) for each in zip(form.members, fields, pairs, strict=True) if each[0].default
+        ]
+        return self._model(form, pair, defaulted, own[-1])
+
+    def _model(
+        self, form: Form, pair: tuple[Convert, Convert], defaulted: list[Defaulted], last: Any
+    ) -> tuple[Convert, Convert]:
+        """Extend the writer and reader of a pydantic model. `last` is the last field of its message."""
+        write, read = pair
+        if defaulted:
+            write = model_fields.writer(
+                write, defaulted, omits_defaults=self._is_request, is_described=self._is_described
+            )
+            read = model_fields.reader(read, defaulted, self._mark)
+        if not form.shape.allows_extra:
+            return write, read
+        write_struct, read_struct = _untyped(last.message_type)
+        write_extra = _fields_writer([last], [write_struct])
+        extra = (lambda values: write_extra([values]), lambda message: read_struct(message.rpcfw_extra))
+        names = {member.name for member in form.members}
+        return model_fields.with_extra((write, read), extra, names, is_described=self._is_described)
 
     def field(self, member: Member, field: Any) -> Pair:
         """Return the writer and reader of a field that is present."""
@@ -102,14 +165,17 @@ class Converter:
             return self._enum(form, field.enum_type)
         if form.kind == "float" and field.type == field.TYPE_FLOAT:
             return _float32, None
+        read_text = truncated if form.cls is datetime.time else None
         if self._plain:
-            return (_as_bytes if form.kind == "bytes" else None), None
+            return _plain_writer(form), str.encode if (form.kind, form.cls) == ("str", bytes) else read_text
         if form.kind == "number":
             members = {member.value: member for member in form.cls}
             read = lambda number: members[number] if number in members else form.cls(number)  # noqa: E731
             return (None if issubclass(form.cls, int) else operator.attrgetter("value")), read
         if form.kind == "text":
-            return _text_writer(form.cls), lambda text: msgspec.convert(text, form.cls)
+            return _text_writer(form.cls), lambda text: msgspec.convert(
+                read_text(text) if read_text else text, form.cls
+            )
         return None, None
 
     def message(self, form: Form, descriptor: Any) -> tuple[Convert, Convert]:
@@ -117,9 +183,9 @@ class Converter:
         if descriptor.full_name in well_known.UNTYPED:
             return _untyped(descriptor)
         if form.kind == "datetime":
-            return well_known.write_timestamp, well_known.read_timestamp
+            return _lax(form, well_known.write_timestamp), well_known.read_timestamp
         if form.kind == "timedelta":
-            return well_known.write_duration, well_known.read_duration
+            return _lax(form, well_known.write_duration), well_known.read_duration
         if form.kind == "null":
             return _write_none, lambda _: None
         if form.kind == "union":
@@ -130,7 +196,7 @@ class Converter:
         if key not in records:
             # A recursive type finds these functions while the real ones are being built.
             records[key] = (lambda value: records[key][0](value), lambda value: records[key][1](value))  # noqa: PLW0108
-            records[key] = self.record(form, descriptor.fields)
+            records[key] = self.record(form, list(descriptor.fields))
         return records[key]
 
     def wrapper(self, member: Member, field: Any) -> tuple[Convert, Convert]:
@@ -150,7 +216,7 @@ class Converter:
         cls = list if self._plain else form.cls
 
         def write_list(values: Any) -> Any:
-            if type(values) is not cls and type(values) is not list:
+            if type(values) is not cls and type(values) not in (list, tuple):
                 raise TypeError(f"expected a list, got {type(values).__name__}")
             return values if write is None else list(map(write, values))
 
@@ -167,6 +233,10 @@ class Converter:
             write_key, read_key = repr, float
         elif form.parts[0].kind == "datetime":
             write_key = msgspec.to_builtins
+        elif form.parts[0].is_lax and key_type(form.parts[0]) != "string":  # pydantic's JSON mode writes text
+            write_key = functools.partial(
+                msgspec.convert, type=bool if form.parts[0].kind == "bool" else int, strict=False
+            )
         elif key_type(form.parts[0]) == "string" and form.parts[0].kind == "enum":
             write_key = str
             choices = {str(value): value for value in form.parts[0].choices.values()}
@@ -174,7 +244,7 @@ class Converter:
         write_value, read_value = write or _not_none, read or _same
         if field.message_type is not None and field.message_type.full_name not in well_known.UNTYPED:
             cls, write_fields = GetMessageClass(field.message_type), write_value
-            write_value = lambda value: cls(**write_fields(value))  # noqa: E731
+            write_value = lambda value: _created(cls, write_fields(value))  # noqa: E731
         return (
             lambda values: {write_key(key): write_value(value) for key, value in values.items()},
             lambda entries: {read_key(key): read_value(entries[key]) for key in entries} if entries else {},
@@ -210,7 +280,7 @@ class Converter:
             field.name: self.single(part, field) for part, field in zip(parts, descriptor.fields, strict=True)
         }
         choices = list(zip(parts, pairs, strict=True))
-        # The native codec identifies a member by its tag, which a sender may omit if it has a default.
+        # Validation identifies a member by its tag, which a sender may omit if it has a default.
         tags = {name: _default_tags(part) for part, name in choices if self._plain and len(parts) > 1}
 
         def write(value: Any) -> dict[str, Any]:
@@ -227,7 +297,10 @@ class Converter:
             name = message.WhichOneof("kind")
             if name is not None:
                 value = (pairs[name][1] or _same)(getattr(message, name))
-                return tags[name] | value if tags.get(name) and type(value) is dict else value
+                for tag, default, is_marked in tags.get(name, ()) if type(value) is dict else ():
+                    if tag not in value and PREFIX + tag not in value:
+                        value[self._mark(tag) if is_marked else tag] = default
+                return value
             if not is_nullable or message.ByteSize():
                 raise ValueError("the value is missing, or its type is not a member of the union")
             return None
@@ -236,6 +309,13 @@ class Converter:
 
 
 _MISSING: Final = "a required value is missing"
+
+
+def _created(cls: Any, fields: dict[str, Any]) -> Any:
+    try:
+        return cls(**fields)
+    except (TypeError, ValueError) as error:
+        raise located(cls.DESCRIPTOR, fields) or error from None
 
 
 def _missing() -> Any:
@@ -263,7 +343,32 @@ def _write_none(value: Any) -> dict[str, Any]:
     return {}
 
 
+def _plain_writer(form: Form) -> Convert | None:
+    """Return the writer of a scalar's built-in data. It accepts the same data as the receiver's validation."""
+    if form.kind == "bytes":
+        return _as_bytes
+    if form.kind == "text":  # such as a number for a Decimal
+        convert = functools.partial(msgspec.convert, type=form.cls, strict=not form.is_lax)
+        return lambda value: value if type(value) is str else _as_data(convert(_not_none(value)))
+    if form.kind == "str":  # a datetime is not converted to text in advance
+        return lambda value: value if type(value) is str else _as_text(value)
+    return _lax(form, _same) if form.is_lax and form.cls in (bool, int, float) else None
+
+
+def _lax(form: Form, write: Convert) -> Convert:
+    cls = form.cls
+    if not form.is_lax or cls is None:
+        return write
+    return lambda value: write(value if type(value) is cls else msgspec.convert(value, cls, strict=False))
+
+
+def _as_text(value: Any) -> Any:
+    return msgspec.to_builtins(value) if isinstance(value, datetime.datetime) else _not_none(value)
+
+
 def _as_bytes(value: Any) -> Any:
+    if isinstance(value, bytearray | memoryview):
+        return bytes(value)
     return value.encode() if type(value) is str else _not_none(value)  # a masked secret is text
 
 
@@ -292,11 +397,40 @@ def _untyped(descriptor: Any) -> tuple[Convert, Convert]:
     return write, read
 
 
-def _default_tags(form: Form) -> dict[str, Any]:
-    """Return the defaults of a record's Literal and enum fields."""
+def _default_data(member: Member) -> Any:
+    """Return a field's default as built-in data, or `ABSENT` if it has none or it varies."""
+    default = UNKNOWN if member.default is None else member.default()
+    try:
+        return ABSENT if default is UNKNOWN else _as_data(default)
+    except (NotImplementedError, TypeError, ValueError):
+        return ABSENT
+
+
+def _defaulted(member: Member, field: Any, pair: Pair) -> Defaulted:
+    """Describe a field of a model that has a default."""
+    default, (write, read) = _default_data(member), pair
+
+    @functools.cache
+    def received() -> Any:  # on first use, as the type may be recursive
+        try:
+            message = GetMessageClass(field.containing_type)(
+                **{field.name: (write or _same)(_default_data(member))}
+            )
+            return (read or _same)(getattr(message, field.name))
+        except Exception:
+            return ABSENT
+
+    container = (dict if member.form.kind == "map" else list) if _has_empty_default(member) else None
+    return Defaulted(
+        member.name, field.number, default, received, type(None) if member.is_nullable else container
+    )
+
+
+def _default_tags(form: Form) -> list[tuple[str, Any, bool]]:
+    """Return the name and default of each of a record's Literal and enum fields, and whether the record is a model."""
     tags = (member for member in form.members if member.form.kind == "enum" and not member.is_nullable)
-    defaults = {member.name: member.default() for member in tags if member.default is not None}
-    return {name: value for name, value in defaults.items() if value is not UNKNOWN}
+    defaults = [(member.name, _default_data(member), form.shape.sort == "model") for member in tags]
+    return [each for each in defaults if each[1] is not ABSENT]
 
 
 def _fit(form: Form, value: Any) -> float:
@@ -307,7 +441,7 @@ def _fit(form: Form, value: Any) -> float:
         if type(value) in _CLASSES.get(form.kind, (str, form.cls)):
             return 2
         return int(form.kind == "float" and type(value) is int)
-    if type(value) is not (list if form.shape.layout == "array" else dict):
+    if type(value) not in ((list, tuple) if form.shape.layout == "array" else (dict,)):
         return 0
     if tag := form.shape.tag:
         return 3 * ((value.get(tag[0]) if type(value) is dict else value[0]) == tag[1])
@@ -465,35 +599,74 @@ def _dataclass_reader(form: Form, read: Convert) -> Convert:
     return lambda message: cls(*read(message))
 
 
-def _given(data: dict[Any, Any], member: Member) -> Any:
-    """Return a field's value. A field that a pydantic model left unset is absent, unless its default varies."""
-    if member.name in data:
-        return data[member.name]
-    value = data.get(PREFIX + member.name, ABSENT)
-    return ABSENT if member.default is not None and value == member.default() else value
-
-
 def _has_empty_default(member: Member) -> bool:
     """Return whether a field is a list or map for which protobuf cannot distinguish empty from absent."""
     return member.default is not None and not member.needs_presence and member.form.kind in ("list", "map")
 
 
-def _plain_record(form: Form, write: Convert, read: Convert) -> tuple[Convert, Convert]:
-    members, tag = form.members, form.shape.tag
-    head = [tag[1]] if tag else []
+def _data_writer(form: Form, fields: Sequence[Any], writers: list[Convert]) -> Convert:
+    """Return the writer of a record whose data is a dict."""
+    oneofs, is_dataclass = _oneofs(fields), form.shape.sort == "dataclass"
+    steps = [
+        (
+            member.name,
+            field.name,
+            _UNCONVERTED.get(field.type)
+            if member.form.kind in ("bool", "int", "float", "str", "text")
+            else None,
+            write,
+            # msgspec omits a default that a dataclass stores in its class, but other programs do not know it.
+            _default_data(member) if is_dataclass else ABSENT,
+        )
+        for member, field, write in zip(form.members, fields, writers, strict=True)
+    ]
 
-    def write_map(data: Any) -> Any:
-        return write([_given(data, member) for member in members])
+    def write_data(data: Any) -> Any:
+        if type(data) is not dict:
+            raise TypeError(f"expected {form.name or 'a message'}, got {type(data).__name__}")
+        written = {}
+        for key, name, cls, write, default in steps:
+            value = data.get(key, default)
+            try:
+                if type(value) is cls:
+                    written[name] = value
+                elif value is not ABSENT:
+                    written[name] = write(value)
+            except Exception as error:
+                raise FieldError(name, error) from None
+        if oneofs:
+            _check_oneofs(oneofs, written)
+        return written
 
-    def read_map(message: Any) -> Any:
-        pairs = zip(members, read(message), strict=True)
-        return dict([tag] if tag else []) | {
-            member.name: value
-            for member, value in pairs
-            if value is not ABSENT and (value or not _has_empty_default(member))
-        }
+    return write_data
+
+
+def _data_reader(form: Form, read: Convert) -> Convert:
+    """Return the reader of a record whose data is a dict."""
+    names, tag = [member.name for member in form.members], form.shape.tag
+    optional = [(each.name, _has_empty_default(each)) for each in form.members if each.default is not None]
+
+    def read_data(message: Any) -> Any:
+        data = dict(zip(names, read(message)))  # noqa: B905  # `strict` is slow
+        for name, may_be_empty in optional:
+            if data[name] is ABSENT or (may_be_empty and not data[name]):
+                del data[name]
+        if tag:
+            data[tag[0]] = tag[1]
+        return data
+
+    return read_data
+
+
+def _plain_array(form: Form, write: Convert, read: Convert) -> tuple[Convert, Convert]:
+    """Return the writer and reader of a record whose data is a list."""
+    members, head = form.members, [form.shape.tag[1]] if form.shape.tag else []
 
     def write_array(data: Any) -> Any:
+        if type(data) not in (list, tuple) or len(data) > len(head) + len(members):
+            raise TypeError(
+                f"expected {form.name or 'a tuple'} with {len(members)} values, got {type(data).__name__}"
+            )
         return write([*data[len(head) :], *[ABSENT] * len(members)])
 
     def read_array(message: Any) -> Any:
@@ -501,8 +674,8 @@ def _plain_record(form: Form, write: Convert, read: Convert) -> tuple[Convert, C
         while values and values[-1] is ABSENT:
             values.pop()
         return head + [
-            (each.default or _missing)() if value is ABSENT else value
+            _as_data((each.default or _missing)()) if value is ABSENT else value
             for each, value in zip(members, values, strict=False)
         ]
 
-    return (write_array, read_array) if form.shape.layout == "array" else (write_map, read_map)
+    return write_array, read_array

@@ -28,7 +28,7 @@ BUILT_IN: Final = {f"google/protobuf/{name}.proto": f"google.protobuf.{name}_pb2
 """The files that are part of protobuf's runtime, and their modules."""
 
 
-def describe(method: MethodSpec) -> tuple[Any, dict[type[Exception], str]]:
+def describe(method: MethodSpec, *, extends_models: bool = False) -> tuple[Any, dict[type[Exception], str]]:
     """Return the `MethodDescriptor` of a method, and the message names of its service's declared errors."""
     if marker := method.marker(ProtoDescriptors):
         try:
@@ -39,7 +39,9 @@ def describe(method: MethodSpec) -> tuple[Any, dict[type[Exception], str]]:
                 "add it to that file, and run `rpcfw gen --from-proto` again"
             ) from None
     service = _service_of(method)
-    pool, errors = _declared(service) if service else _built([method], Lock(None))
+    pool, errors = (
+        _declared(service, extends_models) if service else _built([method], Lock(None), extends_models)
+    )
     return pool.FindMethodByName(f"{method.service}.{pascal_case(method.name)}"), errors
 
 
@@ -58,13 +60,15 @@ def _embedded(data: str) -> Any:
 
 
 @functools.lru_cache(maxsize=1024)
-def _declared(service: ServiceSpec) -> tuple[Any, dict[type[Exception], str]]:
-    return _built(list(service.methods.values()), Lock(lock_path(service.interface)))
+def _declared(service: ServiceSpec, extends_models: bool) -> tuple[Any, dict[type[Exception], str]]:
+    return _built(list(service.methods.values()), Lock(lock_path(service.interface)), extends_models)
 
 
-def _built(methods: Sequence[MethodSpec], lock: Lock) -> tuple[Any, dict[type[Exception], str]]:
+def _built(
+    methods: Sequence[MethodSpec], lock: Lock, extends_models: bool
+) -> tuple[Any, dict[type[Exception], str]]:
     name = methods[0].service
-    layout = Layout(f"{name.replace('.', '/')}.proto", [name])
+    layout = Layout(f"{name.replace('.', '/')}.proto", [name], extends_models=extends_models)
     layout.add(methods, lock)
     return pool_of(layout), layout.errors
 

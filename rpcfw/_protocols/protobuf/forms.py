@@ -14,7 +14,7 @@ import inspect
 from collections.abc import Callable, Iterable, Iterator
 from typing import Annotated, Any, Literal, NewType, get_args, get_origin
 
-from rpcfw._core.codec.pydantic_types import is_encoded, is_secret
+from rpcfw._core.codec.pydantic_types import is_encoded, is_secret, reads_input, serializers_of, takes_input
 from rpcfw._core.codec.structure import LISTS, bare, is_union, shape_of
 from rpcfw._core.custom_types import custom_of, described_of
 from rpcfw._core.hints import MAPS, SETS, is_alias
@@ -40,7 +40,8 @@ class Form:
         name: The name of a record or an enum. It is empty for anonymous types, such as tuples and Literals.
         parts: The item of a list, the key and value of a map, or the members of a union.
         choices: The values of an enum, by name.
-        needs_plan: Whether only the native codec can validate and create the values.
+        needs_validation: Whether the values are converted through built-in data, which msgspec or pydantic validates.
+        is_lax: Whether a serializer may produce another type that the receiver would accept, such as text for a number.
     """
 
     kind: str
@@ -50,7 +51,8 @@ class Form:
     members: list[Member] = dataclasses.field(default_factory=list)
     choices: dict[str, Any] = dataclasses.field(default_factory=dict)
     shape: Shape = dataclasses.field(default_factory=lambda: Shape(()))
-    needs_plan: bool = False
+    needs_validation: bool = False
+    is_lax: bool = False
 
     @property
     def doc(self) -> str:
@@ -93,6 +95,7 @@ class Forms:
     def __init__(self) -> None:
         self._classes: dict[Any, Form] = {}
         self._aliases: list[Any] = []
+        self._is_lax = False
 
     def arguments(self, parameters: Iterable[Parameter]) -> Form:
         """Return a record with a field for each parameter."""
@@ -126,47 +129,50 @@ class Forms:
     def of(self, declared: Any) -> Form:
         """Return the form of a type."""
         if declared in self._aliases:  # a recursive alias, such as `Json = int | list[Json]`
-            return Form("any", needs_plan=True)
+            return Form("any", needs_validation=True)
         if custom := described_of(declared) or custom_of(declared):
             form = self.of(custom.wire_type)
-            form.needs_plan = True
+            form.needs_validation = True
             return form
         if is_encoded(declared) and not is_union(bare(declared)):
-            return Form("str", needs_plan=True)
+            return Form("str", bytes if bare(declared) is bytes else None, needs_validation=True)
         is_indirect = is_alias(declared) or getattr(declared, "__pydantic_root_model__", False)
         self._aliases += [declared] * is_indirect
+        outside = self._is_lax
+        self._is_lax = (outside or bool(serializers_of(declared))) and not takes_input(declared)
         form = self._bare(bare(declared))
+        form.is_lax, self._is_lax = self._is_lax, outside
         if is_indirect:
             self._aliases.pop()
         while isinstance(declared, NewType):
             declared = declared.__supertype__
-        form.needs_plan |= is_indirect or get_origin(declared) is Annotated
+        form.needs_validation |= is_indirect or get_origin(declared) is Annotated
         return form
 
     def _bare(self, declared: Any) -> Form:
         target, arguments = get_origin(declared) or declared, get_args(declared)
         if kind := scalar_kind(declared):
             is_buffer = declared in (bytearray, memoryview)
-            return Form("text" if kind in _TEXT else kind, declared, needs_plan=is_buffer)
+            return Form("text" if kind in _TEXT else kind, declared, needs_validation=is_buffer)
         if target is Literal:
             values = [value for value in arguments if value is not None]
-            form = Form("enum", choices={repr(value): value for value in values}, needs_plan=True)
+            form = Form("enum", choices={repr(value): value for value in values}, needs_validation=True)
             return _union([form] * bool(values) + [Form("null")] * (None in arguments))
         if is_union(declared):
             return _union([self.of(argument) for argument in arguments])
         if target is tuple and declared is not tuple and Ellipsis not in arguments:
             form = self.record(Field(f"item_{place}", each) for place, each in enumerate(arguments, 1))
-            return dataclasses.replace(form, cls=tuple, shape=Shape((), "array"), needs_plan=True)
+            return dataclasses.replace(form, cls=tuple, shape=Shape((), "array"), needs_validation=True)
         if target is tuple or target in LISTS:
             cls = target if target in (tuple, frozenset) else set if target in SETS else list
             item = self.of(arguments[0] if arguments else Any)
-            return Form("list", cls, parts=(item,), needs_plan=target is collections.abc.Set)
+            return Form("list", cls, parts=(item,), needs_validation=target is collections.abc.Set)
         if target in MAPS:
             key, value = map(self.of, arguments or (Any, Any))
-            return Form("map", parts=(key, value), needs_plan=key.kind not in ("str", "int", "bool"))
+            return Form("map", parts=(key, value), needs_validation=key.kind not in ("str", "int", "bool"))
         if is_secret(target):
             inner = arguments[0] if arguments else bytes if "Bytes" in target.__name__ else str
-            return dataclasses.replace(self.of(inner), needs_plan=True)
+            return dataclasses.replace(self.of(inner), needs_validation=True)
         return self._classes.get(declared) or self._class(declared, target)
 
     def _class(self, declared: Any, cls: Any) -> Form:
@@ -177,17 +183,20 @@ class Forms:
             return self._classes.setdefault(cls, Form("enum", cls, cls.__name__, choices=choices))
         if kind_in_model(cls) or not sort_of(cls):
             kind = kind_in_model(cls) or "str"
-            return Form("str" if kind in _TEXT else kind, needs_plan=True)
+            return Form("str" if kind in _TEXT else kind, needs_validation=True)
         shape = shape_of(declared)
         if shape.is_wrapper:
             return self.of(shape.fields[0].type)
-        form = Form("record", cls, label(declared), shape=shape, needs_plan=not _is_simple_dataclass(cls))
+        form = Form(
+            "record", cls, label(declared), shape=shape, needs_validation=not _is_simple_dataclass(cls)
+        )
         self._classes[declared] = form
-        outside, self._aliases = self._aliases, []
+        outside, self._aliases = (self._aliases, self._is_lax), []
         for field in shape.fields:
+            self._is_lax = not reads_input(cls, field.name) if shape.sort == "model" else outside[1]
             form.members.append(self._member(field, field.factory if shape.sort == "dataclass" else None))
-            form.needs_plan |= field.may_be_absent
-        self._aliases = outside
+            form.needs_validation |= field.may_be_absent
+        self._aliases, self._is_lax = outside
         return form
 
     def _member(self, field: Field, factory: Callable[[], Any] | None = None) -> Member:
@@ -196,7 +205,7 @@ class Forms:
         accepts_none = any(part.kind in ("null", "any") for part in parts)
         if accepts_none and (default is None or default is REQUIRED) and not field.may_be_absent:
             rest = _union([part for part in parts if part.kind != "null"] or [form])
-            rest.needs_plan |= form.needs_plan
+            rest.needs_validation |= form.needs_validation
             return Member(field.name, rest, None if default is REQUIRED else type(None), True, True)
         if default is REQUIRED:
             return Member(field.name, form, needs_presence=field.may_be_absent)
@@ -216,10 +225,12 @@ def _union(forms: list[Form]) -> Form:
     if len(parts) == 1:
         return parts[0]
     if any(part.kind == "any" for part in parts):
-        return Form("any", needs_plan=True)
+        return Form("any", needs_validation=True)
     is_ambiguous = sum(part.kind != "null" for part in parts) > 1
     return Form(
-        "union", parts=tuple(parts), needs_plan=is_ambiguous or any(form.needs_plan for form in forms)
+        "union",
+        parts=tuple(parts),
+        needs_validation=is_ambiguous or any(form.needs_validation for form in forms),
     )
 
 

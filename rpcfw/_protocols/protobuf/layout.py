@@ -13,6 +13,7 @@ from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto
 
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.method_codec import codec_of
+from rpcfw._protocols.protobuf import model_fields
 from rpcfw._protocols.protobuf.forms import Form, Forms, Member
 from rpcfw._protocols.protobuf.lock import Lock
 from rpcfw.errors import InterfaceError
@@ -51,13 +52,16 @@ def key_type(key: Form) -> str:
 class Layout:
     """Collects the services of one package, and their messages, in a file descriptor.
 
+    If `extends_models` is true, the messages of pydantic models end with the fields of `model_fields`.
+
     Attributes:
         file: The descriptor.
         comments: The docstrings of services, messages, enums and methods (``Service.Method``), by protobuf name.
         errors: The full message names of the declared errors.
     """
 
-    def __init__(self, name: str, services: Iterable[str]) -> None:
+    def __init__(self, name: str, services: Iterable[str], *, extends_models: bool = False) -> None:
+        self._extends_models = extends_models
         parts = [service.rpartition(".") for service in services]
         self.file = FileDescriptorProto(name=name, package=parts[0][0] or None, syntax="proto3")
         self.comments: dict[str, str] = {}
@@ -117,10 +121,7 @@ class Layout:
         if form.kind in _SCALARS:
             return _SCALARS[form.kind]
         if form.kind in _WELL_KNOWN:
-            message, file = _WELL_KNOWN[form.kind]
-            if f"google/protobuf/{file}.proto" not in self.file.dependency:
-                self.file.dependency.append(f"google/protobuf/{file}.proto")
-            return f".google.protobuf.{message}"
+            return self._imported(*_WELL_KNOWN[form.kind])
         self._lock.use(key, form.name)
         if (form, self._lock) not in self._defined:
             key, name = form.name or key, self._unique(pascal_case(form.name) or name)
@@ -128,6 +129,11 @@ class Layout:
             self.comments[name] = form.doc
             (self._enum if form.kind == "enum" else self._message)(form, key, name)
         return self._defined[form, self._lock]
+
+    def _imported(self, message: str, file: str) -> str:
+        if f"google/protobuf/{file}.proto" not in self.file.dependency:
+            self.file.dependency.append(f"google/protobuf/{file}.proto")
+        return f".google.protobuf.{message}"
 
     def _unique(self, name: str) -> str:
         """Return a name that is not yet used in the package."""
@@ -177,6 +183,13 @@ class Layout:
             field.number = number
         for number in unused:
             message.reserved_range.add(start=number, end=number + 1)
+        if self._extends_models and form.shape.sort == "model":
+            for own, number in (model_fields.SET, model_fields.UNSET):
+                field = _add_field(message, own, "uint32")
+                field.number, field.label = number, FieldDescriptorProto.LABEL_REPEATED
+            if form.shape.allows_extra:
+                own, number = model_fields.EXTRA
+                _add_field(message, own, self._imported("Struct", "struct")).number = number
 
     def _field(self, message: DescriptorProto, member: Member, owner: str) -> str:
         """Add a field without a number to a message, and return its type as it appears in the lock file."""

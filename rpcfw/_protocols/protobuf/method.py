@@ -14,8 +14,8 @@ from rpcfw._core.budget import LARGE_BYTES
 from rpcfw._core.codec import MessageError, Plan, plan_of
 from rpcfw._core.codec.json_limits import check_json
 from rpcfw._core.interface import Marker, MethodSpec
-from rpcfw._core.method_codec import ErrorCodec, codec_of
-from rpcfw._protocols.protobuf.codec import message_codec
+from rpcfw._core.method_codec import ERROR_ARGS, ErrorCodec, codec_of
+from rpcfw._protocols.protobuf.codec import Codec, Direction, message_codec
 from rpcfw._protocols.protobuf.converter import ABSENT, Convert, Converter
 from rpcfw._protocols.protobuf.descriptors import describe
 from rpcfw._protocols.protobuf.expansion import MessageTooLarge
@@ -29,7 +29,7 @@ _LENGTH_DELIMITED: Final = 2
 NO_ITEM: Final = ABSENT
 """Returned by `ProtoMethod.decode_item` for a message that only carries the arguments of a client stream."""
 
-_Codec = tuple[Callable[[Any], bytes], Callable[[bytes], Any]]
+_REQUESTS: Final = Direction(is_request=True, is_described=True)
 
 
 class ProtoMethod:
@@ -47,8 +47,10 @@ class ProtoMethod:
         decode_item: Returns the item in a message of the client stream, or `NO_ITEM`.
         encode_result: Encodes the result, or an item of the server stream.
         decode_result: Returns the result, or an item of the server stream.
+        described: The codec for callers that send `model_fields.HEADER`, or None if replies contain no models.
     """
 
+    described: ProtoMethod | None = None
     path: str
     descriptor: Any
     has_header: bool
@@ -59,18 +61,22 @@ class ProtoMethod:
     encode_result: Callable[[Any], bytes]
     decode_result: Callable[[bytes], Any]
 
-    def __init__(self, spec: MethodSpec) -> None:
-        native, forms = codec_of(spec), Forms()
+    def __init__(self, spec: MethodSpec, *, describes_replies: bool = False) -> None:
+        native, forms, replies = (
+            codec_of(spec),
+            Forms(),
+            Direction(is_request=False, is_described=describes_replies),
+        )
         if native.has_references:
             raise RpcError(Code.UNIMPLEMENTED, unavailable(spec), executed=False)
-        self.descriptor, error_names = describe(spec)
+        self.descriptor, error_names = describe(spec, extends_models=True)
         self.path = f"/{spec.service}/{self.descriptor.name}"
         request, response = self.descriptor.input_type, self.descriptor.output_type
         stream, is_generated = spec.stream_parameter, spec.marker(ProtoDescriptors) is not None
         self.has_header = stream is not None and len(spec.parameters) > 1
         if is_generated:
             declared = next(iter(spec.parameters)).type
-            encode, decode = _whole(request, forms.of(declared), plan_of(declared, reveal=True))
+            encode, decode = _whole(request, forms.of(declared), plan_of(declared), _REQUESTS)
             self.encode_item, self.decode_item = encode, decode
             self.encode_request = (lambda _: b"") if stream else lambda arguments: encode(arguments[0])
             self.decode_request = (lambda _: ()) if stream else lambda data: (decode(data),)
@@ -79,15 +85,18 @@ class ProtoMethod:
         result = forms.of(spec.result) if is_generated else forms.result(spec.result)
         is_whole = is_generated or bool(result.name)
         self.encode_result, self.decode_result = (_whole if is_whole else _wrapped)(
-            response, result, native.result
+            response, result, native.result, replies
         )
-        self._errors: dict[type[Exception], tuple[str, _Codec]] = {}
+        forms_out = [result, *map(forms.error, spec.raises)]
+        if any(part.shape.sort == "model" for form in forms_out for part in form.walk()):
+            self.described = self if describes_replies else ProtoMethod(spec, describes_replies=True)
+        self._errors: dict[type[Exception], tuple[str, Codec]] = {}
         for error in spec.raises:
             if error in error_names:
                 message = request.file.pool.FindMessageTypeByName(error_names[error])
                 self._errors[error] = (
                     message.full_name,
-                    _error(message, forms.error(error), native.errors[error.__name__]),
+                    _error(message, forms.error(error), native.errors[error.__name__], replies),
                 )
 
     def _wrap_parameters(self, spec: MethodSpec, forms: Forms) -> None:
@@ -96,7 +105,7 @@ class ProtoMethod:
         form = forms.arguments(each for each in spec.parameters if not each.is_stream)
         fields = list(request.fields)[: len(form.members)]
         encode, self.decode_request = message_codec(
-            request, form, native.arguments, lambda converter: converter.record(form, fields)
+            request, form, native.arguments, lambda converter: converter.record(form, fields), _REQUESTS
         )
         self.encode_request = encode
         if (at := native.stream_index) is not None:
@@ -104,8 +113,8 @@ class ProtoMethod:
             item = forms.item(spec)
             if self.has_header:
                 item.members[0] = dataclasses.replace(item.members[0], default=lambda: NO_ITEM)
-            plan = plan_of(spec.parameters[at].type, reveal=True)
-            self.encode_item, self.decode_item = _wrapped(request, item, plan)
+            plan = plan_of(spec.parameters[at].type)
+            self.encode_item, self.decode_item = _wrapped(request, item, plan, _REQUESTS)
 
     def request_from_json(self, data: bytes) -> bytes:
         """Convert a request from protobuf's JSON format to the binary format. Raises MessageError."""
@@ -152,12 +161,14 @@ def unavailable(spec: MethodSpec) -> str:
     return f"{spec.path} is not available over gRPC: it passes objects by reference, which requires the native protocol"
 
 
-def _whole(descriptor: Any, form: Form, plan: Plan) -> _Codec:
+def _whole(descriptor: Any, form: Form, plan: Plan, direction: Direction) -> Codec:
     """Return the codec of a value that is a message."""
-    return message_codec(descriptor, form, plan, lambda converter: converter.message(form, descriptor))
+    return message_codec(
+        descriptor, form, plan, lambda converter: converter.message(form, descriptor), direction
+    )
 
 
-def _wrapped(descriptor: Any, form: Form, plan: Plan) -> _Codec:
+def _wrapped(descriptor: Any, form: Form, plan: Plan, direction: Direction) -> Codec:
     """Return the codec of a value that is the last field of a message. A message without fields represents None."""
 
     def build(converter: Converter) -> tuple[Convert, Convert]:
@@ -165,7 +176,7 @@ def _wrapped(descriptor: Any, form: Form, plan: Plan) -> _Codec:
             return converter.message(Form("null"), descriptor)
         return converter.wrapper(form.members[0], descriptor.fields[-1])
 
-    encode, decode = message_codec(descriptor, form, plan, build)
+    encode, decode = message_codec(descriptor, form, plan, build, direction)
     field = descriptor.fields[-1] if form.members else None
     if field is None or field.type != field.TYPE_BYTES or field.is_repeated:
         return encode, decode
@@ -184,13 +195,19 @@ def _varint(number: int) -> bytes:
     return bytes([*(group | 0x80 for group in groups[:-1]), groups[-1]])
 
 
-def _error(descriptor: Any, form: Form, native: ErrorCodec) -> _Codec:
-    """Return the codec of a declared error. The native codec reads the error's fields and creates the error."""
-    plan = Plan(
-        Any, native.encode, lambda data: native.decode(bytes(data)), lambda data: native.decode(bytes(data))
-    )
-    plain = dataclasses.replace(form, needs_plan=True)
-    return (_wrapped if native.plan is None else _whole)(descriptor, plain, plan)
+def _error(descriptor: Any, form: Form, native: ErrorCodec, direction: Direction) -> Codec:
+    """Return the codec of a declared error."""
+    plain, plan = dataclasses.replace(form, needs_validation=True), native.plan or plan_of(ERROR_ARGS)
+    encode, decode = (_whole if native.plan else _wrapped)(descriptor, plain, plan, direction)
+
+    def decode_error(data: bytes) -> Exception:
+        values = decode(data)
+        try:
+            return native.create(values)
+        except Exception as problem:  # from the error's own __init__ or __post_init__
+            raise MessageError(str(problem)) from problem
+
+    return lambda error: encode(native.values(error)), decode_error
 
 
 def _from_json(descriptor: Any, data: bytes) -> bytes:

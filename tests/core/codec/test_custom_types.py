@@ -16,7 +16,8 @@ from typing_extensions import TypeAliasType, TypedDict
 import rpcfw
 from rpcfw import Code, InterfaceError, RpcError
 from rpcfw._core.codec import MessageError, plan_of
-from rpcfw._core.codec.json_plan import json_decoder, json_encoder
+from rpcfw._core.codec.json_reader import json_decoder
+from rpcfw._core.codec.json_writer import json_encoder
 from rpcfw._protocols.http.json_schema import Schemas
 from rpcfw.middleware.idempotency.identity import digest_of
 from tests.core.codec.custom_samples import (
@@ -302,7 +303,7 @@ def test_a_wire_type_is_filtered_like_any_other_value():
 
     rpcfw.register_type(Price, MoneyFields, encode=lambda _: Stored(1, "EUR"), decode=Price)
     assert msgspec.msgpack.decode(plan_of(Price).encode(Price())) == {"cents": 1, "currency": "EUR"}
-    assert json_encoder(Price, plan_of(Price))(Price()) == b'{"cents":1,"currency":"EUR"}'
+    assert json_encoder(Price)(Price()) == b'{"cents":1,"currency":"EUR"}'
 
 
 @pytest.mark.slow
@@ -310,12 +311,13 @@ def test_a_model_keeps_pydantics_json_for_a_class_that_pydantic_knows():
     script = """
 import pydantic, rpcfw
 from rpcfw._core.codec import plan_of
-from rpcfw._core.codec.json_plan import json_decoder, json_encoder
+from rpcfw._core.codec.json_reader import json_decoder
+from rpcfw._core.codec.json_writer import json_encoder
 rpcfw.register_type(complex, tuple[float, float], encode=lambda z: (z.real, z.imag), decode=lambda z: complex(*z))
 class Signal(pydantic.BaseModel):
     peak: complex
 plan, signal = plan_of(Signal), Signal(peak=1 + 2j)
-text = json_encoder(Signal, plan)(signal)
+text = json_encoder(Signal)(signal)
 print(text.decode(), json_decoder(plan)(text) == signal == plan.decode(plan.encode(signal)))
 """
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
@@ -329,7 +331,7 @@ def test_a_model_with_a_registered_str_subclass_has_no_json():
     plan = plan_of(Line)
     assert comparable(plan.decode(plan.encode(Line(sku=Sku("1"))))) == comparable(Line(sku=Sku("1")))
     with pytest.raises(TypeError, match="pydantic writes Sku to JSON as its base class"):
-        json_encoder(Line, plan)
+        json_encoder(Line)
 
 
 async def test_a_declared_error_can_hold_custom_types():

@@ -14,7 +14,8 @@ from numpy.typing import NDArray
 
 import rpcfw
 from rpcfw._core.codec import containers, plan_of
-from rpcfw._core.codec.json_plan import json_decoder, json_encoder
+from rpcfw._core.codec.json_reader import json_decoder
+from rpcfw._core.codec.json_writer import json_encoder
 from rpcfw._core.codec.problems import MessageError
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
@@ -148,8 +149,7 @@ async def test_member_arrives_as_its_own_class(declared, value):
         for url in (server.endpoint, f"grpc://{server.endpoint.host}:{server.endpoint.port}"):
             async with rpcfw.connect(url) as client:
                 assert await client.stub(Echo).echo(value) == value
-        plan = plan_of(declared)
-        document = msgspec.json.decode(json_encoder(declared, plan)(value))
+        document = msgspec.json.decode(json_encoder(declared)(value))
         async with HttpCaller(server.endpoint) as caller:
             assert await caller.call((Echo, "echo"), {"given": document}) == document
 
@@ -226,7 +226,7 @@ def test_value_limit_allows_embeddings_and_can_be_changed(as_json, monkeypatch):
         containers.LIMITS, "max_values", containers.LIMITS.max_values
     )  # restores it afterwards
     value, plan = Vectors(rows=[[0.5] * 1536] * 128), plan_of(Vectors)
-    data = json_encoder(Vectors, plan)(value) if as_json else plan.encode(value)
+    data = json_encoder(Vectors)(value) if as_json else plan.encode(value)
     decode = json_decoder(plan) if as_json else plan.decode
     assert decode(data) == value
     rpcfw.set_message_limits(max_values=100_000)

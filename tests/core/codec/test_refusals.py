@@ -213,18 +213,18 @@ def test_whole_numbers_beyond_64_bits_travel_as_decimals_and_text() -> None:
         assert plan.decode(encode_value(value)) == value
 
 
-def test_a_type_that_cannot_travel_is_refused_when_its_plan_is_built() -> None:
-    @dataclasses.dataclass
-    class Both:
-        pets: list[Pet]
-        row: Row
+def test_a_class_can_hold_both_a_union_of_models_and_a_struct() -> None:
+    both = dataclasses.make_dataclass("Both", [("pets", list[Pet]), ("rows", list[Row])])
+    plan = plan_of(both)
+    assert plan.decode(plan.encode(both([], []))) == both([], [])
 
-    Both.__annotations__ = {"pets": list[Pet], "row": Row}
+
+def test_a_type_that_cannot_travel_is_refused_when_its_plan_is_built() -> None:
     with pytest.raises(
         TypeError,
         match=r"pydantic failed to build a validator for .*: .*Row.*replace the unsupported type with a dataclass",
     ):
-        plan_of(Both)
+        plan_of(pydantic.HttpUrl | Row)
     with pytest.raises(TypeError):
         plan_of(Line | Options)
 

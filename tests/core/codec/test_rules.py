@@ -9,7 +9,8 @@ import pydantic
 import pytest
 
 from rpcfw._core.codec import encode_value, plan_of, plan_of_arguments
-from rpcfw._core.codec.constraints import rules_of
+from rpcfw._core.codec.targets import target_of
+from rpcfw._core.codec.walker import same
 from rpcfw._core.interface import REQUIRED
 
 Amount = Annotated[int, pydantic.Field(ge=1, le=100)]
@@ -117,7 +118,7 @@ def test_a_validator_may_change_the_value_of_a_frozen_field():
     "declared", [Described, list[Described], int, Annotated[int, msgspec.Meta(ge=1)], Any]
 )
 def test_types_without_such_rules_are_left_to_msgspec_alone(declared):
-    assert rules_of(declared) is None
+    assert target_of(declared) == (declared, same)
 
 
 def test_uses_of_a_generic_class_have_the_rules_of_their_own_arguments():
@@ -143,9 +144,10 @@ def test_a_list_without_rules_is_not_walked_for_those_of_its_neighbours():
         values: list[int]
         count: Count
 
-    check = rules_of(Series)
-    assert check is not None
-    check(Series(Unread(), 1))
+    copy, finish = target_of(Series)
+    decoded = object.__new__(copy)
+    decoded.values, decoded.count = Unread(), 1
+    assert finish(decoded).count == 1
 
 
 def test_a_rule_that_cannot_be_applied_is_told_as_such():

@@ -20,6 +20,7 @@ from typing import (
 import msgspec
 import pytest
 
+from rpcfw._core.codec import plan_of
 from rpcfw._core.interface import method, schema_of, service, service_schema, spec_of
 from rpcfw.errors import ServiceError
 
@@ -109,9 +110,11 @@ def test_codecs_can_read_the_annotations_of_a_local_class_later() -> None:
     class Sealed(msgspec.Struct):
         basket: Basket[Line]
 
+    written = [dict(cls.__annotations__) for cls in (Basket, Sealed)]
     schema_of(Sealed, {"Line": Line, "Basket": Basket})
     sealed = Sealed(Basket({"a": Line("b")}, Line("c"), Basket({}, Line("d"))))
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(sealed), type=Sealed) == sealed
+    assert plan_of(Sealed).decode(plan_of(Sealed).encode(sealed)) == sealed
+    assert [cls.__annotations__ for cls in (Basket, Sealed)] == written
 
 
 def test_classes_declared_around_a_nested_class_are_found() -> None:

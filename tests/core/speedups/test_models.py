@@ -17,7 +17,7 @@ from pydantic import AfterValidator, BaseModel, Field, Tag
 
 from rpcfw._core.codec import plan_of, plan_of_arguments
 from rpcfw._core.codec.compiled_decoder import quick_decoder
-from rpcfw._core.codec.validators import unpack_foreign
+from rpcfw._core.codec.validators import BUILT_IN
 from rpcfw._core.speedups import choice
 
 SEED = 20_261_218
@@ -83,7 +83,7 @@ class Left:
 
     def __call__(self, data: bytes) -> Any:
         self.calls += 1
-        return msgspec.msgpack.Decoder(self.declared, dec_hook=unpack_foreign).decode(data)
+        return msgspec.msgpack.Decoder(self.declared, dec_hook=BUILT_IN.hook).decode(data)
 
 
 def state_of(value: Any) -> Any:

@@ -6,9 +6,9 @@ not sent.
 
 # Encoders send every field of an object, so each declared type has a filter, called a projection. The projection first
 # checks whether all objects have exactly their declared classes, which is fast and usually true. Otherwise it converts
-# the value to built-in types with only the declared fields.
+# the value to built-in types with only the declared fields. The msgpack and protobuf encoders share this step.
 
 from rpcfw._core.codec.projection.maker import projection_of
-from rpcfw._core.codec.projection.projection import Projection, holds_messages, reduced
+from rpcfw._core.codec.projection.projection import Projection, reduced
 
-__all__ = ["Projection", "holds_messages", "projection_of", "reduced"]
+__all__ = ["Projection", "projection_of", "reduced"]

@@ -6,16 +6,16 @@ from collections.abc import Callable, Iterable, Mapping
 from operator import itemgetter
 from typing import Any
 
-from rpcfw._core.codec.built_ins import converter_of
+from rpcfw._core.codec.built_ins import items_of
+from rpcfw._core.codec.problems import mismatch
 from rpcfw._core.codec.projection.projection import (
     Predicate,
     Projection,
     always_false,
     fields_predicate,
-    holds_messages,
-    mismatch,
     reduced,
 )
+from rpcfw._core.codec.pydantic_types import holds_messages
 
 Make = Callable[[Any], Projection]
 """A function that returns the `Projection` for a type. For a recursive type, the result may be incomplete."""
@@ -23,7 +23,6 @@ Make = Callable[[Any], Projection]
 
 def fill_array(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
     """Set up a `Projection` to strip undeclared fields from the items of a list, set or variable-length tuple."""
-    made.form = "array"
     predicate: Predicate | None = None
     made.reduce = _items_of
     if arguments and holds_messages(arguments[0]):
@@ -58,7 +57,6 @@ def _items_predicate(item: Projection) -> Predicate:
 
 def fill_tuple(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
     """Set up a `Projection` to strip undeclared fields from each element of a fixed-length tuple."""
-    made.form = "array"
     parts = [(place, of(part)) for place, part in enumerate(arguments) if holds_messages(part)]
 
     def reduce(value: Any) -> Any:
@@ -76,7 +74,6 @@ def fill_tuple(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
 
 def fill_map(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
     """Set up a `Projection` to strip undeclared fields from the entries of a dict."""
-    made.form = "map"
     predicate: Predicate | None = None
     made.reduce = _map_of
     if arguments and holds_messages(arguments[1]):
@@ -90,11 +87,8 @@ def fill_map(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
 
 
 def _items_of(value: Any) -> Iterable[Any]:
-    if isinstance(value, list | tuple | set | frozenset):
-        return value
-    convert = None if isinstance(value, str | bytes | Mapping) else converter_of(value.__class__)
-    items = convert(value) if convert else None
-    if not isinstance(items, list):
+    items = items_of(value)
+    if items is None:
         raise mismatch("a list", value)
     return items
 

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 from typing import Any, Literal, get_args, get_origin
 
 from rpcfw._core.codec.array_data import pack_array
+from rpcfw._core.codec.instances import serializer_of
 from rpcfw._core.codec.models import dump, mode_of_encoded
 from rpcfw._core.codec.problems import PlacedError
 from rpcfw._core.codec.projection.collections import fill_array, fill_map, fill_tuple
 from rpcfw._core.codec.projection.projection import Everything, Projection, always_false, reduced
 from rpcfw._core.codec.projection.records import fill_class
 from rpcfw._core.codec.projection.unions import fill_union
-from rpcfw._core.codec.pydantic_types import adapter_of, is_encoded
+from rpcfw._core.codec.pydantic_types import adapter_of, is_encoded, serializers_of
 from rpcfw._core.codec.structure import LISTS, SCALARS, bare, is_union, unqualified
 from rpcfw._core.custom_types import ArrayType, CustomType, custom_of
 from rpcfw._core.hints import MAPS
@@ -46,7 +48,10 @@ class _Maker:
         """
         declared = unqualified(declared)
         if is_encoded(declared):
-            return _encoded(declared)
+            serializer = adapter_of(declared).serializer
+            return _encoded(functools.partial(dump, serializer, mode=mode_of_encoded(declared)))
+        if serializers_of(declared, is_json=False):
+            return _encoded(serializer_of(declared, is_json=False))
         declared = bare(declared)
         try:
             known = _known.get(declared) or self.made.get(declared)
@@ -58,10 +63,9 @@ class _Maker:
         return known
 
 
-def _encoded(declared: Any) -> Projection:
+def _encoded(reduce: Callable[[Any], Any]) -> Projection:
     made = Projection()
-    made.is_encoded = True
-    made.reduce = functools.partial(dump, adapter_of(declared).serializer, mode=mode_of_encoded(declared))
+    made.is_encoded, made.reduce = True, reduce
     return made
 
 
@@ -93,7 +97,7 @@ def _fill(made: Projection, declared: Any, maker: _Maker) -> Projection:
     elif custom := custom_of(declared):
         _fill_custom(made, custom, maker)
     elif is_union(declared):
-        fill_union(made, [maker.of(argument) for argument in arguments])
+        fill_union(made, declared, maker.of)
     elif target is tuple and arguments and Ellipsis not in arguments:
         fill_tuple(made, arguments, maker.of)
     elif target is tuple or target in LISTS:
@@ -101,9 +105,9 @@ def _fill(made: Projection, declared: Any, maker: _Maker) -> Projection:
     elif target in MAPS:
         fill_map(made, arguments, maker.of)
     elif sort_of(target):
-        fill_class(made, declared, target, maker.of)
+        fill_class(made, declared, maker.of)
     elif is_reference(target):
-        made.reduce, made.is_reference = target.encode, True
+        made.reduce = target.encode
     elif isinstance(target, type):
         made.predicates[target] = None
     return made

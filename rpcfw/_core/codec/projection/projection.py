@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, get_origin
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from rpcfw._core.codec.problems import PlacedError
-from rpcfw._core.codec.pydantic_types import holds_custom, holds_encoded
-from rpcfw._core.codec.structure import SCALARS, parts_of
-from rpcfw._core.hints.shape import sort_of
-from rpcfw._core.references import is_reference
+from rpcfw._core.codec.structure import SCALARS
 
 Predicate = Callable[[Any], bool]
 """Checks whether all objects in a value are of the declared classes."""
@@ -20,39 +17,19 @@ class Projection:
 
     # predicates: Maps each class that can be encoded directly to a check that the value must pass, or to None.
     # reduce: Converts any other value to built-in types that match the declaration. Raises PlacedError.
-    # form: The kind of value on the wire, used for unions.
     # items: The expected item class, if the type is a list whose items have no nested objects.
     # rows: A shortcut for a class whose nested objects are all in one list field. It is a tuple of a function that
     #     reads the field and the class of the list's items.
-    # constants: The fields with a fixed set of values, which distinguish the members of a union.
-    # names: The field names of a message class.
     # is_encoded: Whether all values are converted, including scalars.
-    # reads_attributes: Whether the type is a model with `from_attributes`.
 
-    __slots__ = (
-        "constants",
-        "form",
-        "is_encoded",
-        "is_reference",
-        "items",
-        "names",
-        "predicates",
-        "reads_attributes",
-        "reduce",
-        "rows",
-    )
+    __slots__ = ("is_encoded", "items", "predicates", "reduce", "rows")
 
     def __init__(self) -> None:
         self.predicates: dict[type, Predicate | None] = {}
         self.reduce: Callable[[Any], Any] = lambda value: value
-        self.form: Literal["value", "array", "map"] = "value"
         self.items: type | None = None
         self.rows: tuple[Callable[[Any], Any], type] | None = None
-        self.constants: Mapping[str, tuple[Any, ...]] = {}
-        self.names: frozenset[str] = frozenset()
         self.is_encoded = False
-        self.is_reference = False
-        self.reads_attributes = False
 
     @property
     def only(self) -> type | None:
@@ -88,22 +65,8 @@ def always_false(value: Any) -> bool:
     return False
 
 
-def mismatch(expected: str, value: Any) -> PlacedError:
-    """Return the error for a value that does not match its declared type."""
-    return PlacedError(f"expected {expected}, got {type(value).__name__}")
-
-
 _SINGLE = tuple({cls for classes in SCALARS.values() for cls in classes})
 """Classes of scalars."""
-
-
-def holds_messages(declared: Any) -> bool:
-    """Return whether a type contains a dataclass or similar class, a custom type, or a type like `Base64Bytes`."""
-    return (
-        any(sort_of(get_origin(part) or part) or is_reference(part) for part in parts_of(declared))
-        or holds_encoded(declared)
-        or holds_custom(declared)
-    )
 
 
 def reduced(part: Projection, value: Any, step: str = "") -> Any:

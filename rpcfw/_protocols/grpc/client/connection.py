@@ -27,6 +27,7 @@ from rpcfw._protocols.grpc.client.session import ClientSession
 from rpcfw._protocols.grpc.http2.link import RawHeaders, ResetCode
 from rpcfw._protocols.grpc.messages import ENCODINGS, frame
 from rpcfw._protocols.http.exchange import HeaderDecoder
+from rpcfw._protocols.protobuf import model_fields
 from rpcfw._protocols.protobuf.method import ProtoMethod, proto_method
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport import is_hung_up
@@ -177,7 +178,9 @@ class GrpcConnection(PooledConnection):
 
     def _bind(self, spec: MethodSpec) -> tuple[ProtoMethod, RawHeaders]:
         codec = proto_method(spec)
-        self._methods[spec] = bound = codec, [(b":path", codec.path.encode()), *self._headers]
+        own = [] if codec.described is None else [(model_fields.HEADER.encode(), b"1")]
+        codec = codec.described or codec
+        self._methods[spec] = bound = codec, [(b":path", codec.path.encode()), *self._headers, *own]
         return bound
 
     # Ending calls

@@ -21,6 +21,7 @@ from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.headers import metadata_of
 from rpcfw._protocols.http.listening import HttpProtocol
 from rpcfw._protocols.http.protocol import Http
+from rpcfw._protocols.protobuf import model_fields
 from rpcfw._protocols.protobuf.descriptors import missing_locks
 from rpcfw._protocols.protobuf.layout import pascal_case
 from rpcfw._protocols.protobuf.method import proto_method, unavailable
@@ -151,6 +152,8 @@ class Grpc(HttpProtocol):
                 reason = self._unavailable.get(exchange.path, f"unknown method {exchange.path!r:.200}")
                 raise RpcError(Code.UNIMPLEMENTED, reason)
             method, codec, call_class = route
+            if codec.described is not None and model_fields.HEADER in headers:
+                codec = codec.described
             timeout_s = (
                 dialect.timeout_s(headers) if dialect.timeout_header in headers else method.spec.timeout_s
             )

@@ -1,0 +1,273 @@
+"""Encodes typed values as JSON, with only their declared fields.
+
+Pydantic models write their own JSON, so aliases and computed fields behave as they do in FastAPI.
+"""
+
+from __future__ import annotations
+
+import decimal
+import functools
+import math
+import operator
+from collections.abc import Callable
+from typing import Any, get_args, get_origin
+
+import msgspec
+
+from rpcfw._core.codec.encoders import checked
+from rpcfw._core.codec.instances import given_fields, instance_maker, serializer_of
+from rpcfw._core.codec.models import pack_foreign
+from rpcfw._core.codec.problems import PlacedError
+from rpcfw._core.codec.projection import projection_of
+from rpcfw._core.codec.projection.projection import always_false
+from rpcfw._core.codec.pydantic_types import (
+    adapter_of,
+    holds_custom,
+    holds_encoded,
+    holds_messages,
+    holds_unknown,
+    is_encoded,
+    nested_types,
+    serializers_of,
+    wire_types,
+)
+from rpcfw._core.codec.structure import OUTSIDE_MODELS, bare, is_union, parts_of, remembered, shape_of
+from rpcfw._core.codec.unions import members_of
+from rpcfw._core.codec.validators import is_known_to_pydantic
+from rpcfw._core.codec.walker import Convert, Walker, same
+from rpcfw._core.custom_types import ArrayType, CustomType, custom_of
+from rpcfw._core.custom_types.arrays import to_lists
+from rpcfw._core.hints import MAPS
+from rpcfw._core.hints.shape import REQUIRED, sort_of
+
+_NOT_FINITE = "JSON cannot represent NaN or infinity; return None instead, or request msgpack"
+
+
+def _write_foreign(value: Any) -> Any:
+    """Convert an object that msgspec cannot encode, such as a pydantic model, to one that it can."""
+    serializer = getattr(type(value), "__pydantic_serializer__", None)
+    return (
+        pack_foreign(value) if serializer is None else msgspec.Raw(serializer.to_json(value, by_alias=True))
+    )
+
+
+encode_json: Callable[[Any], bytes] = msgspec.json.Encoder(enc_hook=_write_foreign).encode
+"""Encodes a value as JSON without removing any fields."""
+
+
+@remembered
+def json_encoder(declared: Any) -> Callable[[Any], bytes]:
+    """Return a function that encodes the declared fields of a value as JSON.
+
+    The `encoding_error` method of the type's `Plan` explains the errors that the function raises.
+
+    Raises:
+        TypeError: The type cannot be represented in JSON.
+    """
+    _check_custom(declared)
+    if sort_of(declared) == "model":
+        return _model_writer(declared)
+    projection, check, convert = projection_of(declared), checked(declared), _Writer().of(declared)
+    passes = _readiness(declared) if _needs_conversion(declared) else projection.passes
+    has_floats = any(
+        bare(part) in (float, Any, object) or serializers_of(part) for part in nested_types(declared)
+    )
+
+    def encode(value: Any) -> bytes:
+        if not passes(value):
+            value = convert(check(value))
+        data = encode_json(value)
+        if has_floats and b"null" in data:  # msgspec writes NaN and infinity as null
+            _check_finite(value)
+        return data
+
+    return encode
+
+
+@remembered
+def _needs_conversion(declared: Any) -> bool:
+    """Return whether msgspec may write other JSON than the schema describes, even for the declared classes."""
+    parts = [*parts_of(declared, inside=OUTSIDE_MODELS)]
+    return (
+        holds_custom(declared)
+        or holds_encoded(declared)
+        or decimal.Decimal in parts
+        or any(map(_has_bool_keys, parts))
+        or any(map(_omits_defaults, parts))
+    )
+
+
+def _readiness(declared: Any, around: tuple[Any, ...] = ()) -> Callable[[Any], bool]:
+    """Return a quick check that a value needs no conversion. It covers lists, dataclasses and Decimals."""
+    inner = bare(declared)
+    if not _needs_conversion(declared):
+        return projection_of(declared).passes
+    if holds_custom(declared) or holds_encoded(declared) or inner in around:
+        return always_false
+    if inner is decimal.Decimal:
+        return lambda value: type(value) is inner and value.is_finite()
+    if is_union(inner) and len(members := members_of(inner)) == 1:
+        member = _readiness(members[0], around)
+        return lambda value: value is None or member(value)
+    if get_origin(inner) is list:
+        item = _readiness(get_args(inner)[0], around)
+        return lambda value: type(value) is list and all(map(item, value))
+    if sort_of(inner) != "dataclass":
+        return always_false
+    fields = shape_of(inner).fields
+    stored = {field.name for field in fields} if _omits_defaults(inner) else None
+    deep = [each for each in fields if _needs_conversion(each.type) or holds_messages(each.type)]
+    steps = [(each.name, _readiness(each.type, (*around, inner))) for each in deep]
+
+    def is_ready(value: Any) -> bool:
+        if type(value) is not inner or (stored and not stored <= value.__dict__.keys()):
+            return False
+        for name, check in steps:  # noqa: SIM110  # a generator is slower
+            if not check(getattr(value, name)):
+                return False
+        return True
+
+    return is_ready
+
+
+def _has_bool_keys(declared: Any) -> bool:
+    return get_origin(declared) in MAPS and bool(get_args(declared)) and bare(get_args(declared)[0]) is bool
+
+
+def _omits_defaults(declared: Any) -> bool:
+    """Return whether a dataclass has defaults in class attributes, which msgspec omits unless an instance has them."""
+    cls = get_origin(declared) or declared
+    fields = shape_of(declared).fields if sort_of(cls) == "dataclass" and cls.__dictoffset__ else ()
+    return any(field.default is not REQUIRED and field.factory is None for field in fields)
+
+
+def _model_writer(model: Any) -> Callable[[Any], bytes]:
+    passes = projection_of(model).passes
+    options = {"fallback": _in_model} if holds_unknown(model) else {}
+    write = functools.partial(model.__pydantic_serializer__.to_json, by_alias=True, **options)
+    return lambda value: write(value if passes(value) else instance_maker(model)(value))
+
+
+class _Writer(Walker):
+    """Replaces the objects in a value with their declared fields, and other special values with their JSON."""
+
+    def of(self, declared: Any) -> Convert:
+        if is_encoded(declared):
+            write = functools.partial(adapter_of(declared).dump_json, by_alias=True)
+            return lambda value: msgspec.Raw(write(value))
+        if serializers_of(declared):
+            return serializer_of(declared, is_json=True)
+        if custom := custom_of(declared):
+            return lambda value: msgspec.Raw(_custom_json(custom, value))
+        if bare(declared) is decimal.Decimal:
+            return _decimal
+        return self.inside(declared) if _needs_conversion(declared) or holds_messages(declared) else same
+
+    def key(self, declared: Any) -> Convert:
+        return (lambda key: "true" if key else "false") if bare(declared) is bool else same
+
+    def record(self, declared: Any) -> Convert:
+        cls, shape = get_origin(declared) or declared, shape_of(declared)
+        if shape.sort == "model":
+            write = _model_writer(cls)
+            return lambda value: msgspec.Raw(write(value))
+        steps = [(field.name, self.of(field.type)) for field in shape.fields]
+        steps = [step for step in steps if step[1] is not same]
+        names = [field.name for field in shape.fields]
+        # The second name makes the result a tuple even if there is only one field.
+        get = operator.attrgetter(*(field.attribute for field in shape.fields), "__class__", "__class__")
+        optional = [field for field in shape.fields if field.may_be_absent and shape.layout == "map"]
+        omits_defaults = shape.sort == "struct" and cls.__struct_config__.omit_defaults
+
+        def write_fields(value: Any) -> Any:
+            if shape.sort == "typed dict":
+                fields = given_fields(declared, value)
+            else:
+                value = value if isinstance(value, cls) else instance_maker(declared)(value)
+                fields = dict(zip(names, get(value)))  # noqa: B905  # the last values are not fields
+                for field in optional:
+                    part = fields[field.name]
+                    if part is msgspec.UNSET or (omits_defaults and _is_default(part, field.default)):
+                        del fields[field.name]
+            for name, convert in steps:
+                try:
+                    if name in fields:
+                        fields[name] = convert(fields[name])
+                except PlacedError as error:
+                    raise error.within(f".{name}") from None
+            if shape.tag:
+                fields = {shape.tag[0]: shape.tag[1], **fields}
+            return [*fields.values()] if shape.layout == "array" else fields
+
+        return write_fields
+
+
+def _is_default(value: Any, default: Any) -> bool:
+    """Return whether msgspec omits a field of a Struct that has `omit_defaults`."""
+    return value is default or (
+        type(value) is type(default) and type(value) in (list, set, dict) and not value
+    )
+
+
+def _decimal(value: Any) -> Any:
+    """Return a number in a `Decimal` field as a finite Decimal, which is written as text."""
+    if type(value) is not decimal.Decimal:
+        value = instance_maker(decimal.Decimal)(value)
+    if not value.is_finite():
+        raise PlacedError(_NOT_FINITE)
+    return value
+
+
+def _custom_json(custom: CustomType | ArrayType, value: Any) -> bytes:
+    try:
+        if isinstance(custom, ArrayType):
+            return encode_json(to_lists(custom.decode(custom.encode(value))))
+        return json_encoder(custom.wire_type)(custom.encode(value))
+    except ValueError as error:
+        raise PlacedError(str(error)) from error
+
+
+def _in_model(value: Any) -> Any:
+    """Convert a value that pydantic cannot serialize, such as an array, to built-in types."""
+    if sort_of(type(value)) == "struct":
+        return msgspec.json.decode(json_encoder(type(value))(value))
+    custom = next(filter(None, map(custom_of, type(value).__mro__)), None)
+    return pack_foreign(value) if custom is None else msgspec.json.decode(_custom_json(custom, value))
+
+
+def check_representable(declared: Any) -> None:
+    """Raise TypeError if a type contains dict keys, a registered class or an array that JSON cannot represent."""
+    for part in (
+        part for each in (declared, *wire_types(declared)) for part in parts_of(each, OUTSIDE_MODELS)
+    ):
+        if _has_bool_keys(part):
+            raise TypeError(f"the keys of {part} cannot be represented in JSON; use str or int keys")
+    _check_custom(declared)
+
+
+def _check_custom(declared: Any) -> None:
+    for part in nested_types(declared) if holds_custom(declared) else ():
+        if (custom := custom_of(part)) and custom.json_type is None:
+            raise TypeError(f"JSON cannot represent the items of {custom.name}; use another dtype")
+        for inner in filter(None, map(custom_of, nested_types(part) if sort_of(part) == "model" else ())):
+            if issubclass(inner.cls, str | bytes | int | float) and not is_known_to_pydantic(inner.cls):
+                raise TypeError(
+                    f"pydantic writes {inner.name} to JSON as its base class; define "
+                    "__get_pydantic_core_schema__ instead of registering it, or use a dataclass"
+                )
+
+
+def _check_finite(value: Any) -> None:
+    """Raise ValueError if a value contains NaN or infinity. Pydantic models follow their own `ser_json_inf_nan`."""
+    pending = [msgspec.to_builtins(value, enc_hook=_unless_model)]
+    while pending:
+        part = pending.pop()
+        if isinstance(part, float) and not math.isfinite(part):
+            raise ValueError(_NOT_FINITE)
+        if isinstance(part, dict | list | tuple):
+            pending += part.values() if isinstance(part, dict) else part
+
+
+def _unless_model(value: Any) -> Any:
+    is_written = isinstance(value, msgspec.Raw) or hasattr(type(value), "__pydantic_serializer__")
+    return None if is_written else pack_foreign(value)

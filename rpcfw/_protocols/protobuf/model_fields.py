@@ -1,0 +1,115 @@
+"""Carries `model_fields_set` and the extra fields of pydantic models, which a message's own fields cannot express.
+
+A present field counts as set, and an absent field as unset. Three more fields hold the exceptions. They are not part of
+.proto files or of reflection, so other programs ignore them as unknown fields.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple
+
+from rpcfw._core.codec.unset import PREFIX
+
+Convert = Callable[[Any], Any]
+Pair = tuple[Convert, Convert]
+"""A writer and a reader."""
+
+HEADER: Final = "rpcfw-model-fields"
+"""The request header that asks a server to send these fields. A client always sends them."""
+SET: Final = ("rpcfw_set", 18_001)
+"""The numbers of the fields that are set although they are absent, because they are None or empty."""
+UNSET: Final = ("rpcfw_unset", 18_002)
+"""The numbers of the fields that are unset although they are present."""
+EXTRA: Final = ("rpcfw_extra", 18_003)
+"""A Struct with the extra fields of a model that has ``extra="allow"``."""
+
+
+class Defaulted(NamedTuple):
+    """A field of a model that has a default.
+
+    Attributes:
+        default: The default as built-in data.
+        received: Returns the default as it is read from a message.
+        empty: Returns the value that protobuf sends as an absent field, such as None. It is None if there is none.
+    """
+
+    name: str
+    number: int
+    default: Any
+    received: Callable[[], Any]
+    empty: Callable[[], Any] | None
+
+
+def writer(
+    write: Convert, fields: Sequence[Defaulted], *, omits_defaults: bool, is_described: bool
+) -> Convert:
+    """Wrap the writer of a model's data, in which the names of unset fields start with `PREFIX`.
+
+    Args:
+        write: Converts data with ordinary names to the fields of the message.
+        fields: The fields that have a default.
+        omits_defaults: Whether to omit an unset field that has its default value. Replies include it, because other
+            programs do not know the default.
+        is_described: Whether to add the lists of set and unset fields.
+    """
+    steps = [(PREFIX + field.name, *field) for field in fields]
+
+    def write_model(data: Any) -> Any:
+        listed: dict[str, list[int]] = {}
+        for marked, name, number, default, _, empty in steps:
+            if marked in data:
+                value = data.pop(marked)
+                if omits_defaults and type(value) is type(default) and value == default:
+                    continue
+                data[name] = value
+                if empty is None or value or (value is None) != (default is None):
+                    listed.setdefault(UNSET[0], []).append(number)
+            elif (
+                empty is not None
+                and name in data
+                and not data[name]
+                and (data[name] is None) == (default is None)
+            ):
+                listed.setdefault(SET[0], []).append(number)
+        return write(data) | listed if listed and is_described else write(data)
+
+    return write_model
+
+
+def reader(read: Convert, fields: Sequence[Defaulted], mark: Callable[[str], str]) -> Convert:
+    """Wrap the reader of a model's message. `mark` returns the key for an unset field that must keep its value."""
+    by_number = {field.number: field for field in fields}
+    has_empty = any(field.empty for field in fields)
+    has_values = any(field.default is not None for field in fields)
+
+    def read_model(message: Any) -> Any:
+        data = read(message)
+        for number in message.rpcfw_set[:] if has_empty else ():
+            if (field := by_number.get(number)) and field.empty is not None:
+                data.setdefault(field.name, field.empty())
+        for number in message.rpcfw_unset[:] if has_values else ():
+            if (field := by_number.get(number)) and field.name in data:
+                value = data.pop(field.name)
+                if value != field.received():
+                    data[mark(field.name)] = value
+        return data
+
+    return read_model
+
+
+def with_extra(pair: Pair, extra: Pair, names: set[str], *, is_described: bool) -> Pair:
+    """Wrap the writer and reader of a model that keeps unknown fields. `extra` converts the Struct that holds them."""
+    (write, read), (write_extra, read_extra) = pair, extra
+    known = names | {PREFIX + name for name in names}
+
+    def write_model(data: Any) -> Any:
+        others = {name: value for name, value in data.items() if name not in known}
+        return write(data) | write_extra(others) if others and is_described else write(data)
+
+    def read_model(message: Any) -> Any:
+        return {name: value for name, value in read_extra(message).items() if name not in names} | read(
+            message
+        )
+
+    return write_model, read_model
