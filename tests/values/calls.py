@@ -178,7 +178,7 @@ class Peers:
         content = operation["responses"][str(response.status)]["content"][response.content_type]
         if is_declared:  # the other alternative accepts any details
             content = {"schema": content["schema"].get("anyOf", [content["schema"]])[0]}
-        if "json-nan-in-model" not in trip.differences and documents:
+        if documents and trip.differences.isdisjoint(("json-nan-in-model", "json-number-in-model")):
             self._check_schema(trip, content, documents[0])
         if position == "result" and root.shape.kind in MODELS and example.form != "unrelated":
             await self._check_fastapi(trip, root, documents[0])

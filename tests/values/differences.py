@@ -20,7 +20,7 @@ EVERYWHERE = (*BINARY, *JSON)
 
 class Difference(NamedTuple):
     protocols: tuple[str, ...]
-    text: str
+    text: str  # the second column of the table in the manual
     applies: Callable[[Place], bool]
     arrives: Callable[[Any, Any], bool] | None = None  # compares sent and received; None permits a rejection
     only_responses: bool = False
@@ -36,88 +36,88 @@ def _is_not_finite(place):
 
 DIFFERENCES = {
     "int-range": Difference(
-        EVERYWHERE, "An int of 2**64 or more is rejected", _leaf("int", lambda value: value >= 2**64)
+        EVERYWHERE, "An `int` of 2<sup>64</sup> or more", _leaf("int", lambda value: value >= 2**64)
     ),
     "int64": Difference(
-        GRPC, "An int of 2**63 or more is rejected", _leaf("int", lambda value: value >= 2**63)
+        GRPC, "An `int` of 2<sup>63</sup> or more", _leaf("int", lambda value: value >= 2**63)
     ),
     "utc-offset": Difference(
         BINARY,
-        "An aware datetime arrives as the same instant in UTC",
+        "An aware `datetime`",
         _leaf("datetime", lambda value: value.tzinfo),
         lambda sent, got: sent == got and not got.utcoffset(),
     ),
     "naive-datetime": Difference(
-        GRPC, "A naive datetime is rejected", _leaf("datetime", lambda value: not value.tzinfo)
+        GRPC, "A naive `datetime`", _leaf("datetime", lambda value: not value.tzinfo)
     ),
     "duration-range": Difference(
         GRPC,
-        "A timedelta of more than 10,000 years is rejected",
+        "A `timedelta` of more than 10,000 years",
         _leaf("timedelta", lambda value: value > timedelta(3_652_500)),
     ),
     "dict-order": Difference(
         GRPC,
-        "The order of a dict's keys is lost",
+        "A `dict`",
         lambda place: place.shape.kind in ("dict", "Any") and isinstance(place.value, dict),
         lambda sent, got: type(got) is dict and sent == got,
     ),
     "any-builtins": Difference(
         EVERYWHERE,
-        "Any arrives as built-in types: a tuple as a list, and a Decimal as a str",
+        "A value in `Any` or in an extra field",
         _leaf("Any", lambda value: isinstance(value, tuple | Decimal)),
         lambda sent, got: got == (list(sent) if isinstance(sent, tuple) else str(sent)),
     ),
     "any-bytes": Difference(
         JSON,
-        "Bytes in Any arrive as a str: base64, or text in a model",
+        "`bytes` in `Any`",
         _leaf("Any", lambda value: type(value) is bytes),
         lambda sent, got: got in (base64.b64encode(sent).decode(), sent.decode()),
     ),
     "any-whole-float": Difference(
         GRPC,
-        "A whole float in Any or in an extra field arrives as an int",
+        "A whole `float` in `Any` or in an extra field",
         _leaf("Any", lambda value: type(value) is float),
         lambda sent, got: type(got) is int and sent == got,
     ),
     "any-json-only": Difference(
         GRPC,
-        "Bytes and ints above 2**53 in Any are rejected",
+        "`bytes`, an aware `datetime` or an `int` above 2<sup>53</sup> in `Any` or in an extra field",
         _leaf("Any", lambda value: type(value) is bytes or (type(value) is int and value > 2**53)),
-    ),
-    "extra-fields": Difference(
-        GRPC, "A model with extra fields may be rejected", _leaf("model", lambda value: value.model_extra)
     ),
     "masked-secret": Difference(
         EVERYWHERE,
-        "A secret in a result, a server stream or an error arrives masked",
+        "A secret in a result, a server stream or an error",
         _leaf("SecretStr"),
         lambda sent, got: type(got) is type(sent) and got.get_secret_value() == "**********",
         only_responses=True,
     ),
     "decimal-nan": Difference(
         ("native",),
-        "NaN for a Decimal may be rejected, as in pydantic, and is then rejected over gRPC too",
+        "A `Decimal` that is NaN or infinite",
         _leaf("Decimal", lambda value: not math.isfinite(value)),
     ),
-    "json-nan": Difference(JSON, "NaN and infinity are rejected, for a float and a Decimal", _is_not_finite),
+    "json-nan": Difference(JSON, "A `float` or `Decimal` that is NaN or infinite", _is_not_finite),
     "json-nan-in-model": Difference(
         JSON,
-        "A model writes a float NaN or infinity as null, as in FastAPI",
+        "A `float` in a model that is NaN or infinite",
         lambda place: place.in_model and place.shape.kind == "float" and _is_not_finite(place),
         lambda sent, got: got is None,
         only_responses=True,
     ),
+    "json-number-in-model": Difference(
+        JSON,
+        "A number that you assigned to a model's `Decimal` field",
+        lambda place: place.in_model and place.shape.kind == "Decimal",
+        lambda sent, got: type(got) is int and sent == got,
+        only_responses=True,
+    ),
     "json-bytes-in-model": Difference(
         JSON,
-        "A model's bytes are text, as in FastAPI, so bytes that are not UTF-8 are rejected",
+        "`bytes` in a model",
         lambda place: place.in_model and place.shape.kind == "bytes" and not place.value.isascii(),
     ),
-    "json-bool-keys": Difference(
-        JSON, "A method with bool dict keys outside a model is not available", lambda place: False
-    ),
-    "json-set-fields": Difference(
-        JSON, "A response has every field, and does not say which were set", lambda place: False
-    ),
+    "json-bool-keys": Difference(JSON, "A `dict` with `bool` keys outside a model", lambda place: False),
+    "json-set-fields": Difference(JSON, "The unset fields of a model in a response", lambda place: False),
 }
 """The last two rows concern a whole method or body, so the test looks them up by name."""
 

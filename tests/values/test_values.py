@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.seed import SEED
+from tests.values.differences import DIFFERENCES
 
 
 @pytest.mark.parametrize("core", ["default", "plain"])
@@ -35,3 +36,13 @@ def test_a_value_arrives_unchanged_or_is_rejected_clearly(core, examples):
     )
     if done.returncode:
         pytest.fail(f"{setting}\n{done.stdout}{done.stderr}", pytrace=False)
+
+
+@pytest.mark.parametrize("name", DIFFERENCES)
+def test_the_manual_lists_each_permitted_difference(name):
+    page = (Path(__file__).parents[2] / "docs/guide/messages.md").read_text()
+    table = page.partition("## Differences between protocols")[2].partition("\n## ")[0]
+    cells = [line.split(" | ") for line in table.splitlines() if line.startswith("| ")]
+    rows = {value: protocols for protocols, value, _ in cells}
+    protocols = rows[DIFFERENCES[name].text].lower()
+    assert protocols == "| all" or all(each.lower() in protocols for each in DIFFERENCES[name].protocols)

@@ -1,0 +1,219 @@
+"""Specific values that the generated test does not draw, or whose exact result matters."""
+
+import contextlib
+import dataclasses
+import datetime
+import enum
+from decimal import Decimal
+from typing import Annotated, Any
+
+import httpx
+import msgspec
+import pydantic
+import pytest
+
+import rpcfw
+from rpcfw.grpc import Grpc
+from rpcfw.http import Http
+
+SCHEMES = ["tcp", "grpc"]
+
+
+@contextlib.asynccontextmanager
+async def serving(declared, result=None):
+    """Serve `take`, which records its argument, and `give`, which returns `result`."""
+    received = []
+
+    @rpcfw.service("Values")
+    class Values:
+        @rpcfw.http.get("/take")
+        async def take(self, value: declared) -> None:
+            received.append(value)
+
+        async def give(self) -> declared:
+            return result
+
+    http = Http()
+    async with (
+        rpcfw.serve(Values(), protocols=[http, Grpc()]) as server,
+        contextlib.AsyncExitStack() as stack,
+    ):
+        stubs = {}
+        for scheme in SCHEMES:
+            client = await stack.enter_async_context(
+                rpcfw.connect(f"{scheme}://127.0.0.1:{server.endpoint.port}")
+            )
+            stubs[scheme] = client.stub(Values)
+        web = httpx.AsyncClient(base_url=http.endpoints[0], headers={"content-type": "application/json"})
+        yield stubs, await stack.enter_async_context(web), received
+
+
+class Level(enum.IntEnum):
+    LOW = 1
+
+
+class Price(pydantic.BaseModel, from_attributes=True):
+    cents: int = 100
+
+    @pydantic.field_serializer("cents")
+    def in_euros(self, value):
+        return value / 100
+
+
+class StoredPrice(Price):
+    margin: int = 3
+
+
+class PriceRow:
+    cents = 20_000
+
+
+class Change(pydantic.BaseModel):
+    email: str | None = None
+    roles: list[str] = []
+    credit: Decimal = Decimal(0)
+
+
+class Point(msgspec.Struct):
+    x: int
+
+
+class Mixed(pydantic.BaseModel, arbitrary_types_allowed=True):
+    amount: int | Decimal
+    level: Decimal | Level
+    point: Point
+
+
+@dataclasses.dataclass
+class Reading:
+    count: int = 0
+    amount: Decimal = Decimal(0)
+    other: Any = None
+    at: datetime.datetime | None = None
+    change: Change | None = None
+
+
+@pytest.mark.parametrize(
+    "sent", [Price(cents=20_000), StoredPrice(cents=20_000), PriceRow(), {"cents": 20_000}]
+)
+async def test_a_serializer_runs_once_whatever_the_method_returns(sent):
+    async with serving(Price, sent) as (stubs, web, _):
+        assert (await web.post("/Values/give")).json() == {"cents": 200}
+        assert [(await stub.give()).cents for stub in stubs.values()] == [200, 200]
+
+
+async def test_an_unset_field_arrives_with_its_default_although_it_has_a_serializer():
+    async with serving(Price, Price()) as (stubs, _, received):
+        for stub in stubs.values():
+            await stub.take(await stub.give())
+    assert [(each.cents, each.model_fields_set) for each in received] == [(100, set())] * 2
+
+
+async def test_a_name_that_is_not_a_field_does_not_mark_another_field_as_set():
+    change = Change.model_construct({"email", "roles", "csrf_token"}, email=None, roles=[], credit=Decimal(0))
+    async with serving(list[Change]) as (stubs, _, received):
+        for stub in [*stubs.values()] * 2:
+            await stub.take([change])
+    assert [each.model_fields_set for (each,) in received] == [{"email", "roles"}] * 4
+
+
+async def test_a_model_keeps_the_members_of_its_unions_and_can_hold_a_struct():
+    sent = Mixed(amount=Decimal(5), level=Level.LOW, point=Point(1))
+    async with serving(Mixed, sent) as (stubs, web, _):
+        assert [repr(await stub.give()) for stub in stubs.values()] == [repr(sent)] * 2
+        assert (await web.post("/Values/give")).json() == {"amount": "5", "level": 1, "point": {"x": 1}}
+
+
+@pytest.mark.parametrize("sent", [{"emial": "a"}, Point(1)])
+@pytest.mark.parametrize("declared", [Change, Reading])
+@pytest.mark.parametrize("scheme", SCHEMES)
+async def test_an_object_without_any_declared_field_is_rejected(scheme, declared, sent):
+    async with serving(declared) as (stubs, _, received):
+        with pytest.raises(
+            rpcfw.RpcError, match=f"value: expected {declared.__name__}, .* none of its fields"
+        ):
+            await stubs[scheme].take(sent)
+    assert not received
+
+
+async def test_json_literals_change_only_where_the_type_requires_it():
+    body = (
+        '{"value": {"count": 2.0, "amount": 1.10, "other": [2.0, "23:59:59.9999999"], '
+        '"at": "2026-12-31T23:59:59.9999999+02:00", "change": {"credit": 1.000000000000000001}}}'
+    )
+    async with serving(Reading) as (_, web, received):
+        assert (await web.post("/Values/take", content=body)).status_code == 200
+    (reading,) = received
+    assert repr((reading.count, reading.other)) == "(2, [2.0, '23:59:59.9999999'])"
+    assert (str(reading.amount), str(reading.change.credit)) == ("1.10", "1.000000000000000001")
+    assert reading.at.isoformat() == "2026-12-31T23:59:59.999999+02:00"
+
+
+@pytest.mark.parametrize(
+    "text", ["NaN", "-sNaN12", " inf", "+Infinity ", "N_aN", "\\u004eaN", "\\tnan", "\u2003nan"]
+)
+async def test_json_rejects_every_spelling_of_a_decimal_that_is_not_finite(text):
+    async with serving(Reading) as (_, web, received):
+        response = await web.post("/Values/take", content=f'{{"value": {{"amount": "{text}"}}}}')
+    assert (response.status_code, response.json()["details"], received) == (
+        400,
+        {"field": "value.amount"},
+        [],
+    )
+
+
+def from_hex(value):
+    return int(value, 16) if isinstance(value, str) else value
+
+
+def split(values):
+    return [part for value in values for part in value.split(",")]
+
+
+@pytest.mark.parametrize(
+    ("declared", "query", "expected"),
+    [
+        (Annotated[int, pydantic.BeforeValidator(from_hex)], "value=10", 16),
+        (Annotated[int, pydantic.BeforeValidator(from_hex)] | None, "value=ff", 255),
+        (list[Annotated[int, pydantic.BeforeValidator(from_hex)]], "value=10&value=a", [16, 10]),
+        (Annotated[list[int], pydantic.BeforeValidator(split)], "value=1,2&value=3", [1, 2, 3]),
+    ],
+)
+async def test_a_before_validator_receives_the_text_of_the_query(declared, query, expected):
+    async with serving(declared) as (_, web, received):
+        assert (await web.get(f"/take?{query}")).status_code == 200
+    assert received == [expected]
+
+
+@pytest.mark.parametrize("is_application_first", [True, False])
+async def test_the_application_can_decode_the_same_class_with_msgspec(is_application_first):
+    document = dataclasses.make_dataclass("Document", [("blob", pydantic.Base64Bytes)])
+    own = [msgspec.json.decode(b'{"blob":"aGk="}', type=document)] if is_application_first else []
+    async with serving(document) as (stubs, _, received):
+        await stubs["tcp"].take(document(b"hello"))
+    own.append(msgspec.json.decode(b'{"blob":"aGk="}', type=document))
+    assert (received, {each.blob for each in own}) == ([document(b"hello")], {b"hi"})
+
+
+async def test_a_dataclass_is_received_without_calling_its_init():
+    @dataclasses.dataclass(init=False)
+    class Counter:
+        count: Annotated[int, pydantic.Field(gt=0)]
+
+        def __init__(self, count):
+            self.count = count + 1
+
+    async with serving(Counter) as (stubs, web, received):
+        for stub in stubs.values():
+            await stub.take(Counter(1))
+        await web.post("/Values/take", json={"value": {"count": 2}})
+    assert [each.count for each in received] == [2, 2, 2]
+
+
+async def test_another_language_can_clear_fields_and_only_gets_the_additional_fields_on_request():
+    async with serving(Change, Change(email=None)) as (_, web, received):
+        await web.post("/Values/Take", json={"value": {"rpcfwSet": [1, 2]}})
+        assert (await web.post("/Values/Give", json={})).json() == {"credit": "0"}
+        described = await web.post("/Values/Give", json={}, headers={"rpcfw-model-fields": "1"})
+    assert received[0].model_dump(exclude_unset=True) == {"email": None, "roles": []}
+    assert described.json() == {"credit": "0", "rpcfwSet": [1], "rpcfwUnset": [3]}
