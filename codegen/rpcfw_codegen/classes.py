@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from rpcfw._core.hints import UnresolvedAnnotation, function_hints
-from rpcfw._core.hints.shape import REQUIRED
+from rpcfw._core.interface import REQUIRED
 from rpcfw._core.interface.spec import MethodSpec, Parameter
 from rpcfw._core.references import Remote
 from rpcfw_codegen.aliases import aliases_in

@@ -44,7 +44,7 @@ class MethodCodec:
             observers (see `observed`).
         arguments: The plan for all arguments except the stream.
         result: The plan for the result of a unary call.
-        decode_small: `decode_result` without size checks, for messages of up to `GUARDED_BYTES`.
+        decode_small: A faster `decode_result` for messages of up to `GUARDED_BYTES`.
         items_in: The plan for the items that the client streams, or None.
         items_out: The plan for the items that the server streams, or None.
         stream_index: The position of the stream argument, or None.

@@ -126,7 +126,7 @@ async def start_pool(executors: Executors) -> None:
 
 async def _in_process(executors: Executors, where: _Where, data: bytes, path: str) -> _Outcome:
     pool, loop = executors.processes(), asyncio.get_running_loop()
-    limits = LIMITS.max_values, LIMITS.max_containers
+    limits = LIMITS.max_values, LIMITS.max_containers, LIMITS.decoded_bytes
     try:
         future = loop.run_in_executor(pool, _run_in_process, where, data, limits)
     except BrokenExecutor:  # it broke while idle, so no call is lost
@@ -225,12 +225,12 @@ def _restore(where: _Where) -> _Outcome | None:
     return None
 
 
-def _run_in_process(where: _Where, data: bytes, limits: tuple[int, int]) -> _Outcome:
+def _run_in_process(where: _Where, data: bytes, limits: tuple[int, int, int]) -> _Outcome:
     """Call the method inside a pool process. Never raises an exception."""
     codec: MethodCodec | None = None
     if where.key not in _restored and (failure := _restore(where)) is not None:
         return failure
-    LIMITS.max_values, LIMITS.max_containers = limits
+    LIMITS.max_values, LIMITS.max_containers, LIMITS.max_decoded_bytes = limits
     token = IN_POOL_CALL.set(True)
     try:
         worker = _restored[where.key]

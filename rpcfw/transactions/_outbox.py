@@ -181,7 +181,7 @@ class Outbox:
             raise LookupError(f"the topic {name!r} has no route; call transactions.route(...)")
         topic, sinks = self.routes[name]
         for sink in sinks:
-            result = sink(plan_of(topic.type).decode(body))
+            result = sink(plan_of(topic.type).decode_stored(body))
             if inspect.isawaitable(result):
                 await result
 

@@ -131,7 +131,9 @@ class Participant:
         async def run(row: _Row) -> None:
             assert follow_up is not None
             names = [each.name for each in method.parameters]
-            values = dict(zip(names, codec_of(method).arguments.decode(row.arguments or b""), strict=True))
+            values = dict(
+                zip(names, codec_of(method).arguments.decode_stored(row.arguments or b""), strict=True)
+            )
             if "result" not in values and any(each.name == "result" for each in follow_up.spec.parameters):
                 values["result"] = _decode_result(method, row)
             metadata = msgspec.msgpack.decode(row.metadata) if row.metadata else {}
@@ -292,7 +294,7 @@ def _encode_result(method: MethodSpec, result: Any) -> bytes | None:
 
 
 def _decode_result(method: MethodSpec, row: _Row) -> Any:
-    return None if row.result is None else plan_of(method.result).decode(row.result)
+    return None if row.result is None else plan_of(method.result).decode_stored(row.result)
 
 
 def _stored_result(method: MethodSpec, context: Context, row: _Row) -> Any:

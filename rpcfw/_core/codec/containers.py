@@ -1,129 +1,191 @@
 """Protection against small messages that would use a huge amount of memory when decoded."""
 
-# Four megabytes of empty lists take 300 MB as Python objects, and pydantic keeps an error of 400 bytes for each
-# invalid value. Only types that can hold many containers are guarded, and only messages larger than `GUARDED_BYTES`.
-# The bytes that could start a container are counted first, which is fast. The message is parsed only if that count
-# exceeds the limit.
+# Each format checks a message in up to three steps, and stops when one proves it harmless: its size, the number of its
+# containers and values, and its price according to `costs`. This module has the limits, and the steps for msgpack.
 
 from __future__ import annotations
 
 import dataclasses
 import functools
+import itertools
 import re
-from typing import Any, Literal, get_args, get_origin
+from collections.abc import Callable, Iterable
+from typing import Any
 
-from rpcfw._core.codec.structure import LISTS, bare, fields_of, is_union, parts_of, remembered, unqualified
-from rpcfw._core.custom_types import custom_of, described_of
-from rpcfw._core.hints import MAPS
-from rpcfw._core.hints.shape import sort_of
+import msgspec
+
+from rpcfw._core.codec.costs import CostModel, cost_model
 
 GUARDED_BYTES = 64 * 1024
-"""Smaller messages are not checked, as they cannot hold more than 65,536 containers."""
+"""Smaller messages are not counted, as they cannot hold more than 65,536 containers or values."""
+MIN_DECODED_BYTES = 64 << 20
+"""The lowest limit that can be set. A message that cannot exceed it needs no check."""
+_DECODED_BYTES, _CONTAINERS, _VALUES = 256 << 20, 250_000, 500_000
+_UNTYPED_VALUE_BYTES = 40
+
+Decode = Callable[[Any], Any]
+Counts = tuple[int, int, int]
+"""The number of containers and of values in a message, and at least the length of its longest string."""
 
 
 @dataclasses.dataclass(slots=True)
 class _MessageLimits:
-    max_containers: int = 250_000
-    max_values: int = 500_000
+    max_containers: int = _CONTAINERS
+    max_values: int = _VALUES
+    max_decoded_bytes: int | None = None
+
+    @property
+    def decoded_bytes(self) -> int:
+        """The limit on the price of a message. By default, it grows with the other two."""
+        growth = max(1, self.max_containers / _CONTAINERS, self.max_values / _VALUES)
+        return self.max_decoded_bytes or int(_DECODED_BYTES * growth)
 
 
 LIMITS = _MessageLimits()
 """The limits of this process. Codecs are shared by all servers and clients, so the limits are too."""
 
-_CONTAINER_BYTES = bytes([*range(0x80, 0xA0), 0xDC, 0xDD, 0xDE, 0xDF])
-_FLAT = (str, bytes, int, float, bool, type(None), memoryview, bytearray)
+_CONTAINER_HEADS = bytes([*range(0x80, 0xA0), 0xDC, 0xDD, 0xDE, 0xDF])
+decode_untyped: Decode = msgspec.msgpack.Decoder(ext_hook=lambda code, data: None).decode
 
 
 class ContainersError(ValueError):
-    """Raised when a message contains more lists and maps than allowed."""
+    """Raised when a message exceeds one of the limits."""
 
 
-def set_message_limits(*, max_values: int | None = None, max_containers: int | None = None) -> None:
-    """Set how many values a message may contain, for all servers and clients in this process.
+def set_message_limits(
+    *, max_values: int | None = None, max_containers: int | None = None, max_decoded_bytes: int | None = None
+) -> None:
+    """Set how much a message may contain, for all servers and clients in this process.
 
     The limits protect against small messages that use a lot of memory when they are decoded.
 
     Args:
         max_values: the maximum number of values in a message that contains pydantic models. The default is 500,000.
         max_containers: the maximum number of lists, maps and objects in a message. The default is 250,000.
+        max_decoded_bytes: the maximum estimated memory for the objects and validation errors of a message. The default
+            is 256 MiB, and grows in proportion if you raise one of the other limits.
 
     Raises:
-        ValueError: a limit is not an integer of at least 65,536. Smaller messages are never checked.
+        ValueError: a limit is not an integer, a count is below 65,536, or `max_decoded_bytes` is below 64 MiB.
 
     Example:
         ```python
         rpcfw.set_message_limits(max_values=2_000_000)
         ```
     """
-    given = {"max_values": max_values, "max_containers": max_containers}
+    given = {
+        "max_values": max_values,
+        "max_containers": max_containers,
+        "max_decoded_bytes": max_decoded_bytes,
+    }
     for name, limit in given.items():
-        if limit is not None and (type(limit) is not int or limit < GUARDED_BYTES):
-            raise ValueError(f"{name} must be an integer of at least {GUARDED_BYTES:,}, got {limit!r}")
-    LIMITS.max_values = max_values or LIMITS.max_values
-    LIMITS.max_containers = max_containers or LIMITS.max_containers
+        least = MIN_DECODED_BYTES if name == "max_decoded_bytes" else GUARDED_BYTES
+        if limit is not None and (type(limit) is not int or limit < least):
+            raise ValueError(f"{name} must be an integer of at least {least:,}, got {limit!r}")
+    for name, limit in given.items():
+        setattr(LIMITS, name, limit or getattr(LIMITS, name))
 
 
-@remembered
-def holds_many(declared: Any) -> bool:
-    """Return whether a type, such as `list[list[int]]`, allows an unlimited number of nested lists or maps."""
-    within: list[Any] = []
-
-    def walk(part: Any) -> bool:
-        if custom_of(bare(part)) or described_of(
-            unqualified(part)
-        ):  # it is decoded as `Any` before it is converted
-            return True
-        part = bare(part)
-        target, arguments = get_origin(part) or part, get_args(part)
-        if part in _FLAT or target is Literal:
-            return False
-        if part in (Any, object) or sort_of(target) == "model" or part in within:
-            return True
-        if sort_of(target):
-            within.append(part)
-            return any(walk(field.type) for field in fields_of(part))
-        if is_union(part) or (target is tuple and arguments and Ellipsis not in arguments):
-            return any(map(walk, arguments))
-        if target is tuple or target in LISTS or target in MAPS:
-            return not arguments or any(
-                bare(argument) not in _FLAT for argument in arguments if argument is not Ellipsis
-            )
-        return False
-
-    return walk(declared)
+def unchecked_bytes(model: CostModel) -> int:
+    """Return a size of at most `GUARDED_BYTES` up to which no message of a type can exceed a limit."""
+    size = GUARDED_BYTES
+    while model.at_most(size, size, size) > MIN_DECODED_BYTES:
+        size = size * 3 // 4
+    return size
 
 
-@remembered
-def holds_models(declared: Any) -> bool:
-    """Return whether a type contains pydantic models."""
-    return any(
-        sort_of(get_origin(part) or part) == "model"
-        for part in parts_of(declared, inside=("dataclass", "struct", "typed dict", "named tuple"))
-    )
-
-
-def check_values(data: bytes | bytearray | memoryview, limit: int | None = None) -> None:
-    """Raise ContainersError if a msgpack message that pydantic validates has too many values or containers."""
-    if limit is None:
-        limit = LIMITS.max_values
-        check_containers(data)
-    if len(data) > limit and _more_than(bytes(data), len(data), limit):
+def check_prices(prices: Iterable[int]) -> None:
+    """Raise ContainersError as soon as the sum of some prices exceeds the limit."""
+    limit = LIMITS.decoded_bytes
+    if any(total > limit for total in itertools.accumulate(prices)):
         raise ContainersError(
-            f"the message contains more than {limit:,} values, which is the limit for pydantic models; use "
-            "dataclasses, send the data as a stream, or call rpcfw.set_message_limits(max_values=...)"
+            f"decoding the message could use more than {limit:,} bytes of memory; send the data as a stream, or call "
+            "rpcfw.set_message_limits(max_decoded_bytes=...)"
         )
 
 
-def check_containers(data: bytes | bytearray | memoryview, limit: int | None = None) -> None:
-    """Raise ContainersError if a msgpack message has more than `limit` containers."""
+def check_values(model: CostModel, values: int) -> None:
+    """Raise ContainersError if pydantic would validate too many values."""
+    if model.error and values > LIMITS.max_values:
+        raise ContainersError(
+            f"the message contains more than {LIMITS.max_values:,} values, which is the limit for pydantic models; "
+            "use dataclasses, send the data as a stream, or call rpcfw.set_message_limits(max_values=...)"
+        )
+
+
+def check_price(
+    model: CostModel,
+    data: bytes,
+    counts: Counts,
+    decode: Decode,
+    recount: Callable[[Any], Counts],
+) -> None:
+    """Raise ContainersError if the price of a msgpack or JSON message exceeds the limit.
+
+    Args:
+        model: The costs of the declared type.
+        data: The message.
+        counts: The counts of the message.
+        decode: Decodes the message without a type.
+        recount: Returns the same counts for the result of `decode`.
+    """
+    if model.at_most(len(data), *counts) > LIMITS.decoded_bytes:
+        check_prices([counts[1] * _UNTYPED_VALUE_BYTES])
+        message = decode(data)
+
+        def prices() -> Iterable[int]:
+            yield from model.prices(message)
+            # If a map repeats a key, only the last value is left. The typed decoder would create all of them.
+            containers, values, _ = recount(message)
+            yield model.at_most(len(data), counts[0] - containers, counts[1] - values)
+
+        check_prices(prices())
+
+
+def guarded(declared: Any, decode: Decode, *, small: bool = False) -> Decode:
+    """Return a msgpack decoder that raises ContainersError if a message exceeds a limit, or `decode` if none can.
+
+    With `small`, it checks only the messages of up to `GUARDED_BYTES`, and otherwise only the larger ones.
+    """
+    model = cost_model(declared)
+    low, high = (unchecked_bytes(model), GUARDED_BYTES) if small else (GUARDED_BYTES, 1 << 62)
+    if low == high or not (model.per_container or model.per_value):
+        return decode
+
+    def decode_guarded(data: bytes | bytearray | memoryview) -> Any:
+        if low < len(data) <= high:
+            check_msgpack(model, bytes(data))
+        return decode(data)
+
+    return decode_guarded
+
+
+def check_msgpack(model: CostModel, data: bytes) -> None:
+    """Raise ContainersError if a msgpack message exceeds a limit."""
+    size = len(data)
+    suspects = size - len(data.translate(None, _CONTAINER_HEADS))  # much faster than counting
+    if (
+        suspects > LIMITS.max_containers
+        or (model.error and size > LIMITS.max_values)
+        or model.at_most(size, suspects, size) > LIMITS.decoded_bytes
+    ):
+        counts = check_containers(data)
+        check_values(model, counts[1])
+        check_price(
+            model, data, counts, decode_untyped, lambda value: check_containers(msgspec.msgpack.encode(value))
+        )
+
+
+def check_containers(data: bytes | bytearray | memoryview, limit: int | None = None) -> Counts:
+    """Return the counts of a msgpack message. Raises ContainersError if it has more than `limit` containers."""
     fix = ", or call rpcfw.set_message_limits(max_containers=...)" if limit is None else ""
     limit = LIMITS.max_containers if limit is None else limit
-    flat = bytes(data)
-    suspects = len(flat) - len(flat.translate(None, _CONTAINER_BYTES))
-    if suspects > limit and _more_than(flat, limit, len(flat)):
+    counts = _count(bytes(data), limit)
+    if counts[0] > limit:
         raise ContainersError(
             f"the message contains more than {limit:,} lists and maps; send the data as a stream{fix}"
         )
+    return counts
 
 
 @functools.cache
@@ -156,28 +218,27 @@ _COUNTED = {
 _SIZES = {head: sizes for heads, sizes in _COUNTED.items() for head in heads}
 
 
-def _more_than(data: bytes, max_containers: int, max_values: int) -> bool:
-    """Return whether a msgpack message has more than `max_containers` lists and maps, or more than `max_values` values.
+def _count(data: bytes, max_containers: int) -> Counts:
+    """Return the counts of a msgpack message, stopping after `max_containers` lists and maps.
 
     Malformed messages are left for the decoder to reject.
     """
     position, containers, values, size, run = 0, 0, 0, len(data), _runs().match
-    while position < size:
+    longest = 31  # of the strings that `run` skips
+    while position < size and containers <= max_containers:
         if passed := run(data, position):
             position = passed.end()
             continue
         head = data[position]
         if head in _SIZES:
             width, extra = _SIZES[head]
-            position += 1 + width + extra + int.from_bytes(data[position + 1 : position + 1 + width], "big")
-        elif head in _CONTAINER_BYTES:
+            length = int.from_bytes(data[position + 1 : position + 1 + width], "big")
+            position, longest = position + 1 + width + extra + length, max(longest, length)
+        elif head in _CONTAINER_HEADS:
             width = 0 if head < 0xA0 else 2 if head in (0xDC, 0xDE) else 4
             position += 1 + width
-            count = int.from_bytes(data[position - width : position], "big") if width else head & 0x0F
+            values += int.from_bytes(data[position - width : position], "big") if width else head & 0x0F
             containers += 1
-            values += count * 2 if head < 0x90 or head > 0xDD else count
-            if containers > max_containers or values > max_values:
-                return True
         else:
-            return False
-    return False
+            break
+    return containers, values, longest

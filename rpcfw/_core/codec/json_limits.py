@@ -4,27 +4,46 @@ from __future__ import annotations
 
 import array
 import itertools
+import json
+import re
+from typing import Any
 
-from rpcfw._core.codec.containers import GUARDED_BYTES, LIMITS
-from rpcfw._core.codec.problems import MessageError
+import msgspec
+
+from rpcfw._core.codec.containers import (
+    GUARDED_BYTES,
+    LIMITS,
+    ContainersError,
+    Counts,
+    check_price,
+    check_values,
+)
+from rpcfw._core.codec.costs import CostModel
+from rpcfw._core.codec.problems import MessageError, MessageTooLarge
 
 MAX_DEPTH = 128
 """The maximum nesting depth of arrays and objects."""
 
 _SLICE_BYTES = 256 * 1024
 _NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{},'))
+_LONG_TEXT = re.compile(rb'"[^"]{32,}')
 _STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 
 
-def check_json(data: bytes, *, has_models: bool) -> None:
-    """Raise MessageError if a JSON document is nested too deeply or contains too many arrays, objects or values.
+def check_json(data: bytes, model: CostModel | None = None) -> None:
+    """Raise MessageError if a JSON document is nested too deeply or exceeds a limit.
 
     Args:
-        data: The document. Syntax errors are left for the decoder to report.
-        has_models: Whether pydantic validates the document, in which case the number of values is limited too.
+        data: The document. Syntax errors may be left for the decoder to report.
+        model: The costs of the declared type. Without it, only the arrays and objects are checked.
     """
-    if len(data) <= GUARDED_BYTES and data.count(b"[") + data.count(b"{") <= MAX_DEPTH:
-        return
+    size = len(data)
+    if size <= GUARDED_BYTES:
+        suspects = data.count(b"[") + data.count(b"{")
+        if suspects <= MAX_DEPTH and not (
+            model and model.at_most(size, suspects, size) > LIMITS.decoded_bytes
+        ):
+            return
     structure = _structure(data)
     steps = structure.translate(_STEPS, b",")
     if steps.count(1) > LIMITS.max_containers or len(steps) > 2 * LIMITS.max_containers:
@@ -32,13 +51,29 @@ def check_json(data: bytes, *, has_models: bool) -> None:
             f"the JSON document has more than {LIMITS.max_containers:,} arrays and objects; send it as a stream, "
             "or call rpcfw.set_message_limits(max_containers=...)"
         )
-    if has_models and len(structure) - len(steps) > LIMITS.max_values:
-        raise MessageError(
-            f"the JSON document has more than {LIMITS.max_values:,} values, which is the limit for pydantic "
-            "models; use dataclasses, send it as a stream, or call rpcfw.set_message_limits(max_values=...)"
-        )
     if max(itertools.accumulate(array.array("b", steps)), default=0) > MAX_DEPTH:
         raise MessageError(f"the JSON document is nested more than {MAX_DEPTH} levels deep; flatten it")
+    if model is not None:
+        try:
+            check_values(model, structure.count(b","))
+            counts = _counts(structure)
+            if model.error and model.at_most(size, *counts) > LIMITS.decoded_bytes:
+                texts = _LONG_TEXT.finditer(data.replace(b'\\"', b"__"))
+                counts = _counts(structure, max((text.end() - text.start() for text in texts), default=31))
+            check_price(model, data, counts, json.loads, _recount)  # like pydantic, `json` accepts NaN
+        except ContainersError as error:
+            raise MessageTooLarge(str(error)) from None
+        except ValueError as error:
+            raise MessageError(f"invalid JSON ({error})") from None
+
+
+def _counts(structure: bytes, longest: int = 1 << 62) -> Counts:
+    containers = structure.count(b"[") + structure.count(b"{")
+    return containers, containers + structure.count(b","), longest
+
+
+def _recount(value: Any) -> Counts:
+    return _counts(_structure(msgspec.json.encode(value)))
 
 
 def _structure(data: bytes) -> bytes:

@@ -11,12 +11,13 @@ from typing import Any
 
 import msgspec
 
-from rpcfw._core.codec.containers import holds_models
+from rpcfw._core.codec.containers import unchecked_bytes
+from rpcfw._core.codec.costs import cost_model
 from rpcfw._core.codec.json_limits import MAX_DEPTH, check_json
 from rpcfw._core.codec.json_literals import COARSE, Literals
 from rpcfw._core.codec.json_writer import check_representable, encode_json
 from rpcfw._core.codec.plan import ArgumentsPlan, Plan
-from rpcfw._core.codec.problems import MessageError, explain_decoding
+from rpcfw._core.codec.problems import MessageError, abridged, explain_decoding
 from rpcfw._core.codec.pydantic_types import holds_secrets, holds_unknown
 from rpcfw._core.codec.structure import fields_of
 from rpcfw._core.codec.targets import decoder_of
@@ -50,7 +51,8 @@ def json_decoder(plan: Plan) -> Callable[[bytes], Any]:
         parse = declared.__pydantic_validator__.validate_json
     literals = Literals(declared)
     rewrite = literals.before
-    has_models, has_secrets = any(map(holds_models, parts)), any(map(holds_secrets, parts))
+    costs, has_secrets = cost_model(declared), any(map(holds_secrets, parts))
+    unchecked = min(MAX_DEPTH, unchecked_bytes(costs))
 
     def explain(error: Exception, data: bytes) -> MessageError:
         if isinstance(error, msgspec.DecodeError) and not isinstance(error, msgspec.ValidationError):
@@ -65,13 +67,14 @@ def json_decoder(plan: Plan) -> Callable[[bytes], Any]:
         return MessageError(problem.summary) if has_secrets else problem
 
     def decode(data: bytes, is_first: bool = True) -> Any:
-        if len(data) > MAX_DEPTH:
-            check_json(data, has_models=has_models)
+        if len(data) > unchecked:
+            check_json(data, costs)
         coarse = data.translate(COARSE)
         has_digits = b"0000000" in coarse
         try:
             value = parse(data if rewrite is None else rewrite(data, coarse, has_digits))
         except Exception as error:
+            error = abridged(error)  # under the same name, so that the long error is freed
             if is_first and "got `float`" in str(error) and (rewritten := literals.after(data)) is not data:
                 return decode(rewritten, False)
             raise explain(error, data) from None

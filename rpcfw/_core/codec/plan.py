@@ -11,20 +11,15 @@ import dataclasses
 import enum
 import functools
 from collections.abc import Callable, Container, Sequence
-from typing import Any, get_origin
+from typing import Annotated, Any, get_origin
 
 import msgspec
 
 from rpcfw._core.codec.array_data import receiving_arrays, sending_arrays
 from rpcfw._core.codec.choices import types_at
 from rpcfw._core.codec.compiled_decoder import quick_decoder
-from rpcfw._core.codec.containers import (
-    GUARDED_BYTES,
-    check_containers,
-    check_values,
-    holds_many,
-    holds_models,
-)
+from rpcfw._core.codec.containers import GUARDED_BYTES, check_msgpack, guarded
+from rpcfw._core.codec.costs import cost_model, holds_models
 from rpcfw._core.codec.encoders import (
     Buffer,
     Encoded,
@@ -52,6 +47,7 @@ _BINARY_HEAD_BYTES = 5
 _EMPTY_BINARY = b"\xc4\x00"
 _ONE_ITEM = b"\x91"
 """The first byte of an array with one item."""
+_BATCH = Annotated[list[msgspec.Raw], msgspec.Meta(max_length=GUARDED_BYTES)]
 _IMMUTABLE = (str, bytes, int, float, type(None), enum.Enum)
 
 
@@ -65,8 +61,8 @@ class Plan:
     """Encodes and decodes values of one declared type."""
 
     # `encode` and `decode` raise the underlying library's errors, so valid messages incur no overhead. Pass those
-    # errors to `encoding_error` or `decoding_error` to locate the invalid value. `decode_small` is `decode` without the
-    # size checks, for messages of up to `GUARDED_BYTES`.
+    # errors to `encoding_error` or `decoding_error` to locate the invalid value. `decode_small` is a faster `decode`
+    # for messages of up to `GUARDED_BYTES`.
 
     type: Any
     encode: Callable[[Any], Encoded]
@@ -78,6 +74,10 @@ class Plan:
         dataclasses.field(default=None, kw_only=True)
     )
     """Only set for stream items that contain references. Returns an encoder, and a callback for the items sent."""
+
+    def decode_stored(self, data: Buffer) -> Any:
+        """Decode data that was accepted and stored earlier, when the limits for large messages may have been higher."""
+        return self.decode_small(data)
 
     def decode_parts(self, head: bytes, binary: memoryview) -> Any:
         """Decode a message whose trailing binary value was received in a separate buffer.
@@ -161,7 +161,8 @@ def fitting_items(plan: Plan, batch: Buffer) -> list[Any]:
     """Decode a batch of stream items up to the first invalid item, and return the valid items."""
     items: list[Any] = []
     with contextlib.suppress(Exception):
-        for item in msgspec.msgpack.decode(batch, type=list[msgspec.Raw]):
+        check_msgpack(cost_model(plan.read), bytes(batch))  # the items together must be within the limits
+        for item in msgspec.msgpack.decode(batch, type=_BATCH):
             items += plan.decode(_ONE_ITEM + bytes(item))
     return items
 
@@ -315,26 +316,18 @@ class ArgumentsPlan(Plan):
 def _decoders(
     declared: Any, parts: Sequence[Any] = (), positional: Sequence[str] = ()
 ) -> tuple[Callable[[Buffer], Any], Callable[[Buffer], Any]]:
-    """Return two decoders for a type: one that enforces size limits, and one that does not."""
+    """Return two decoders for a type: one for messages of any size, and one that is faster."""
     # The second is for small messages. `parts` are the field types, if `declared` is a class generated for one method.
     # `positional` has the names of those fields, if the class accepts them by position.
     decode = _model_decoder(declared) or decoder_of(declared, BUILT_IN)
     parts = parts or [declared]
     if any(map(holds_models, parts)):
         decode = _with_unset_fields(declared, parts, decode)
+    decode = guarded(declared, decode, small=True)  # the C decoder needs no guard, as it requires every field
     decode = quick_decoder(declared, decode, list(zip(positional, parts, strict=False)))
     if any(map(holds_secrets, parts)):
         decode = _without_values_in_errors(declared, decode)
-    if not any(map(holds_many, parts)):
-        return decode, decode
-
-    check = check_values if any(map(holds_models, parts)) else check_containers
-
-    def decode_guarded(data: Buffer) -> Any:
-        if len(data) > GUARDED_BYTES:
-            check(data)
-        return decode(data)
-
+    decode_guarded = guarded(declared, decode)
     return receiving_arrays(decode_guarded) if any(map(holds_arrays, parts)) else decode_guarded, decode
 
 

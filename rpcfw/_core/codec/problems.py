@@ -1,7 +1,7 @@
 """Builds error messages that show which field is invalid, its value and its expected type."""
 
-# This code only runs after an error, so speed does not matter. It decodes the message without a type and follows the
-# path from the library's error.
+# This code only runs after an error. It decodes the message without a type and follows the path from the library's
+# error. A peer can cause errors at will, so the work is limited.
 
 from __future__ import annotations
 
@@ -17,14 +17,18 @@ import msgspec
 
 from rpcfw._core.codec.built_ins import converter_of
 from rpcfw._core.codec.choices import choices_at, class_at
-from rpcfw._core.codec.containers import ContainersError
+from rpcfw._core.codec.containers import LIMITS, ContainersError, decode_untyped
+from rpcfw._core.codec.costs import cost_model
 from rpcfw._core.codec.pydantic_types import is_secret, writer_of
 
 _STEP = re.compile(r"\.([^.\[\]]+)|\[([^\]]*)\]")
 _AT = re.compile(r"(?P<what>.*?)(?P<where>(?: - at (?:`\$[^`]*`|`key` in `\$[^`]*`))*)$", re.DOTALL)
 _MAX_SHOWN = 60
+_MAX_PATH_LENGTH = 1 << 16
 _MAX_SEARCHED_BYTES = 1 << 20
 _MAX_FORMATTED_ERRORS = 10_000
+_SEARCH_PRICE = 32
+"""The price of each byte that is decoded again, on top of the price of the message."""
 _ANY_KEY = "..."
 """The placeholder that msgspec uses for a dict key in an error path."""
 
@@ -43,6 +47,10 @@ class MessageError(ValueError):
     def __init__(self, text: str, summary: str = "") -> None:
         super().__init__(text)
         self.summary = summary or text
+
+
+class MessageTooLarge(MessageError):
+    """Raised for a message that would use too much memory when decoded."""
 
 
 class PlacedError(MessageError):
@@ -103,7 +111,7 @@ def explain_decoding(
         decode: the decoder. It is called again on parts of the message to find the key of an invalid dict entry.
         declared: the type that `decode` returns.
     """
-    error = abridged(error)
+    error, decode = abridged(error), _rationed(decode, declared)
     if isinstance(error, MessageError):
         return error
     if isinstance(error, RecursionError):
@@ -148,24 +156,44 @@ def explain_decoding(
 
 
 def explain_conversion(
-    error: Exception, data: Any, declared: Any, *, has_secrets: bool = False
+    error: Exception,
+    data: Any,
+    declared: Any,
+    convert: Callable[[Any], Any] = id,
+    *,
+    has_secrets: bool = False,
 ) -> PlacedError:
-    """Convert an error from validating built-in data to an error that includes the field path and the value."""
+    """Convert an error from validating built-in data to an error that includes the field path and the value.
+
+    If you pass `convert`, which raised the error, it is called again to find the key of an invalid dict entry.
+    """
     if not isinstance(error, PlacedError):
         try:
             packed = msgspec.msgpack.encode(data, enc_hook=_as_empty)
         except (NotImplementedError, OverflowError, RecursionError, TypeError, ValueError):
             packed = b""
-        explained = explain_decoding(error, packed, bytes, declared)
-        path, _, problem = explained.summary.removeprefix("failed to decode ").partition(": ")
+        explained = explain_decoding(error, packed, lambda part: convert(decode_untyped(part)), declared)
+        text, summary = str(explained), explained.summary
+        path, _, problem = summary.removeprefix("failed to decode ").partition(": ")
         steps = "" if path in ("the value", "the message") else path if path.startswith("[") else f".{path}"
-        found = (
-            str(explained).removeprefix(explained.summary)
-            if str(explained).startswith(explained.summary)
-            else ""
-        )
+        found = text.removeprefix(summary) if text.startswith(summary) else ""
         error = PlacedError(problem, found, steps) if problem else PlacedError(path)
     return error.without_value() if has_secrets else error
+
+
+def _rationed(decode: Callable[[Buffer], Any], declared: Any) -> Callable[[Buffer], Any]:
+    """Wrap a decoder so that it raises LookupError once all its messages together cost half the limit."""
+    left = LIMITS.decoded_bytes // 2
+
+    def decode_again(data: Buffer) -> Any:
+        nonlocal left
+        left -= len(data) * _SEARCH_PRICE
+        for price in cost_model(declared).prices(decode_untyped(data)):
+            if (left := left - price) < 0:
+                raise LookupError("the message is too large to search")
+        return decode(data)
+
+    return decode_again
 
 
 def explain_encoding(error: Exception, value: Any, references: Container[int] = ()) -> MessageError:
@@ -240,7 +268,7 @@ def _parts(
 def _path_of(message: str) -> str:
     """Extract the field path from the end of a msgspec error message."""
     # A value that was decoded in several stages has several paths, innermost first.
-    match = _AT.match(message)
+    match = _AT.match(message[-_MAX_PATH_LENGTH:])  # pydantic's part of the message can take megabytes
     pieces = re.findall(r"`\$([^`]*)`", match["where"]) if match else []
     return "".join(reversed(pieces)).removeprefix(".")
 

@@ -193,7 +193,7 @@ def _message_fields(operation: Operation) -> list[tuple[str, str]]:
 
 def _checked_json(data: bytes, name: str) -> msgspec.Raw:
     """Check that data is exactly one JSON value, so that it is safe to embed in a larger document."""
-    check_json(data, has_models=False)
+    check_json(data)
     try:
         return msgspec.json.decode(data, type=msgspec.Raw)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

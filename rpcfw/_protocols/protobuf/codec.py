@@ -56,7 +56,7 @@ def message_codec(
         build: Returns the writer and the reader. The reader can return `ABSENT`, which is passed on.
         direction: The side that sends the message.
     """
-    cls, parse = GetMessageClass(descriptor), parser_of(descriptor)
+    cls, parse = GetMessageClass(descriptor), parser_of(descriptor, plan.type)
     converter = Converter(plain=True, is_request=direction.is_request, is_described=direction.is_described)
     write_plain, read_plain = build(converter)
     as_data = data_converter(datetime.datetime, reveal=direction.is_request)
@@ -92,11 +92,13 @@ def message_codec(
             raise _decoding_error(descriptor, error) from None
         if plain is ABSENT:
             return plain
+        is_plain = converter.last_mark is mark
         try:
-            return convert(plain) if converter.last_mark is mark else convert_marked(plain)
+            return convert(plain) if is_plain else convert_marked(plain)
         except Exception as error:
+            plain = plain if is_plain else without_marks(plain)
             problem = explain_conversion(
-                error, without_marks(plain), plan.type, has_secrets=holds_secrets(plan.type)
+                error, plain, plan.type, convert, has_secrets=holds_secrets(plan.type)
             )
         raise problem  # outside of the handler, because the original error may show a secret
 

@@ -1,63 +1,93 @@
 """A guard against messages that are small on the wire but huge in memory, such as a long list of empty messages.
 
-Before a large message is parsed, its nested messages are counted. To do so without creating them, protobuf splits the
+Before such a message is parsed, its fields are counted and priced. To do so without creating them, protobuf splits the
 message one level at a time, with a descriptor that declares the nested messages as `bytes`.
 """
 
 from __future__ import annotations
 
+import collections
+import copy
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from types import GenericAlias
 from typing import Any
 
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto
 from google.protobuf.message_factory import GetMessageClass
 
-from rpcfw._core.codec import MessageError
-from rpcfw._core.codec.containers import LIMITS
+from rpcfw._core.codec.containers import LIMITS, ContainersError, check_prices, check_values, unchecked_bytes
+from rpcfw._core.codec.costs import FIELD_BYTES, Cost, CostModel, cost_model, key_steps
+from rpcfw._core.codec.problems import MessageTooLarge
+from rpcfw._core.codec.structure import remembered
+
+__all__ = ["MessageTooLarge", "json_costs", "parser_of"]
 
 _MIN_MESSAGE_BYTES = 2
 _SHALLOW_DEPTH = 5
-"""A message without lists needs no guard if its type has fewer levels than this."""
+"""A message without lists of messages cannot hold many of them if its type has fewer levels than this."""
 _MAX_DEPTH = 100
 """Protobuf rejects messages that are nested more deeply."""
+_JSON_FIELD_BYTES = 2 * FIELD_BYTES
+"""The price of a field in JSON, whose parser visits every field of a message in Python."""
+_JSON_VALUE_BYTES = 1024
+_UNTYPED = ("google.protobuf.Value", "google.protobuf.Struct", "google.protobuf.ListValue")
 
 
-class MessageTooLarge(MessageError):
-    """Raised for a message that would use too much memory when decoded."""
+def parser_of(descriptor: Any, declared: Any = Any) -> Callable[[bytes], Any]:
+    """Return a function that parses a message, and raises MessageTooLarge if it exceeds a limit.
 
-
-def parser_of(descriptor: Any) -> Callable[[bytes], Any]:
-    """Return a function that parses a message, and raises MessageTooLarge if it has too many nested messages."""
+    `declared` is the type that the message, or its only field, is converted to.
+    """
     parse: Callable[[bytes], Any] = GetMessageClass(descriptor).FromString
-    fields, pending = set[Any](), [descriptor]
-    while pending:
-        found = set(_nested(pending.pop())) - fields
-        fields |= found
-        pending += [field.message_type for field in found]
-    level = {descriptor}
+    fields, level, model = _all_nested(descriptor), {descriptor}, copy.copy(cost_model(declared))
     for _ in range(_SHALLOW_DEPTH):
         level = {field.message_type for each in level for field in _nested(each)}
-    if not level and not any(field.is_repeated for field in fields):
+    if not (level or model.per_value or any(field.is_repeated for field in fields)):
         return parse
-    has_groups = any(field.type == field.TYPE_GROUP for field in fields)
+    model.per_container = max(model.per_container, _widest(fields) * FIELD_BYTES)
+    unchecked, has_groups = unchecked_bytes(model), any(field.type == field.TYPE_GROUP for field in fields)
     # Groups cannot be split, so the bytes that could start a tag are counted instead.
     # A tag's first byte has the low four bits of the number, and the wire type. A sender may pad the tag.
     starts = {(field.number & 15) << 3 | (3 if field.type == field.TYPE_GROUP else 2) for field in fields}
     tags = bytes(starts | {start | 0x80 for start in starts})
 
+    root = functools.cache(lambda: _Layout(FIELD_BYTES).cost(descriptor, _contents([model.root])))
+
     def parse_guarded(data: bytes) -> Any:
-        if len(data) > LIMITS.max_containers * _MIN_MESSAGE_BYTES:
-            suspects = len(data) - len(bytes(data).translate(None, tags)) if has_groups else 0
-            if suspects > LIMITS.max_containers or _has_too_many(descriptor, data):
-                raise MessageTooLarge(
-                    f"the message ({len(data):,} bytes) exceeds the limit of {LIMITS.max_containers:,} nested "
-                    "messages; send the data as a stream, or call rpcfw.set_message_limits(max_containers=...)"
-                )
+        if (size := len(data)) > unchecked and (
+            size > LIMITS.max_containers * _MIN_MESSAGE_BYTES
+            or (model.error and size > LIMITS.max_values)
+            or model.at_most(size, size // _MIN_MESSAGE_BYTES, size) > LIMITS.decoded_bytes
+        ):
+            suspects = size - len(bytes(data).translate(None, tags)) if has_groups else 0
+            try:
+                _check_messages(suspects, size)
+                check_prices([suspects * model.per_container])
+                check_prices(_prices(model, root(), descriptor, data))
+            except ContainersError as error:
+                raise MessageTooLarge(str(error)) from None
         return parse(data)
 
     return parse_guarded
+
+
+@remembered
+def json_costs(types: tuple[Any, ...]) -> CostModel:
+    """Return the costs of a message in protobuf's JSON format, given its descriptor and the types that it holds."""
+    descriptor, *declared = types
+    model, fields = copy.copy(cost_model(GenericAlias(tuple, tuple(declared)))), _all_nested(descriptor)
+    held = _contents(cost for cost, _ in model.root.fields.values())
+    model.root = _Layout(_JSON_FIELD_BYTES).cost(descriptor, held)
+    model.per_container = max(model.per_container, _widest(fields) * _JSON_FIELD_BYTES)
+    if any(field.message_type.full_name in _UNTYPED for field in fields):
+        model.per_value = max(model.per_value, _JSON_VALUE_BYTES)
+    return model
+
+
+def _widest(fields: set[Any]) -> int:
+    return max((len(field.message_type.fields) for field in fields), default=0)
 
 
 def _nested(descriptor: Any) -> list[Any]:
@@ -70,16 +100,26 @@ def _nested(descriptor: Any) -> list[Any]:
     ]
 
 
+def _all_nested(descriptor: Any) -> set[Any]:
+    fields, pending = set[Any](), [descriptor]
+    while pending:
+        found = set(_nested(pending.pop())) - fields
+        fields |= found
+        pending += [field.message_type for field in found]
+    return fields
+
+
 @functools.lru_cache(maxsize=4096)
 def _splitter(descriptor: Any) -> Any:
-    """Return a message class with a repeated `bytes` field for each nested message of a descriptor."""
+    """Return a message class in which every field is repeated, and nested messages are `bytes`."""
     file = FileDescriptorProto(name="split.proto", syntax="proto3")
     message = file.message_type.add(name="Split")
-    for field in _nested(descriptor):
+    for field in descriptor.fields:
+        is_bytes = field.message_type or field.type == field.TYPE_STRING
         message.field.add(
             name=f"f{field.number}",
             number=field.number,
-            type=FieldDescriptorProto.TYPE_BYTES,
+            type=field.TYPE_BYTES if is_bytes else field.TYPE_INT32 if field.enum_type else field.type,
             label=FieldDescriptorProto.LABEL_REPEATED,
         )
     pool: Any = descriptor_pool.DescriptorPool()
@@ -87,18 +127,108 @@ def _splitter(descriptor: Any) -> Any:
     return GetMessageClass(pool.FindMessageTypeByName("Split"))
 
 
-def _has_too_many(descriptor: Any, data: bytes) -> bool:
-    count, pending = 0, [(descriptor, data, 0)]
+def _check_messages(count: int, size: int) -> None:
+    if count > LIMITS.max_containers:
+        raise ContainersError(
+            f"the message ({size:,} bytes) exceeds the limit of {LIMITS.max_containers:,} nested "
+            "messages; send the data as a stream, or call rpcfw.set_message_limits(max_containers=...)"
+        )
+
+
+def _contents(costs: Iterable[Cost]) -> frozenset[Cost]:
+    """Return some costs, and the costs of everything inside those that are collections or unions."""
+    found, pending = set[Cost](), list(costs)
     while pending:
-        descriptor, data, depth = pending.pop()
-        split = _splitter(descriptor).FromString(data)
-        for field in _nested(descriptor):
-            items = getattr(split, f"f{field.number}")
-            count += len(items)
-            if count > LIMITS.max_containers:
-                return True
-            if items and depth < _MAX_DEPTH and _nested(field.message_type):
-                pending.append(
-                    (field.message_type, b"".join(items), depth + 1)
-                )  # joining messages merges them
-    return False
+        if (cost := pending.pop()) not in found:
+            found.add(cost)
+            pending += () if cost.shape else cost.parts()
+    return frozenset(found)
+
+
+class _Layout:
+    """Rearranges the costs of a declared type to follow its messages. A field has its number and its JSON names."""
+
+    def __init__(self, field_bytes: int) -> None:
+        self._field_bytes = field_bytes
+        self._known: dict[tuple[Any, frozenset[Cost]], Cost] = {}
+
+    def cost(self, descriptor: Any, expected: frozenset[Cost]) -> Cost:
+        """Return the cost of a message that is one of the expected records, or wraps them as a map entry does."""
+        if (descriptor, expected) in self._known:
+            return self._known[descriptor, expected]
+        records = {each: fields for each in expected if (fields := _fields_of(descriptor, each)) is not None}
+        cost = copy.copy(max(records, key=lambda each: each.when_empty(FIELD_BYTES), default=Cost()))
+        width = 0 if descriptor.GetOptions().map_entry else len(descriptor.fields)
+        cost.size, cost.fields = max(cost.size, width * self._field_bytes), {}
+        unions = (each.members for each in expected if each.tries_all and records)
+        cost.tries = max([1, *(sum(bool(member.shape) for member in members) for members in unions)])
+        self._known[descriptor, expected] = cost
+        for field in descriptor.fields:
+            own = [fields[field.number] for fields in records.values() if field.number in fields]
+            inner = _contents([each for each, _ in own] or expected - records.keys())
+            saved = min((saved for _, saved in own), key=lambda saved: saved or 0, default=0)
+            if field.message_type:
+                part = in_json = self.cost(field.message_type, inner)
+            else:
+                scalars = (each for each in inner if not (each.shape or each.items or each.entries))
+                dearest = max(scalars, key=lambda each: (each.size, bool(each.known)), default=Cost())
+                part = in_json = Cost(dearest.size, dearest.known)
+            if field.message_type and field.message_type.full_name in _UNTYPED:
+                in_json = Cost(_JSON_VALUE_BYTES)
+                in_json.members = (Cost(items=in_json), Cost(entries=(Cost(), in_json)))
+            if field.message_type and field.message_type.GetOptions().map_entry:
+                in_json = Cost(entries=(Cost(), part.fields.get("value", (Cost(), 0))[0]))
+            elif field.is_repeated:
+                in_json = Cost(items=in_json)
+            cost.fields[field.number] = part, saved
+            cost.fields |= dict.fromkeys((field.name, field.json_name), (in_json, saved and 0))
+        return cost
+
+
+def _fields_of(descriptor: Any, cost: Cost) -> dict[int, tuple[Cost, int | None]] | None:
+    """Return the costs of a record's fields by number, or None if a message is not that record."""
+    if cost.shape is None or len(descriptor.fields) < len(cost.shape.fields):
+        return None
+    pairs = list(zip(descriptor.fields, cost.shape.fields, strict=False))
+    # Generated classes have Python names, such as `from_` and `user_id` for `from` and `userId`.
+    if any(a.name.replace("_", "").lower() != b.name.replace("_", "").lower() for a, b in pairs):
+        return None
+    return {a.number: cost.fields[b.name] for a, b in pairs}
+
+
+def _prices(model: CostModel, root: Cost, descriptor: Any, data: bytes) -> Iterator[int]:
+    """Yield the price of a message in parts. Raises ContainersError if it has too many messages or values."""
+    messages = values = 0
+    level = {
+        (descriptor, root, 1, 0): [(1, data)]
+    }  # messages with the same cost and depth are priced together
+    for _ in range(_MAX_DEPTH):
+        below: dict[tuple[Any, Cost, int, int], list[tuple[int, bytes]]] = collections.defaultdict(list)
+        for (descriptor, cost, tries, steps), groups in level.items():
+            count, error, nested = (
+                sum(count for count, _ in groups),
+                model.error_at(steps),
+                _nested(descriptor),
+            )
+            values += count * bool(cost.shape)
+            yield count * tries * (cost.when_empty(error) if cost.shape else cost.size)
+            split = _splitter(descriptor).FromString(
+                b"".join(joined for _, joined in groups)
+            )  # this merges them
+            is_entry = error and descriptor.GetOptions().map_entry and split.f1 and type(split.f1[0]) is bytes
+            deeper = steps + 1 + (key_steps(max(map(len, split.f1))) if is_entry else 0)
+            for number, items in ((each.number, items) for each, items in split.ListFields()):
+                field, (part, saved) = descriptor.fields_by_number[number], cost.fields[number]
+                messages += len(items) * (field in nested)
+                values += len(items) * (field.message_type is None)
+                _check_messages(messages, len(data))
+                check_values(model, values)
+                if field.message_type:
+                    yield len(items) * FIELD_BYTES
+                    joined = len(items), b"".join(items)
+                    below[field.message_type, part, tries * part.tries, deeper].append(joined)
+                else:  # the price of a record includes an error for each required field
+                    is_paid = saved is None and not field.is_repeated
+                    yield len(items) * tries * max(part.size, 0 if is_paid else error)
+                    yield from part.unknown(items)
+        level = below

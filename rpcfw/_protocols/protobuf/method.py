@@ -13,12 +13,13 @@ from google.protobuf.message_factory import GetMessageClass
 from rpcfw._core.budget import LARGE_BYTES
 from rpcfw._core.codec import MessageError, Plan, plan_of
 from rpcfw._core.codec.json_limits import check_json
+from rpcfw._core.codec.problems import MessageTooLarge
 from rpcfw._core.interface import Marker, MethodSpec
 from rpcfw._core.method_codec import ERROR_ARGS, ErrorCodec, codec_of
 from rpcfw._protocols.protobuf.codec import Codec, Direction, message_codec
 from rpcfw._protocols.protobuf.converter import ABSENT, Convert, Converter
 from rpcfw._protocols.protobuf.descriptors import describe
-from rpcfw._protocols.protobuf.expansion import MessageTooLarge
+from rpcfw._protocols.protobuf.expansion import json_costs
 from rpcfw._protocols.protobuf.forms import Form, Forms
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw.errors import Code, RpcError
@@ -74,6 +75,7 @@ class ProtoMethod:
         request, response = self.descriptor.input_type, self.descriptor.output_type
         stream, is_generated = spec.stream_parameter, spec.marker(ProtoDescriptors) is not None
         self.has_header = stream is not None and len(spec.parameters) > 1
+        self._types = tuple(each.type for each in spec.parameters)
         if is_generated:
             declared = next(iter(spec.parameters)).type
             encode, decode = _whole(request, forms.of(declared), plan_of(declared), _REQUESTS)
@@ -118,7 +120,7 @@ class ProtoMethod:
 
     def request_from_json(self, data: bytes) -> bytes:
         """Convert a request from protobuf's JSON format to the binary format. Raises MessageError."""
-        return _from_json(self.descriptor.input_type, data)
+        return _from_json(self.descriptor.input_type, self._types, data)
 
     def result_to_json(self, data: bytes) -> bytes:
         """Convert a response from protobuf's binary format to the JSON format. Raises MessageError."""
@@ -210,8 +212,8 @@ def _error(descriptor: Any, form: Form, native: ErrorCodec, direction: Direction
     return lambda error: encode(native.values(error)), decode_error
 
 
-def _from_json(descriptor: Any, data: bytes) -> bytes:
-    check_json(data, has_models=False)
+def _from_json(descriptor: Any, types: tuple[Any, ...], data: bytes) -> bytes:
+    check_json(data, json_costs((descriptor, *types)))
     try:
         message = GetMessageClass(descriptor)()
         json_format.Parse(data, message, ignore_unknown_fields=True, descriptor_pool=descriptor.file.pool)

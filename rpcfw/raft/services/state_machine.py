@@ -174,7 +174,7 @@ class ServiceMachine:
         """Return the encoded attributes, and the values that loading them would restore."""
         state = _joined(self._plan.encode(tuple(getattr(self.instance, name) for name in self._state)))
         try:
-            return state, self._plan.decode(state)
+            return state, self._plan.decode_stored(state)
         except Exception as error:  # the snapshot would replace the log, but could never be loaded
             problem = self._plan.decoding_error(error, state)
             raise ValueError(
@@ -195,7 +195,7 @@ class ServiceMachine:
             )
         plan = self._state_plan()
         try:
-            decoded = plan.decode(values)
+            decoded = plan.decode_stored(values)
         except Exception as error:
             problem = plan.decoding_error(error, values)
             raise ValueError(
@@ -264,7 +264,7 @@ def result_of(codec: MethodCodec, outcome: Outcome) -> Any:
     """Decode the outcome of a command, and return its result or raise its error."""
     kind, value = outcome
     if kind == RESULT:
-        return codec.result.decode(value)
+        return codec.result.decode_stored(value)
     if kind != RPC_ERROR:
         raise codec.errors[kind].decode(value)
     code, message, details = msgspec.msgpack.decode(value)
@@ -275,7 +275,7 @@ def _decode_arguments(codec: MethodCodec, arguments: bytes, defaulted: list[str]
     """Decode the arguments of a command. Raise `UnknownCommand` if they do not match the method's signature."""
     plan = codec.arguments
     try:
-        values: tuple[Any, ...] = plan.decode(arguments)
+        values: tuple[Any, ...] = plan.decode_stored(arguments)
         unknown = set(_decode_names(arguments)).difference(plan.names, defaulted)
     except (MemoryError, RecursionError):  # these depend on the process, not on the signature
         raise

@@ -18,7 +18,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rpcfw._core.codec import MessageError, Plan, encode_value, plan_of, plan_of_arguments, plan_of_items
-from rpcfw._core.codec.containers import check_containers, check_values
+from rpcfw._core.codec.containers import check_containers
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface import schema_of
 from rpcfw.errors import InterfaceError
@@ -317,7 +317,7 @@ def containers_in(value: Any) -> int:
 def values_in(value: Any) -> int:
     if isinstance(value, list):
         return len(value) + sum(map(values_in, value))
-    return 2 * len(value) + sum(map(values_in, value.values())) if isinstance(value, dict) else 0
+    return len(value) + sum(map(values_in, value.values())) if isinstance(value, dict) else 0
 
 
 PLAIN = st.recursive(
@@ -337,19 +337,16 @@ PLAIN = st.recursive(
 def test_containers_and_values_are_counted_exactly(value: Any) -> None:
     data = encode_value(value)
     containers, values = containers_in(value), values_in(value)
-    check_containers(data, containers)
-    check_values(data, values)
-    for check, count in ((check_containers, containers), (check_values, values)):
-        if count:
-            with pytest.raises(ValueError, match=f"contains more than {count - 1:,} "):
-                check(data, count - 1)
+    assert check_containers(data, containers)[:2] == (containers, values)
+    if containers:
+        with pytest.raises(ValueError, match=f"contains more than {containers - 1:,} "):
+            check_containers(data, containers - 1)
 
 
 @given(st.binary(max_size=300), st.integers(0, 5))
 def test_the_guard_leaves_nonsense_to_the_decoder(data: bytes, limit: int) -> None:
-    for check in (check_containers, check_values):
-        with contextlib.suppress(ValueError):
-            check(data, limit)
+    with contextlib.suppress(ValueError):
+        check_containers(data, limit)
 
 
 @contextlib.contextmanager

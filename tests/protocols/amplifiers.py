@@ -1,0 +1,313 @@
+"""Messages that are small on the wire and large in memory, and a server with 800 MiB that receives them.
+
+`python -m tests.protocols.amplifiers [SHAPE ...]` prints the server's peak memory and CPU time for each request.
+"""
+
+import asyncio
+import contextlib
+import dataclasses
+import decimal
+import enum
+import functools
+import gzip
+import logging
+import operator
+import os
+import pathlib
+import resource
+import sys
+import time
+import types
+import urllib.parse
+import uuid
+from collections.abc import AsyncIterator
+from typing import Annotated, Any, Literal
+
+import msgspec
+import pydantic
+
+import rpcfw
+from rpcfw._protocols.protobuf.messages import ProtoEnum
+from rpcfw._protocols.protobuf.method import _varint
+from rpcfw.grpc import Grpc
+from rpcfw.http import Http
+from tests.protocols.calls.rawpeer import SERVICE, RawPeer
+from tests.protocols.grpc.raw import Peer, framed
+from tests.protocols.http.raw import Connection
+
+CAP_BYTES = 800 << 20
+ROOT = pathlib.Path(__file__).parents[2]
+
+
+def model(name, count, field, **options):
+    return pydantic.create_model(name, **{f"f{n}": field for n in range(count)}, **options)
+
+
+def record(name, count, declared, **default):
+    fields = [(f"f{n}", declared, dataclasses.field(**default)) for n in range(count)]
+    return dataclasses.make_dataclass(name, fields, slots=True)
+
+
+def union(count, **options):
+    members = [model(f"Kind{n}", 10, (int, ...), kind=(Literal[f"k{n}"], ...)) for n in range(count)]
+    return Annotated[functools.reduce(operator.or_, members), pydantic.Field(**options)]
+
+
+def nested(data, number=1):
+    """Return a length-delimited protobuf field."""
+    return _varint(number << 3 | 2) + _varint(len(data)) + data
+
+
+def reject(value):
+    raise ValueError("rejected")
+
+
+class State(ProtoEnum):
+    UNSPECIFIED = 0
+    ON = 1
+
+
+class Access(enum.IntFlag):
+    READ = 1
+
+
+class Sum(pydantic.BaseModel):
+    kind: Literal["sum"] = "sum"
+    left: "Sum | Product | None" = None
+
+
+class Product(pydantic.BaseModel):
+    kind: Literal["product"] = "product"
+    left: "Sum | Product | None" = None
+
+
+@dataclasses.dataclass
+class Shape:
+    """A list of `count` equal items. `proto` is one item as field 1 of a message, if protobuf has that form."""
+
+    declared: Any
+    item: Any
+    count: int
+    proto: bytes | None = nested(b"")
+    connect: Any = None
+    in_model: bool = True
+
+
+def repeated(wrap, value, times):
+    return functools.reduce(lambda inner, _: wrap(inner), range(times), value)
+
+
+Ten, Small = model("Ten", 10, (int, ...)), record("Small", 2, int)
+Positive = Annotated[int, pydantic.Field(gt=0)]
+TEN = {f"f{n}": 1 for n in range(10)}
+TEN_PROTO = b"".join(bytes([n << 3, 1]) for n in range(1, 11))
+KEY = "\x01" * 30_000
+WideStruct = msgspec.defstruct("WideStruct", [(f"f{n}", int, 0) for n in range(600)])
+Closed = [
+    model(f"Closed{n}", 0, None, kind=(Literal[n], n), __config__={"extra": "forbid"}) for n in range(12)
+]
+
+AMPLIFYING = {
+    "missing": Shape(model("Required", 10, (Positive, ...)), {}, 240_000),
+    "missing_tiny": Shape(model("Required600", 600, (Positive, ...)), {}, 2_500),
+    "union": Shape(union(8), {}, 100_000, nested(nested(b"")), {"kind0_value": {}}),
+    "recursive_union": Shape(
+        Sum | Product,
+        repeated(lambda inner: {"left": inner}, {"kind": "x"}, 24),
+        1,
+        nested(nested(repeated(lambda inner: nested(nested(inner), 2), b"", 24))),
+        {"sum_value": repeated(lambda inner: {"left": {"sum_value": inner}}, {}, 24)},
+    ),
+    "forbidden": Shape(functools.reduce(operator.or_, Closed), dict.fromkeys("abcdefghij", 0), 20_000, None),
+    "long_key": Shape(
+        dict[str, list[Positive]],
+        {KEY: [0] * 30_000},
+        1,
+        nested(nested(nested(KEY.encode()) + nested(nested(bytes(30_000)), 2))),
+        {"values": {KEY: {"values": [0] * 30_000}}},
+    ),
+    "wide_model": Shape(model("WideModel", 300, (list[int], [])), {}, 240_000),
+    "wide_dataclass": Shape(record("Wide", 600, int, default=0), {}, 240_000, in_model=False),
+    "wide_small": Shape(record("Lists", 600, list[int], default_factory=list), {}, 20_000, in_model=False),
+    "wide_struct": Shape(WideStruct, {}, 240_000, in_model=False),
+    "nested_default": Shape(
+        record("Outer", 20, (Inner := record("Inner", 300, int, default=0)), default_factory=Inner),
+        {},
+        20_000,
+        in_model=False,
+    ),
+    "decimal": Shape(decimal.Decimal, "1", 4_000_000, nested(b"1"), in_model=False),
+    "url": Shape(pydantic.AnyUrl, "a:b", 2_700_000, nested(b"a:b"), in_model=False),
+    "enum": Shape(State, 2, 4_000_000, b"\x08\x02", in_model=False),
+    "flag": Shape(Access, 6, 4_000_000, b"\x08\x06", in_model=False),
+}
+"""Requests that exceed a limit."""
+
+ORDINARY = {
+    "ints": Shape(int, 1 << 20, 2_000_000, b"\x08\x80\x80\x40", in_model=False),
+    "strings": Shape(str, "abcdefghijklm", 1_000_000, nested(b"abcdefghijklm"), in_model=False),
+    "uuids": Shape(uuid.UUID, "1" * 32, 400_000, nested(b"1" * 32), in_model=False),
+    "dataclasses": Shape(Small, {"f0": 1, "f1": 1}, 200_000, nested(TEN_PROTO[:4]), in_model=False),
+    "models": Shape(Ten, TEN, 40_000, nested(TEN_PROTO)),
+    "known_enum": Shape(State, 1, 1_000_000, b"\x08\x01", in_model=False),
+    "tagged": Shape(
+        union(8, discriminator="kind"),
+        {**TEN, "kind": "k0"},
+        20_000,
+        nested(nested(TEN_PROTO + b"\x58\x01")),
+        {"kind0_value": {**TEN, "kind": 1}},
+    ),
+}
+"""Large requests that must succeed."""
+
+BORDERLINE = {
+    "most_missing": dataclasses.replace(AMPLIFYING["missing"], count=49_000),
+    "most_rejected": Shape(Annotated[int, pydantic.AfterValidator(reject)], 1, 499_000, b"\x08\x01"),
+    "most_long_key": dataclasses.replace(AMPLIFYING["long_key"], item={KEY: [0] * 550}, proto=None),
+    "most_wide_model": dataclasses.replace(AMPLIFYING["wide_model"], count=1_450),
+    "most_wide": dataclasses.replace(AMPLIFYING["wide_dataclass"], count=5_000),
+    "most_wide_struct": dataclasses.replace(AMPLIFYING["wide_struct"], count=15_000),
+    "most_decimal": dataclasses.replace(AMPLIFYING["decimal"], count=2_000_000),
+    "most_url": dataclasses.replace(AMPLIFYING["url"], count=500_000),
+    "most_enum": dataclasses.replace(AMPLIFYING["enum"], count=260_000),
+    "most_ints": Shape(int, -32, 16_000_000, None, in_model=False),
+}
+"""The most expensive requests within the limits. They are only measured."""
+
+SHAPES = AMPLIFYING | ORDINARY | BORDERLINE
+PROTOCOLS = ("native", "json", "gzip", "msgpack", "query", "ndjson", "grpc", "connect")
+
+
+def methods_of(name, shape):
+    fields = {"rows": list[shape.declared]}
+    if shape.in_model:
+        batch = pydantic.create_model(f"Batch_{name}", **fields)
+    else:
+        batch = dataclasses.make_dataclass(f"Batch_{name}", fields.items())
+
+    async def put(self, batch: batch) -> int:
+        return len(batch.rows)
+
+    async def get(self, batch: batch) -> int:
+        return len(batch.rows)
+
+    async def upload(self, batches: AsyncIterator[batch]) -> int:
+        return sum([len(batch.rows) async for batch in batches])
+
+    methods = {name: put, f"{name}_get": rpcfw.http.get(f"/{name}")(get), f"{name}_upload": upload}
+    for key, method in methods.items():
+        method.__name__ = key
+    return methods
+
+
+async def usage(self) -> tuple[float, int]:
+    """Return the CPU seconds and the peak memory in MiB. This requires Linux."""
+    status = pathlib.Path("/proc/self/status").read_text()  # `ru_maxrss` would include the parent's peak
+    return time.process_time(), int(status.partition("VmHWM:")[2].split()[0]) >> 10
+
+
+def service_of(names):
+    methods = {key: method for name in names for key, method in methods_of(name, SHAPES[name]).items()}
+    return rpcfw.service(SERVICE)(type("Store", (), {**methods, "usage": usage}))
+
+
+def carries(protocol, shape):
+    """Return whether a protocol can carry a shape."""
+    if protocol == "query":
+        return len(msgspec.json.encode(shape.item)) * shape.count < 8_000
+    return shape.proto is not None or protocol not in ("grpc", "connect")
+
+
+@dataclasses.dataclass
+class Server:
+    """A server in another process, on a port of its own."""
+
+    endpoint: rpcfw.Endpoint
+
+    async def usage(self):
+        return (await self._http(f"/{SERVICE}/usage", b"{}", {})).json()
+
+    async def send(self, protocol, name):
+        """Send a shape, and return the code and the message of the reply."""
+        shape, rpc_path = SHAPES[name], f"/{SERVICE}/{name.title().replace('_', '')}"
+        batch = {
+            "rows": [shape.connect if shape.connect and protocol == "connect" else shape.item] * shape.count
+        }
+        if protocol == "native":
+            return await self._native(name, msgspec.msgpack.encode({"batch": batch}))
+        if protocol == "grpc":
+            with contextlib.closing(await Peer.open(self.endpoint)) as peer:
+                reply = await peer.ask(rpc_path, framed(nested(shape.proto * shape.count)))
+            return reply.code, urllib.parse.unquote(
+                {**reply.headers, **reply.trailers}.get("grpc-message", "")
+            )
+        path, body, headers = f"/{SERVICE}/{name}", msgspec.json.encode({"batch": batch}), {}
+        if protocol == "gzip":
+            body, headers = gzip.compress(body, 1), {"content-encoding": "gzip"}
+        elif protocol == "msgpack":
+            body, headers = msgspec.msgpack.encode({"batch": batch}), {"content-type": "application/msgpack"}
+        elif protocol == "query":
+            path, body = f"GET /{name}?batch={msgspec.json.encode(batch).decode()}", b""
+        elif protocol == "ndjson":
+            path, body = f"{path}_upload", msgspec.json.encode(batch) + b"\n"
+            headers = {"content-type": "application/x-ndjson"}
+        elif protocol == "connect":
+            path, headers = rpc_path, {"connect-protocol-version": "1"}
+        reply = await self._http(path, body, headers)
+        return ("OK", "") if reply.status == 200 else (reply.json()["code"].upper(), reply.json()["message"])
+
+    async def _http(self, path, body, headers):
+        with contextlib.closing(await Connection.open(self.endpoint)) as connection:
+            return await connection.ask(path, body, headers)
+
+    async def _native(self, name, body):
+        peer = await RawPeer.connect(types.SimpleNamespace(endpoint=self.endpoint))
+        try:
+            await peer.write_all(peer.chunks(name, body))
+            await peer.reply(peer.last_stream)
+        except rpcfw.RpcError as error:
+            return error.code.name, error.message
+        finally:
+            await peer.close()
+        return "OK", ""
+
+
+@contextlib.asynccontextmanager
+async def capped_server(*names):
+    """Start a server for some shapes in a process that may allocate 800 MiB."""
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", __spec__.name, "--serve", *names, stdin=pipe, stdout=pipe, cwd=ROOT
+    )
+    try:
+        yield Server(rpcfw.Endpoint.parse((await process.stdout.readline()).decode().strip()))
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await process.communicate()
+
+
+async def serve(names):
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    resource.setrlimit(resource.RLIMIT_DATA, (CAP_BYTES, CAP_BYTES))
+    logging.disable(logging.WARNING)
+    service = service_of(names)()
+    async with rpcfw.serve(service, listen="tcp://127.0.0.1:0", protocols=[Http(), Grpc()]) as server:
+        print(server.endpoint, flush=True)
+        await asyncio.to_thread(os.read, 0, 1)  # until the parent exits
+
+
+async def measure(names):
+    logging.disable(logging.WARNING)
+    for name in names:
+        async with capped_server(name) as server:
+            for protocol in (each for each in PROTOCOLS if carries(each, SHAPES[name])):
+                before, _ = await server.usage()
+                code, message = await server.send(protocol, name)
+                after, peak = await server.usage()
+                print(f"{name:17}{protocol:8}{after - before:5.2f} s {peak:4} MiB  {code} {message[-60:]}")
+
+
+if __name__ == "__main__":
+    given = tuple(sys.argv[1:])
+    asyncio.run(serve(given[1:]) if "--serve" in given else measure(given or SHAPES))

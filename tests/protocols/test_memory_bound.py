@@ -1,0 +1,31 @@
+"""Every protocol rejects a message that would use too much memory when it is decoded, and accepts ordinary ones."""
+
+import pytest
+
+from tests.protocols.amplifiers import AMPLIFYING, ORDINARY, PROTOCOLS, capped_server, carries
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+async def test_an_amplifying_request_is_rejected_and_the_server_survives(protocol):
+    names = [name for name, shape in AMPLIFYING.items() if carries(protocol, shape)]
+    if protocol in (
+        "gzip",
+        "msgpack",
+        "ndjson",
+    ):  # they share their decoders with JSON and the native protocol
+        names = ["missing", "wide_struct", "enum"]
+    expected = "RESOURCE_EXHAUSTED" if protocol in ("grpc", "connect") else "INVALID_ARGUMENT"
+    async with capped_server(*names) as server:
+        for name in names:
+            code, message = await server.send(protocol, name)
+            assert code == expected, (name, message)
+            assert "rpcfw.set_message_limits(max_decoded_bytes=...)" in message, name
+
+
+@pytest.mark.parametrize("protocol", ["native", "json", "grpc"])
+async def test_an_ordinary_large_request_succeeds(protocol):
+    async with capped_server(*ORDINARY) as server:
+        for name in ORDINARY:
+            assert await server.send(protocol, name) == ("OK", ""), name
