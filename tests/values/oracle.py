@@ -77,6 +77,8 @@ def compare(trip, place, got):
 def compare_json(trip, place, data):
     """Compare a parsed JSON response with the expected object, at every depth."""
     if place.shape.is_leaf:
+        if place.in_model and place.shape.kind == "Decimal" and type(place.value) is int:  # a default of 0
+            trip.differences.add("json-number-in-model")
         return _compare_leaf(trip, place, read_leaf(place, data))
     if place.shape.kind in MODELS and len(place.value.model_fields_set) < len(place.shape.fields):
         trip.differences.add("json-set-fields")

@@ -6,7 +6,7 @@ import enum
 from collections.abc import Iterator, Sequence
 from typing import Any, Literal, get_args, get_origin
 
-from rpcfw._core.codec.structure import bare, fields_of, is_union
+from rpcfw._core.codec.structure import bare, fields_of, is_union, shape_of
 from rpcfw._core.hints.shape import sort_of
 
 _MAX_SHOWN = 12
@@ -62,7 +62,7 @@ def types_at(declared: Any, path: Sequence[str | int]) -> Iterator[Any]:
     step, rest = path[0], path[1:]
     arguments = get_args(declared)
     if sort_of(get_origin(declared) or declared):
-        is_tagged = getattr(getattr(declared, "__struct_config__", None), "tag", None) is not None
+        is_tagged = shape_of(declared).tag is not None
         for place, field in enumerate(fields_of(declared), start=is_tagged):
             if step in (field.name, place):
                 yield from types_at(bare(field.type), rest)

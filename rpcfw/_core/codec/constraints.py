@@ -13,13 +13,13 @@ from typing import Annotated, Any, NewType, get_origin
 
 import msgspec
 
-from rpcfw._core.codec.model_inputs import forget_unset
+from rpcfw._core.codec.model_inputs import Unmarked, forget_unset
 from rpcfw._core.codec.models import data_converter
 from rpcfw._core.codec.problems import PlacedError, explain_conversion
 from rpcfw._core.codec.pydantic_types import is_foreign, is_input_validator, nested_types, serializers_of
 from rpcfw._core.codec.structure import unqualified
 from rpcfw._core.codec.unset import without_marks
-from rpcfw._core.codec.walker import Convert
+from rpcfw._core.codec.walker import Convert, same
 from rpcfw._core.custom_types import custom_of
 from rpcfw._core.custom_types.classes import unwrapped
 from rpcfw._core.hints import aliased, is_alias, parts_of, rebuilt
@@ -81,8 +81,10 @@ def input_validator(declared: Any, converter: Callable[..., Convert], *, is_json
     validate = _validator(Annotated[(readable, *rules)], declared)
     is_typed = is_plain and not is_json and not serializers_of(declared, is_json=False)
 
+    unmark = same if is_json else Unmarked().of(inner)
+
     def validate_input(data: Any) -> Any:
-        given = without_marks(data)
+        given = without_marks(unmark(data))
         if is_typed:
             with contextlib.suppress(ValueError):  # the sender's date or UUID is text on the wire
                 given = convert()(given)

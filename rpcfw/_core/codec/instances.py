@@ -181,6 +181,7 @@ class _Instances(Walker):
         if shape.sort == "model":
             return _model_maker(cls, nested, validating, narrows=self._mode == "narrow")
 
+        is_dataclass = shape.sort == "dataclass"
         is_copied = shape.sort != "struct" and (nested or self._mode == "narrow")
 
         @functools.cache
@@ -191,7 +192,11 @@ class _Instances(Walker):
             if shape.sort == "typed dict" and not self._validates:
                 return _with(nested, given_fields(declared, value))
             if shape.sort != "typed dict" and isinstance(value, cls):
-                return _copy(declared, value, nested) if is_copied else value
+                return (
+                    _copy(declared, value, nested)
+                    if is_copied or (is_dataclass and type(value) is not cls)
+                    else value
+                )
             given, values = given_fields(declared, value), {}
             for field, convert in steps():
                 if given.get(field.attribute, msgspec.UNSET) is not msgspec.UNSET:

@@ -13,9 +13,10 @@ from typing import Any
 import msgspec
 
 from rpcfw._core.codec.models import dump, pack_foreign, pack_revealing, packer_of, written_fields
-from rpcfw._core.codec.pydantic_types import adapter_of, holds_encoded, holds_secrets
-from rpcfw._core.codec.structure import fields_of, shape_of
+from rpcfw._core.codec.pydantic_types import adapter_of, holds_encoded, holds_messages, holds_secrets
+from rpcfw._core.codec.structure import bare, fields_of, shape_of
 from rpcfw._core.codec.unset import PREFIX, expose_marks, is_marked, without_marks
+from rpcfw._core.codec.walker import Walker, same
 from rpcfw._core.hints.shape import sort_of
 
 Schema = Mapping[str, Any]
@@ -170,9 +171,13 @@ class UnsetFields(_Walker):
 
     def __call__(self, value: Any) -> Any:
         """Validate decoded data with pydantic, and exclude unset fields from `model_fields_set`."""
-        result = self._validate(self._walk(self._schema, value))
+        result = self._validate(self.given(value))
         forget_unset(result, value)
         return result
+
+    def given(self, value: Any) -> Any:
+        """Return decoded data with ordinary names, and without the unset fields that have their default."""
+        return self._walk(self._schema, value)
 
     def _other(self, value: Any) -> Any:
         return without_marks(value)
@@ -238,12 +243,9 @@ def forget_unset(result: Any, value: Any) -> None:
             pairs = [(item, by_content.get(_content(item))) for item in result]
         elif isinstance(result, list | tuple) and len(result) == len(value):
             pairs = zip(result, value, strict=True)
-        elif (
-            sort_of(type(result)) == "struct"
-        ):  # its tag is first, and the defaults at its end may be omitted
-            pairs = zip(
-                msgspec.structs.astuple(result), value[bool(shape_of(type(result)).tag) :], strict=False
-            )
+        elif isinstance(result, msgspec.Struct):  # its tag is first, and defaults at its end may be omitted
+            items = value[bool(shape_of(type(result)).tag) :]
+            pairs = zip(msgspec.structs.astuple(result), items, strict=False)
     elif isinstance(result, dict):
         if result.keys() == value.keys():
             pairs = [(result[key], part) for key, part in value.items()]
@@ -270,6 +272,15 @@ def _forget_fields(result: Any, value: dict[Any, Any]) -> Iterator[tuple[Any, An
 
 def _content(item: Any) -> bytes:
     return _encode(without_marks(msgspec.msgpack.decode(_encode(item))))
+
+
+class Unmarked(Walker):
+    """Applies `UnsetFields.given` to the data of the models in any type."""
+
+    def of(self, declared: Any) -> Callable[[Any], Any]:
+        if sort_of(bare(declared)) == "model":
+            return UnsetFields(adapter_of(bare(declared)).core_schema, same).given
+        return self.inside(declared) if holds_messages(declared) else same
 
 
 class Aliases(_Walker):

@@ -175,8 +175,15 @@ def _restore_entries(original: Mapping[Any, Any], dumped: dict[Any, Any]) -> dic
     if dumped.keys() <= original.keys():
         return {key: _restore(original[key], part) for key, part in dumped.items()}
     if len(original) == len(dumped):  # the keys were converted to text
-        return dict(zip(dumped, map(_restore, original.values(), dumped.values()), strict=True))
+        keys = map(_restore_key, original, dumped)
+        return dict(zip(keys, map(_restore, original.values(), dumped.values()), strict=True))
     return dumped
+
+
+def _restore_key(original: Any, text: Any) -> Any:
+    """Return a number or a boolean that pydantic's JSON mode has converted to text, and any other key as it is."""
+    number = getattr(original, "value", original)
+    return number if type(number) in (bool, int, float) and str(number).lower() == text else text
 
 
 @functools.lru_cache(maxsize=_MAX_CACHED)

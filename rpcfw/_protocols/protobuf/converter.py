@@ -43,6 +43,7 @@ _UNCONVERTED: Final[dict[int, type]] = {
     FieldDescriptor.TYPE_STRING: str,
 }
 """The class whose instances need no conversion, for the most common types of field."""
+_TEXT_READERS: Final[dict[Any, Convert]] = {datetime.time: truncated}
 _pack_float: Final = struct.Struct("<f").pack
 _CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "bool": (bool,), "int": (int,), "number": (int,), "float": (float,), "bytes": (bytes, bytearray),
@@ -112,11 +113,13 @@ class Converter:
             return _fields_writer(fields, checked), lambda message: tuple(read(message))
         if form.shape.layout == "array":
             return _plain_array(form, _fields_writer(fields, checked), read)
-        pair = _data_writer(form, fields, checked), _data_reader(form, read)
+        pair = _data_writer(form, fields, checked, reveal=self._is_request), _data_reader(form, read)
         if form.shape.sort != "model":
             return pair
         defaulted = [
-            _defaulted(*each) for each in zip(form.members, fields, pairs, strict=True) if each[0].default
+            _defaulted(*each, reveal=self._is_request)
+            for each in zip(form.members, fields, pairs, strict=True)
+            if each[0].default
         ]
         return self._model(form, pair, defaulted, own[-1])
 
@@ -165,7 +168,7 @@ class Converter:
             return self._enum(form, field.enum_type)
         if form.kind == "float" and field.type == field.TYPE_FLOAT:
             return _float32, None
-        read_text = truncated if form.cls is datetime.time else None
+        read_text = _TEXT_READERS.get(form.cls)
         if self._plain:
             return _plain_writer(form), str.encode if (form.kind, form.cls) == ("str", bytes) else read_text
         if form.kind == "number":
@@ -233,10 +236,6 @@ class Converter:
             write_key, read_key = repr, float
         elif form.parts[0].kind == "datetime":
             write_key = msgspec.to_builtins
-        elif form.parts[0].is_lax and key_type(form.parts[0]) != "string":  # pydantic's JSON mode writes text
-            write_key = functools.partial(
-                msgspec.convert, type=bool if form.parts[0].kind == "bool" else int, strict=False
-            )
         elif key_type(form.parts[0]) == "string" and form.parts[0].kind == "enum":
             write_key = str
             choices = {str(value): value for value in form.parts[0].choices.values()}
@@ -397,24 +396,24 @@ def _untyped(descriptor: Any) -> tuple[Convert, Convert]:
     return write, read
 
 
-def _default_data(member: Member) -> Any:
+def _default_data(member: Member, *, reveal: bool = False) -> Any:
     """Return a field's default as built-in data, or `ABSENT` if it has none or it varies."""
     default = UNKNOWN if member.default is None else member.default()
     try:
-        return ABSENT if default is UNKNOWN else _as_data(default)
+        return ABSENT if default is UNKNOWN else data_converter(datetime.datetime, reveal=reveal)(default)
     except (NotImplementedError, TypeError, ValueError):
         return ABSENT
 
 
-def _defaulted(member: Member, field: Any, pair: Pair) -> Defaulted:
+def _defaulted(member: Member, field: Any, pair: Pair, *, reveal: bool) -> Defaulted:
     """Describe a field of a model that has a default."""
-    default, (write, read) = _default_data(member), pair
+    default, (write, read) = _default_data(member, reveal=reveal), pair
 
     @functools.cache
     def received() -> Any:  # on first use, as the type may be recursive
         try:
             message = GetMessageClass(field.containing_type)(
-                **{field.name: (write or _same)(_default_data(member))}
+                **{field.name: (write or _same)(_default_data(member, reveal=reveal))}
             )
             return (read or _same)(getattr(message, field.name))
         except Exception:
@@ -604,7 +603,7 @@ def _has_empty_default(member: Member) -> bool:
     return member.default is not None and not member.needs_presence and member.form.kind in ("list", "map")
 
 
-def _data_writer(form: Form, fields: Sequence[Any], writers: list[Convert]) -> Convert:
+def _data_writer(form: Form, fields: Sequence[Any], writers: list[Convert], *, reveal: bool) -> Convert:
     """Return the writer of a record whose data is a dict."""
     oneofs, is_dataclass = _oneofs(fields), form.shape.sort == "dataclass"
     steps = [
@@ -616,7 +615,7 @@ def _data_writer(form: Form, fields: Sequence[Any], writers: list[Convert]) -> C
             else None,
             write,
             # msgspec omits a default that a dataclass stores in its class, but other programs do not know it.
-            _default_data(member) if is_dataclass else ABSENT,
+            _default_data(member, reveal=reveal) if is_dataclass else ABSENT,
         )
         for member, field, write in zip(form.members, fields, writers, strict=True)
     ]

@@ -53,7 +53,7 @@ def writer(
             programs do not know the default.
         is_described: Whether to add the lists of set and unset fields.
     """
-    steps = [(PREFIX + field.name, *field) for field in fields]
+    steps: list[tuple[Any, ...]] = [(PREFIX + field.name, *field) for field in fields]
 
     def write_model(data: Any) -> Any:
         listed: dict[str, list[int]] = {}
