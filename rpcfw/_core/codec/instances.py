@@ -28,7 +28,7 @@ from rpcfw._core.codec.pydantic_types import (
 )
 from rpcfw._core.codec.structure import LISTS, bare, fields_of, is_union, parts_of, remembered, shape_of
 from rpcfw._core.codec.targets import construct, converter_of
-from rpcfw._core.codec.unions import Selector
+from rpcfw._core.codec.unions import Selector, members_of
 from rpcfw._core.codec.validators import BUILT_IN, validator_of
 from rpcfw._core.codec.walker import Convert, Walker, at, same
 from rpcfw._core.custom_types import custom_of
@@ -164,6 +164,9 @@ class _Instances(Walker):
         return self.of(declared)
 
     def union(self, declared: Any) -> Convert:
+        if self._mode == "keep" and len(members_of(declared)) > 1:
+            # If no member fits exactly, pydantic's serializer writes all fields of the object's own class.
+            return self._in("narrow").union(declared)
         convert, selector = super().union(declared), Selector(declared)
 
         def convert_member(value: Any) -> Any:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
@@ -162,7 +163,7 @@ class UnsetFields(_Walker):
     def __init__(self, schema: Schema, validate: Callable[[Any], Any]) -> None:
         super().__init__(schema)
         self._validate = validate
-        self._defaults: dict[tuple[int, bool], tuple[tuple[Any, bytes], ...]] = {}
+        self._defaults: dict[tuple[int, bool], tuple[Any, ...]] = {}
         unions = (part["choices"] for part in nested_schemas(schema) if "choices" in part)
         choices = (each for some in unions for each in (some.values() if isinstance(some, Mapping) else some))
         self._members = {
@@ -203,10 +204,22 @@ class UnsetFields(_Walker):
         if key not in self._defaults:
             is_tag = model in self._members and _tags_of(field)  # a union needs it to select the model
             self._defaults[key] = () if is_tag else _sent_defaults(model, name, field["schema"], is_empty)
-        return any(value == data or _encode(value) == encoded for data, encoded in self._defaults[key])
+        forms = self._defaults[key]
+        return bool(forms) and (value in forms or _comparable(value) in forms)
 
 
-def _sent_defaults(model: Any, name: str, schema: Schema, is_empty: bool) -> tuple[tuple[Any, bytes], ...]:
+def _comparable(data: Any) -> Any:
+    """Return a copy of data in which NaN equals NaN, and `Base64Bytes` are the same as text and as bytes."""
+    if isinstance(data, dict):
+        return {key: _comparable(part) for key, part in data.items()}
+    if isinstance(data, list):
+        return [*map(_comparable, data)]
+    if isinstance(data, float) and math.isnan(data):
+        return math.nan  # containers compare by identity first
+    return data.decode("latin-1") if isinstance(data, bytes) else data
+
+
+def _sent_defaults(model: Any, name: str, schema: Schema, is_empty: bool) -> tuple[Any, ...]:
     """Return the forms in which the default of a pydantic field arrives, or nothing if it is not constant."""
     # A custom default factory may have side effects, so it is called at most once, and only if the received value is
     # empty.
@@ -225,7 +238,7 @@ def _sent_defaults(model: Any, name: str, schema: Schema, is_empty: bool) -> tup
         for encode in (_encode, _encode_masked) if holds_secrets(declared) else (_encode,):
             encoded = encode(default)
             forms.append(msgspec.msgpack.decode(expose_marks(encoded) or encoded))
-    return tuple((data, _encode(data)) for data in forms)
+    return tuple(map(_comparable, forms))
 
 
 def forget_unset(result: Any, value: Any) -> None:

@@ -152,8 +152,8 @@ class _ModelInput(Walker):
         if custom := custom_of(declared):
             is_pydantics = self._dialect.is_json and is_known_to_pydantic(custom.cls)
             return same if is_pydantics else functools.partial(self._read, custom)
-        if is_encoded(declared):
-            return same
+        if is_encoded(declared):  # pydantic's JSON mode writes such bytes as text
+            return _as_bytes if self.keeps_classes and bytes in map(bare, members_of(declared)) else same
         inner = bare(declared)
         target = get_origin(inner) or inner
         if sort_of(target) == "struct":
@@ -203,6 +203,10 @@ def _is_ambiguous(declared: Any) -> bool:
     members = [*map(bare, members_of(declared))] if is_union(declared) else []
     scalars = [each for each in members if each in SCALARS or isinstance(each, enum.EnumType)]
     return len(scalars) > 1 and not {*scalars} <= {bool, int, float, str, bytes}
+
+
+def _as_bytes(value: Any) -> Any:
+    return value.encode() if type(value) is str else value
 
 
 def _if_possible(convert: Convert) -> Convert:
