@@ -84,6 +84,12 @@ DIFFERENCES = {
         "`bytes`, an aware `datetime` or an `int` above 2<sup>53</sup> in `Any` or in an extra field",
         _leaf("Any", lambda value: type(value) is bytes or (type(value) is int and value > 2**53)),
     ),
+    "root-none": Difference(
+        EVERYWHERE,
+        "`RootModel(None)` in a union with `None`",
+        _leaf("optional", lambda value: getattr(value, "root", ...) is None),
+        lambda sent, got: got is None,
+    ),
     "masked-secret": Difference(
         EVERYWHERE,
         "A secret in a result, a server stream or an error",
