@@ -1,11 +1,13 @@
 """Specific values that the generated test does not draw, or whose exact result matters."""
 
+import asyncio
 import contextlib
 import dataclasses
 import datetime
 import enum
+from collections.abc import AsyncIterator
 from decimal import Decimal
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import httpx
 import msgspec
@@ -174,6 +176,7 @@ def split(values):
     ("declared", "query", "expected"),
     [
         (Annotated[int, pydantic.BeforeValidator(from_hex)], "value=10", 16),
+        (Annotated[bool, pydantic.BeforeValidator(str.strip)], "value=on", True),
         (Annotated[int, pydantic.BeforeValidator(from_hex)] | None, "value=ff", 255),
         (list[Annotated[int, pydantic.BeforeValidator(from_hex)]], "value=10&value=a", [16, 10]),
         (Annotated[list[int], pydantic.BeforeValidator(split)], "value=1,2&value=3", [1, 2, 3]),
@@ -217,3 +220,135 @@ async def test_another_language_can_clear_fields_and_only_gets_the_additional_fi
         described = await web.post("/Values/Give", json={}, headers={"rpcfw-model-fields": "1"})
     assert received[0].model_dump(exclude_unset=True) == {"email": None, "roles": []}
     assert described.json() == {"credit": "0", "rpcfwSet": [1], "rpcfwUnset": [3]}
+
+
+class Account(pydantic.BaseModel):
+    name: str
+
+
+class StoredAccount(Account):
+    password: str = "hunter2"
+
+
+class Envelope(pydantic.BaseModel):
+    account: Account
+
+    @pydantic.model_serializer
+    def write(self):
+        return {"account": self.account}
+
+
+class Anything(pydantic.BaseModel):
+    account: pydantic.SerializeAsAny[Account]
+
+
+@dataclasses.dataclass
+class Team:
+    members: list[Account]
+
+
+@dataclasses.dataclass
+class Found:
+    name: str
+
+
+@dataclasses.dataclass
+class Missing:
+    reason: str
+
+
+class AccountRow(NamedTuple):
+    password: str
+    name: str
+
+
+class Name(NamedTuple):
+    name: str
+
+
+@pytest.mark.parametrize(
+    ("declared", "sent", "is_valid"),
+    [
+        (str, pydantic.SecretStr("hunter2"), True),
+        (Account, {"name": pydantic.SecretStr("hunter2")}, True),
+        (Found, {"name": pydantic.SecretStr("hunter2")}, True),
+        (Envelope, Envelope(account=StoredAccount(name="a")), True),
+        (Anything, Anything(account=StoredAccount(name="a")), True),
+        (list[Found | Missing], [AccountRow("hunter2", "a")], True),
+        (Name, AccountRow("hunter2", "a"), True),
+        (Team, Team({"a": StoredAccount(name="a")}), False),
+        (Team, Team(StoredAccount(name="a")), False),
+    ],
+    ids=str,
+)
+async def test_no_protocol_sends_a_secret_or_an_undeclared_field_in_a_result(declared, sent, is_valid):
+    async with serving(declared, sent) as (stubs, web, _):
+        response = await web.post("/Values/give")
+        replies = await asyncio.gather(*(stub.give() for stub in stubs.values()), return_exceptions=True)
+    assert [response.is_success, *(not isinstance(each, Exception) for each in replies)] == [is_valid] * 3
+    assert "hunter2" not in f"{response.text} {replies}"
+
+
+@pytest.mark.parametrize("declared", [Account, Found])
+async def test_a_secret_in_an_argument_keeps_its_value_in_a_plain_field(declared):
+    async with serving(declared) as (stubs, _, received):
+        for stub in stubs.values():
+            await stub.take({"name": pydantic.SecretStr("hunter2")})
+    assert [each.name for each in received] == ["hunter2"] * 2
+
+
+async def test_the_message_of_a_declared_error_has_only_declared_fields():
+    class Taken(rpcfw.ServiceError):
+        account: Account
+
+    @rpcfw.service("Accounts")
+    class Accounts:
+        @rpcfw.method(raises=[Taken])
+        async def add(self) -> None:
+            raise Taken(StoredAccount(name="a"))
+
+    http = Http()
+    async with (
+        rpcfw.serve(Accounts(), protocols=[http]),
+        httpx.AsyncClient(base_url=http.endpoints[0]) as web,
+    ):
+        assert (await web.post("/Accounts/add")).json()["message"] == "account=Account(name='a')"
+
+
+class Public(pydantic.BaseModel, from_attributes=True):
+    name: str = pydantic.Field(validation_alias="reason")
+    city: str | None = pydantic.Field(None, validation_alias=pydantic.AliasPath("address", "city"))
+
+
+@dataclasses.dataclass
+class Both(Found, Missing):
+    city: str | None = None
+
+
+@pytest.mark.parametrize(
+    "sent", [Both("public", "own"), {"name": "own", "reason": "public", "address": {"city": "Oslo"}}]
+)
+async def test_a_row_or_dict_is_read_as_pydantic_reads_it(sent):
+    async with serving(Public, sent) as (stubs, _, _):
+        assert [dict(await stub.give()) for stub in stubs.values()] == [dict(Public.model_validate(sent))] * 2
+
+
+async def test_a_validator_that_sorts_models_does_not_change_their_set_fields():
+    declared = pydantic.RootModel[Annotated[list[Change], pydantic.AfterValidator(lambda items: items[::-1])]]
+    async with serving(declared, declared([Change(), Change(email="a")])) as (stubs, _, _):
+        for stub in stubs.values():
+            assert [each.model_fields_set for each in (await stub.give()).root] == [set(), {"email"}]
+
+
+async def test_an_upload_over_http_runs_the_validators_of_its_chunks():
+    @rpcfw.service("Files")
+    class Files:
+        async def put(self, chunks: AsyncIterator[Annotated[bytes, pydantic.Field(max_length=3)]]) -> int:
+            return len([chunk async for chunk in chunks])
+
+    http = Http()
+    async with rpcfw.serve(Files(), protocols=[http]), httpx.AsyncClient(base_url=http.endpoints[0]) as web:
+        assert [(await web.post("/Files/put", content=body)).status_code for body in (b"abc", b"abcd")] == [
+            200,
+            400,
+        ]

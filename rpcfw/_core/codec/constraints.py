@@ -16,8 +16,14 @@ import msgspec
 from rpcfw._core.codec.model_inputs import Unmarked, forget_unset
 from rpcfw._core.codec.models import data_converter
 from rpcfw._core.codec.problems import PlacedError, explain_conversion
-from rpcfw._core.codec.pydantic_types import is_foreign, is_input_validator, nested_types, serializers_of
-from rpcfw._core.codec.structure import unqualified
+from rpcfw._core.codec.pydantic_types import (
+    is_foreign,
+    is_input_validator,
+    nested_types,
+    serializers_of,
+    takes_input,
+)
+from rpcfw._core.codec.structure import bare, unqualified
 from rpcfw._core.codec.unset import without_marks
 from rpcfw._core.codec.walker import Convert, same
 from rpcfw._core.custom_types import custom_of
@@ -67,21 +73,35 @@ def input_validator(declared: Any, converter: Callable[..., Convert], *, is_json
     first = next((place for place, note in enumerate(rules) if is_input_validator(note)), len(rules))
     is_plain = all(map(_is_plain, nested_types(inner, ())))
 
+    parts = [*map(bare, nested_types(inner, ()))]
+    has_custom = any(map(custom_of, parts))
+    is_lax = not is_json or takes_input(declared)  # otherwise the type only has a serializer
+    is_known = (
+        is_lax
+        and is_plain
+        and not any(map(_has_limits, nested_types(plain, ())))
+        and not any(part in (bytes, bytearray) for part in parts)
+    )
+
     def convert_output(value: Any) -> Any:
+        data = value
         if is_plain:  # msgspec does not accept every value that it creates, such as a Flag
             with contextlib.suppress(NotImplementedError, TypeError):
-                value = data_converter(datetime.datetime, reveal=True)(value)
+                data = data_converter(datetime.datetime, reveal=True)(value)
         try:
-            return convert(is_lax=True)(value)
+            return convert(is_lax=is_lax and not is_known)(data)
         except ValueError as error:
-            raise _InnerError(explain_conversion(error, value, plain)) from None
+            if is_known:  # pydantic accepts more, such as "on" for True
+                return value
+            raise _InnerError(explain_conversion(error, data, plain)) from None
 
     rules.insert(first, BeforeValidator(convert_output))
     readable = _readable(inner, lambda part: not _is_plain(part))  # `convert` validates the other parts
-    validate = _validator(Annotated[(readable, *rules)], declared)
-    is_typed = is_plain and not is_json and not serializers_of(declared, is_json=False)
+    validate = _validator(Annotated[(readable, *rules)], declared, allow_inf_nan=not is_json)
+    is_typed = (has_custom or (is_plain and not is_json)) and not serializers_of(declared, is_json=False)
 
-    unmark = same if is_json else Unmarked().of(inner)
+    unmarked = Unmarked()
+    unmark = same if is_json else unmarked.of(inner)
 
     def validate_input(data: Any) -> Any:
         given = without_marks(unmark(data))
@@ -89,10 +109,14 @@ def input_validator(declared: Any, converter: Callable[..., Convert], *, is_json
             with contextlib.suppress(ValueError):  # the sender's date or UUID is text on the wire
                 given = convert()(given)
         value = validate(given)
-        forget_unset(value, data)
+        forget_unset(value, data, unmarked.validated)
         return value
 
     return validate_input
+
+
+def _has_limits(declared: Any) -> bool:
+    return any(isinstance(note, msgspec.Meta) for note in getattr(declared, "__metadata__", ()))
 
 
 def _is_plain(declared: Any) -> bool:
@@ -158,12 +182,15 @@ def _readable(declared: Any, is_complete: Callable[[Any], bool], around: tuple[A
     return rebuilt(declared, tuple(_readable(part, is_complete, around) for part in parts_of(declared)))
 
 
-def _validator(readable: Any, declared: Any) -> Convert:
+def _validator(readable: Any, declared: Any, *, allow_inf_nan: bool = True) -> Convert:
     from pydantic import ConfigDict, PydanticUserError, TypeAdapter, ValidationError
     from pydantic_core import SchemaError
 
+    config = ConfigDict(arbitrary_types_allowed=True)
+    if not allow_inf_nan:
+        config["allow_inf_nan"] = False
     try:
-        validate = TypeAdapter(readable, config=ConfigDict(arbitrary_types_allowed=True)).validate_python
+        validate = TypeAdapter(readable, config=config).validate_python
     except (PydanticUserError, SchemaError) as error:
         problem = " ".join(str(error).split())
         raise TypeError(

@@ -11,10 +11,11 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from rpcfw._core.codec.instances import instance_maker
+from rpcfw._core.codec.instances import instance_maker, revealing
 from rpcfw._core.codec.models import encoder_with, pack_foreign, pack_revealing
 from rpcfw._core.codec.projection import Projection, projection_of, reduced
 from rpcfw._core.codec.pydantic_types import holds_messages
+from rpcfw._core.codec.structure import SCALARS
 from rpcfw._core.codec.walker import same
 from rpcfw._core.speedups.choice import records
 
@@ -37,8 +38,12 @@ def checked(declared: Any) -> Callable[[Any], Any]:
     projection = projection_of(declared)
     if projection.is_open or projection.is_encoded:
         return same
-    classes = tuple(projection.predicates)
-    return lambda value: value if isinstance(value, classes) else instance_maker(declared)(value)
+    classes = tuple(cls for cls in projection.predicates if cls not in SCALARS)  # a datetime is also a date
+    return lambda value: (
+        value
+        if type(value) in projection.predicates or isinstance(value, classes)
+        else instance_maker(declared)(value)
+    )
 
 
 def encoder_of(declared: Any, encode_value: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
@@ -52,8 +57,10 @@ def encoder_of(declared: Any, encode_value: Callable[[Any], bytes]) -> Callable[
 
     check = checked(declared)
 
-    def encode_reduced(value: Any) -> bytes:
+    def reduce_and_encode(value: Any) -> bytes:
         return encode_value(reduced(projection, check(value)))
+
+    encode_reduced = revealing(reduce_and_encode) if encode_value is encode_revealing else reduce_and_encode
 
     if only is not None and predicate is None:
 
@@ -110,7 +117,9 @@ def bytes_encoder(encode: Callable[[Any], bytes]) -> Callable[[Any], Encoded]:
     return encode_bytes
 
 
-def reducer_of(fields: Sequence[tuple[str, Any]]) -> Callable[[tuple[Any, ...]], tuple[Any, ...]] | None:
+def reducer_of(
+    fields: Sequence[tuple[str, Any]], *, reveal: bool
+) -> Callable[[tuple[Any, ...]], tuple[Any, ...]] | None:
     """Return a function that removes undeclared fields from a call's arguments before they are sent.
 
     Return None if no argument type contains a class with fields, such as a dataclass. The function does not otherwise
@@ -124,6 +133,8 @@ def reducer_of(fields: Sequence[tuple[str, Any]]) -> Callable[[tuple[Any, ...]],
     if not parts:
         return None
 
+    reduce_part = revealing(reduced) if reveal else reduced
+
     def reduce(values: tuple[Any, ...]) -> tuple[Any, ...]:
         for place, name, part, passes in parts:
             try:
@@ -131,7 +142,7 @@ def reducer_of(fields: Sequence[tuple[str, Any]]) -> Callable[[tuple[Any, ...]],
                     continue
             except KeyError:  # raised by a descriptor; `reduced` repeats the check
                 pass
-            values = (*values[:place], reduced(part, values[place], f".{name}"), *values[place + 1 :])
+            values = (*values[:place], reduce_part(part, values[place], f".{name}"), *values[place + 1 :])
         return values
 
     return reduce

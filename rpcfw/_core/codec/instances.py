@@ -7,28 +7,31 @@ from __future__ import annotations
 
 import contextlib
 import decimal
+import enum
 import functools
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextvars import ContextVar
 from typing import Any, get_args, get_origin
 
 import msgspec
 
-from rpcfw._core.codec.built_ins import items_of
-from rpcfw._core.codec.model_inputs import nested_schemas
-from rpcfw._core.codec.models import custom_mode, data_converter, dump
+from rpcfw._core.codec.models import data_converter, dump, mode_of_encoded
 from rpcfw._core.codec.problems import PlacedError, explain_conversion, mismatch
 from rpcfw._core.codec.pydantic_types import (
     adapter_of,
     holds_messages,
     holds_secrets,
     is_encoded,
+    is_secret,
+    nested_types,
     reads_input,
     serializers_of,
     serializing_type,
+    takes_input,
 )
 from rpcfw._core.codec.structure import LISTS, bare, fields_of, is_union, parts_of, remembered, shape_of
-from rpcfw._core.codec.targets import construct, converter_of
-from rpcfw._core.codec.unions import Selector, members_of
+from rpcfw._core.codec.targets import blank, construct, converter_of, target_of
+from rpcfw._core.codec.unions import Selector
 from rpcfw._core.codec.validators import BUILT_IN, validator_of
 from rpcfw._core.codec.walker import Convert, Walker, at, same
 from rpcfw._core.custom_types import custom_of
@@ -37,13 +40,30 @@ from rpcfw._core.hints.shape import REQUIRED, Field, sort_of
 from rpcfw._core.references import is_reference
 
 _ABSENT: Any = object()
-_as_data = data_converter(reveal=True)
+_revealing = ContextVar("rpcfw_revealing", default=False)
+
+
+def revealing(convert: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a conversion for a request, in which a secret that is passed for a plain field keeps its value."""
+
+    def convert_revealing(*arguments: Any) -> Any:
+        previous = _revealing.set(True)
+        try:
+            return convert(*arguments)
+        finally:
+            _revealing.reset(previous)
+
+    return convert_revealing
+
+
+def _as_data(value: Any, *, keeps_secrets: bool = False) -> Any:
+    return data_converter(reveal=keeps_secrets or _revealing.get())(value)
 
 
 @remembered
 def instance_maker(declared: Any) -> Convert:
     """Return a function that validates a value and converts it to a type. The function raises PlacedError."""
-    return _Instances("validate", {}).of(declared)
+    return _Instances().of(declared)
 
 
 def serializer_of(declared: Any, *, is_json: bool) -> Convert:
@@ -53,7 +73,7 @@ def serializer_of(declared: Any, *, is_json: bool) -> Convert:
     write: Convert = functools.partial(dump, serializer, mode="python")
     if is_json:
         write = functools.partial(serializer.to_python, mode="json" if is_text else "python", by_alias=True)
-    prepare = _Instances("narrow", {}).of(inner)
+    prepare = _Instances().keeping.of(inner)
     if inner is decimal.Decimal:
         return lambda value: write(value if isinstance(value, inner) else instance_maker(inner)(value))
     return lambda value: write(prepare(value))
@@ -65,7 +85,12 @@ def given_fields(declared: Any, value: Any) -> dict[str, Any]:
     Raises PlacedError if the object cannot represent the class.
     """
     cls, shape = get_origin(declared) or declared, shape_of(declared)
-    if isinstance(value, tuple | list) and shape.layout == "array":
+    has_names = (
+        not {field.attribute for field in shape.fields}.isdisjoint(getattr(value, "_fields", ()))
+        if isinstance(value, tuple)
+        else False
+    )
+    if isinstance(value, tuple | list) and shape.layout == "array" and not has_names:
         head = [shape.tag[1]] if shape.tag else []
         if len(value) > len(head) + len(shape.fields) or [*value[: len(head)]] != head:
             raise mismatch(f"{cls.__name__} with {len(shape.fields)} values", value)
@@ -86,10 +111,12 @@ def given_fields(declared: Any, value: Any) -> dict[str, Any]:
 
 def _entries(fields: tuple[Field, ...], value: Mapping[Any, Any]) -> dict[str, Any]:
     given = {field.attribute: value[field.name] for field in fields if field.name in value}
-    for field in fields if len(given) < len(value) else ():
+    for field in fields if len(given) < len(value) else ():  # as in pydantic, an alias has priority
         for name in (*field.aliases, field.attribute):
             if name in value and all(name != other.name for other in fields):
-                given.setdefault(field.attribute, value[name])
+                if name in field.aliases or field.attribute not in given:
+                    given[field.attribute] = value[name]
+                break
     return given
 
 
@@ -123,98 +150,94 @@ def _explained(declared: Any, validate: Convert) -> Convert:
 
 
 class _Instances(Walker):
-    """Replaces the objects that are passed in place of message classes with instances.
+    """Replaces the objects that are passed in place of message classes with instances of exactly those classes.
 
     Args:
-        mode: "validate" also validates all other values. "keep" is for the values inside an instance, which are not
-            validated again. "narrow" also replaces the instances of subclasses, whose fields a serializer would expose.
-        family: The walkers for the other modes.
+        validating: The walker that also validates all other values, unless it is this one. The values inside an
+            instance are not validated again.
     """
 
-    keeps_classes = True
+    keeps_classes = rejects_objects = True
 
-    def __init__(self, mode: str, family: dict[str, _Instances]) -> None:
+    def __init__(self, validating: _Instances | None = None) -> None:
         super().__init__()
-        self._mode, self._validates, self._family = mode, mode == "validate", family
-        family[mode] = self
-
-    def _in(self, mode: str) -> _Instances:
-        return self._family.get(mode) or _Instances(mode, self._family)
-
-    def field(self, owner: Any, field: Field) -> Convert:
-        is_exposed = self._mode == "narrow" or (sort_of(owner) == "model" and custom_mode(owner, field.name))
-        return self._in("narrow" if is_exposed else "keep").of(field.type)
+        self._validates = validating is None
+        self._validating = validating or self
+        self.keeping: _Instances = _Instances(self) if validating is None else self
 
     def of(self, declared: Any) -> Convert:
         if _is_opaque(declared):
             return same
-        if holds_messages(declared) or (self._validates and any(map(_is_opaque, parts_of(declared)))):
-            inner = bare(declared)
-            target, convert = get_origin(inner) or inner, self.inside(declared)
-            if target in MAPS or target in LISTS or target is tuple:
-                return functools.partial(_collection, target in MAPS, convert) if self._validates else convert
-            if is_union(inner) or sort_of(target):
-                return convert
+        inner = bare(declared)
+        target = get_origin(inner) or inner
+        has_parts = is_union(inner) or sort_of(target) or target in MAPS or target in LISTS or target is tuple
+        is_mixed = self._validates and (any(map(_is_opaque, parts_of(declared))) or holds_secrets(declared))
+        if has_parts and (holds_messages(declared) or is_mixed):
+            return self.inside(declared)
         if not self._validates:
             return same
-        validate = _explained(declared, converter_of(declared, BUILT_IN))
-        return lambda value: validate(_as_data(value))
+        validate, is_hidden = _explained(declared, converter_of(declared, BUILT_IN)), holds_secrets(declared)
+        item = get_args(declared)[0] if get_origin(declared) is list and get_args(declared) else None
+
+        def convert(value: Any) -> Any:
+            if type(value) is declared or (item and type(value) is list and {*map(type, value)} <= {item}):
+                return value
+            return validate(_as_data(value, keeps_secrets=is_hidden))
+
+        return convert
 
     def key(self, declared: Any) -> Convert:
         return self.of(declared)
 
     def union(self, declared: Any) -> Convert:
-        if self._mode == "keep" and len(members_of(declared)) > 1:
-            # If no member fits exactly, pydantic's serializer writes all fields of the object's own class.
-            return self._in("narrow").union(declared)
-        convert, selector = super().union(declared), Selector(declared)
+        convert, is_nullable = super().union(declared), Selector(declared).is_nullable
+        return lambda value: None if value is None and is_nullable else convert(value)
 
-        def convert_member(value: Any) -> Any:
-            if selector.select(value) is None and not (value is None and selector.is_nullable):
-                raise mismatch("one of the types in the union", value)
-            return convert(value)
-
-        return convert_member if self._validates else convert
+    def unfit(self, expected: str, value: Any) -> Any:
+        if self._validates:
+            raise mismatch(expected, value)
+        return super().unfit(expected, value)
 
     def record(self, declared: Any) -> Convert:
         cls, shape = get_origin(declared) or declared, shape_of(declared)
-        validating = self._in("validate")
-        nested = {each.attribute: self.field(declared, each) for each in shape.fields}
+        nested = {each.attribute: self.keeping.of(each.type) for each in shape.fields}
         nested = {name: convert for name, convert in nested.items() if convert is not same}
         if shape.sort == "model":
-            return _model_maker(cls, nested, validating, narrows=self._mode == "narrow")
+            return _model_maker(cls, nested, self._validating)
 
-        is_dataclass = shape.sort == "dataclass"
-        is_copied = shape.sort != "struct" and (nested or self._mode == "narrow")
+        is_flat = (
+            shape.sort == "dataclass"
+            and not (nested or hasattr(cls, "__post_init__"))
+            and any(field.default is REQUIRED for field in shape.fields)
+            and target_of(declared)[0] is cls
+        )
 
         @functools.cache
         def steps() -> list[tuple[Field, Convert]]:
-            return [(each, validating.of(each.type)) for each in shape.fields]
+            return [(each, self._validating.of(each.type)) for each in shape.fields]
 
         def create(value: Any) -> Any:
             if shape.sort == "typed dict" and not self._validates:
                 return _with(nested, given_fields(declared, value))
             if shape.sort != "typed dict" and isinstance(value, cls):
-                return (
-                    _copy(declared, value, nested)
-                    if is_copied or (is_dataclass and type(value) is not cls)
-                    else value
-                )
+                is_exact = type(value) is cls and (not nested or shape.sort == "struct")
+                return value if is_exact else _copy(declared, value, nested)
+            if is_flat and type(value) is dict:
+                with contextlib.suppress(msgspec.ValidationError):  # the values may need conversion
+                    return msgspec.convert(value, cls, builtin_types=(bytes, bytearray))
             given, values = given_fields(declared, value), {}
             for field, convert in steps():
-                if given.get(field.attribute, msgspec.UNSET) is not msgspec.UNSET:
-                    values[field.attribute] = at(f".{field.name}", convert, given[field.attribute])
-                elif field.default is REQUIRED:
+                try:
+                    if (part := given.get(field.attribute, msgspec.UNSET)) is not msgspec.UNSET:
+                        values[field.attribute] = convert(part)
+                        continue
+                except PlacedError as error:
+                    raise error.within(f".{field.name}") from None
+                if field.default is REQUIRED:
                     raise PlacedError(f"object missing required field `{field.name}`")
             return construct(cls, shape, values)
 
         return create
-
-
-def _collection(is_map: bool, convert: Convert, value: Any) -> Any:
-    if not isinstance(value, Mapping) if is_map else items_of(value) is None:
-        raise mismatch("a dict" if is_map else "a list", value)
-    return convert(value)
 
 
 def _with(converters: Mapping[str, Convert], values: dict[str, Any]) -> dict[str, Any]:
@@ -225,18 +248,24 @@ def _with(converters: Mapping[str, Convert], values: dict[str, Any]) -> dict[str
 
 
 def _copy(declared: Any, value: Any, converters: Mapping[str, Convert]) -> Any:
-    """Return a copy of a dataclass or NamedTuple with converted fields, without running its `__post_init__`."""
+    """Return a copy with the declared class and converted fields. A dataclass's `__post_init__` does not run."""
     cls, values = get_origin(declared) or declared, _with(converters, given_fields(declared, value))
-    if isinstance(value, tuple):
-        return cls._make(values.values())
-    copy = object.__new__(cls)
+    if sort_of(cls) != "dataclass":
+        return cls(**values)
+    copy = blank(cls)
+    if hasattr(copy, "__dict__"):  # serializers may use the attributes that are not fields
+        others = value.__dataclass_fields__.keys() - cls.__dataclass_fields__.keys()
+        copy.__dict__.update((name, part) for name, part in vars(value).items() if name not in others)
     for name, part in values.items():
         object.__setattr__(copy, name, part)
+    if isinstance(copy, BaseException):
+        object.__setattr__(copy, "args", tuple(values.values()))
     return copy
 
 
-def _model_maker(cls: Any, nested: dict[str, Convert], validating: Walker, *, narrows: bool) -> Convert:
+def _model_maker(cls: Any, nested: dict[str, Convert], validating: Walker) -> Convert:
     names = [field.name for field in fields_of(cls)]
+    optional = {field.name for field in fields_of(cls) if field.default is not REQUIRED}
     generic = cls.__pydantic_generic_metadata__["origin"]
     as_input, validate = _ModelData().of(cls), _explained(cls, validator_of(cls) or same)
 
@@ -249,18 +278,21 @@ def _model_maker(cls: Any, nested: dict[str, Convert], validating: Walker, *, na
 
     def create(value: Any) -> Any:
         if isinstance(value, cls):
-            if not (nested or narrows) and all(name in value.__dict__ for name in names):
+            if type(value) is cls and not nested and all(name in value.__dict__ for name in names):
                 return value
-            return _model_copy(cls if narrows else type(value), value, names, nested)
+            return _model_copy(cls, value, names, nested)
         if generic is not None and isinstance(value, generic):  # its type argument is missing or different
             return _model_copy(cls, value, names, parameterized())
         if _is_row(cls, value):
-            return _from_row(cls, value)
-        data = as_input(value)
-        created = validate(data)
-        if data and not created.__pydantic_fields_set__:
-            _reject_unrelated(cls, value, is_validated=True)
-        return created
+            created = _from_row(cls, value)
+        else:
+            created = validate(data := as_input(value))
+            if data and not created.__pydantic_fields_set__:
+                _reject_unrelated(cls, value, is_validated=True)
+        if hasattr(value, "__pydantic_fields_set__") and not cls.__pydantic_root_model__:
+            unset = type(value).model_fields.keys() - value.__pydantic_fields_set__
+            created.__pydantic_fields_set__.difference_update(unset & optional)
+        return _model_copy(cls, created, names, nested) if nested else created
 
     return create
 
@@ -283,7 +315,23 @@ def _is_row(model: Any, value: Any) -> bool:
     """Return whether pydantic must read the attributes of an object to create a model."""
     if not shape_of(model).reads_attributes or isinstance(value, Mapping):
         return False
-    return not (sort_of(type(value)) and all(hasattr(value, field.name) for field in fields_of(model)))
+    if not sort_of(type(value)) or _reads_more_than_fields(model):
+        return True
+    return not all(hasattr(value, field.name) for field in fields_of(model))
+
+
+@remembered
+def _reads_more_than_fields(model: Any) -> bool:
+    """Return whether a model has aliases, or validators that take its input, at any depth."""
+    fields = [
+        (each, field) for each in nested_types(model) if sort_of(each) == "model" for field in fields_of(each)
+    ]
+    return any(
+        each.model_fields[field.name].validation_alias
+        or reads_input(each, field.name)
+        or takes_input(field.type)
+        for each, field in fields
+    )
 
 
 def _from_row(model: Any, row: Any) -> Any:
@@ -313,14 +361,20 @@ class _ModelData(Walker):
         return self.of(declared)
 
     def record(self, declared: Any) -> Convert:
+        from pydantic_core import PydanticUndefined
+
         cls, shape, convert = get_origin(declared) or declared, shape_of(declared), super().record(declared)
         is_model = shape.sort == "model"
         own: Any = () if shape.sort == "typed dict" else cls
         own = (cls.__pydantic_generic_metadata__["origin"] or cls) if is_model else own
-        has_aliases = is_model and any(
-            "validation_alias" in part for part in nested_schemas(cls.__pydantic_core_schema__)
-        )
         known = {name for field in shape.fields for name in (field.name, *field.aliases)}
+
+        paths = [
+            (name, alias.search_dict_for_path)
+            for name, info in getattr(cls, "model_fields", {}).items()
+            for alias in reversed(getattr(info.validation_alias, "choices", [info.validation_alias]))
+            if hasattr(alias, "search_dict_for_path")
+        ]
 
         def as_input(value: Any) -> Any:
             if isinstance(value, own):
@@ -329,13 +383,22 @@ class _ModelData(Walker):
                 return convert(value)
             if is_model and _is_row(cls, value):
                 is_related = any(hasattr(value, name) for name in known)
-                return value if is_related and not has_aliases else _from_row(cls, value)
+                return (
+                    value
+                    if is_related and not _reads_more_than_fields(cls) and not sort_of(type(value))
+                    else _from_row(cls, value)
+                )
             if not isinstance(value, Mapping | tuple | list) and not sort_of(type(value)):
                 return value  # a validator may accept it
             given = given_fields(declared, value)
             if not given and not isinstance(value, Mapping | tuple | list):
                 return value if shape.fields else {}
-            given = _without_unset(shape.fields, value, given)
+            if isinstance(value, Mapping):
+                given |= {
+                    name: part for name, path in paths if (part := path(value)) is not PydanticUndefined
+                }
+            elif sort_of(type(value)) and not isinstance(value, tuple):
+                given = _as_sent(shape.fields, value, given)
             if isinstance(value, Mapping) and is_model and not shape.closed:
                 given |= {key: part for key, part in value.items() if key not in known}
             return convert([*given.values()] if shape.layout == "array" else given)
@@ -343,20 +406,29 @@ class _ModelData(Walker):
         return as_input
 
 
-def _without_unset(fields: tuple[Field, ...], source: Any, given: dict[str, Any]) -> dict[str, Any]:
-    """Omit the fields that another model did not set, if the declared class has the same default."""
-    for field in fields if hasattr(source, "__pydantic_fields_set__") else ():
-        is_unset = (
-            field.name in type(source).model_fields and field.name not in source.__pydantic_fields_set__
-        )
-        if is_unset and given.get(field.name, _ABSENT) == field.default:
+def _as_sent(fields: tuple[Field, ...], source: Any, given: dict[str, Any]) -> dict[str, Any]:
+    """Turn another message's values into input: encode `Base64Bytes`, and omit unset fields with equal defaults."""
+    own = {field.attribute: field for field in fields_of(type(source))}
+    for field in (field for field in fields if field.name in given and field.name in own):
+        value = given[field.name]
+        is_unset = field.name not in getattr(source, "__pydantic_fields_set__", own)
+        if (
+            is_unset
+            and type(value) is type(field.default)
+            and not custom_of(field.type)
+            and value == field.default
+        ):
             del given[field.name]
+        elif is_encoded(field.type) and is_encoded(own[field.name].type):
+            given[field.name] = dump(
+                adapter_of(field.type).serializer, value, mode=mode_of_encoded(field.type)
+            )
     return given
 
 
 def _scalar(classes: Any, value: Any) -> Any:
     """Return a value of another class as it would be sent, such as a UUID as text for a `str` field."""
-    if not isinstance(value, classes):
+    if not isinstance(value, classes) and not (classes is str and isinstance(value, enum.Enum)):
         with contextlib.suppress(NotImplementedError, TypeError):
-            return _as_data(value)
+            return _as_data(value, keeps_secrets=is_secret(classes))
     return value

@@ -91,6 +91,7 @@ def _needs_conversion(declared: Any) -> bool:
     return (
         holds_custom(declared)
         or holds_encoded(declared)
+        or _holds_rows(declared)
         or decimal.Decimal in parts
         or any(map(_has_bool_keys, parts))
         or any(map(_omits_defaults, parts))
@@ -130,6 +131,11 @@ def _readiness(declared: Any, around: tuple[Any, ...] = ()) -> Callable[[Any], b
     return is_ready
 
 
+def _holds_rows(declared: Any) -> bool:
+    """Return whether a type contains a model that is an SQLAlchemy table, whose fields are loaded on access."""
+    return any(sort_of(part) == "model" and hasattr(part, "__table__") for part in nested_types(declared))
+
+
 def _has_bool_keys(declared: Any) -> bool:
     return get_origin(declared) in MAPS and bool(get_args(declared)) and bare(get_args(declared)[0]) is bool
 
@@ -142,7 +148,7 @@ def _omits_defaults(declared: Any) -> bool:
 
 
 def _model_writer(model: Any) -> Callable[[Any], bytes]:
-    passes = projection_of(model).passes
+    passes = always_false if _holds_rows(model) else projection_of(model).passes
     options = {"fallback": _in_model} if holds_unknown(model) else {}
     write = functools.partial(model.__pydantic_serializer__.to_json, by_alias=True, **options)
     return lambda value: write(value if passes(value) else instance_maker(model)(value))
@@ -150,6 +156,8 @@ def _model_writer(model: Any) -> Callable[[Any], bytes]:
 
 class _Writer(Walker):
     """Replaces the objects in a value with their declared fields, and other special values with their JSON."""
+
+    rejects_objects = True
 
     def of(self, declared: Any) -> Convert:
         if is_encoded(declared):
@@ -164,6 +172,8 @@ class _Writer(Walker):
         return self.inside(declared) if _needs_conversion(declared) or holds_messages(declared) else same
 
     def key(self, declared: Any) -> Convert:
+        if serializers_of(declared):
+            return serializer_of(declared, is_json=True)
         return (lambda key: "true" if key else "false") if bare(declared) is bool else same
 
     def record(self, declared: Any) -> Convert:

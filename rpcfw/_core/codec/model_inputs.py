@@ -160,8 +160,11 @@ class UnsetFields(_Walker):
     # it. Any other unset field, such as an ID from a default factory, is validated and then removed from
     # `model_fields_set`.
 
-    def __init__(self, schema: Schema, validate: Callable[[Any], Any]) -> None:
+    def __init__(
+        self, schema: Schema, validate: Callable[[Any], Any], validated: set[str] | None = None
+    ) -> None:
         super().__init__(schema)
+        self._validated = set[str]() if validated is None else validated  # the names of such fields
         self._validate = validate
         self._defaults: dict[tuple[int, bool], tuple[Any, ...]] = {}
         unions = (part["choices"] for part in nested_schemas(schema) if "choices" in part)
@@ -173,7 +176,7 @@ class UnsetFields(_Walker):
     def __call__(self, value: Any) -> Any:
         """Validate decoded data with pydantic, and exclude unset fields from `model_fields_set`."""
         result = self._validate(self.given(value))
-        forget_unset(result, value)
+        forget_unset(result, value, self._validated)
         return result
 
     def given(self, value: Any) -> Any:
@@ -196,6 +199,8 @@ class UnsetFields(_Walker):
                 or not self._is_default(owner["cls"], name, field, part)
             ):
                 given[name] = self._walk(field["schema"], part)
+                if name != key:
+                    self._validated.add(name)
         return given
 
     def _is_default(self, model: Any, name: str, field: Schema, value: Any) -> bool:
@@ -241,13 +246,16 @@ def _sent_defaults(model: Any, name: str, schema: Schema, is_empty: bool) -> tup
     return tuple(map(_comparable, forms))
 
 
-def forget_unset(result: Any, value: Any) -> None:
-    """Remove the fields that the sender did not set from `model_fields_set`, in every nested pydantic model."""
-    if not isinstance(value, _NESTED):
+def forget_unset(result: Any, value: Any, names: set[str]) -> None:
+    """Remove the fields that the sender did not set from `model_fields_set`, in every nested pydantic model.
+
+    Only `names` are removed. The other unset fields were omitted from the input, and a validator may reorder models.
+    """
+    if not names or not isinstance(value, _NESTED):
         return
     is_model = hasattr(result, "__pydantic_fields_set__")
     if is_model and result.__pydantic_root_model__:
-        forget_unset(result.root, value)
+        forget_unset(result.root, value, names)
         return
     pairs: Any = ()
     if isinstance(value, list):
@@ -265,19 +273,19 @@ def forget_unset(result: Any, value: Any) -> None:
         elif len(result) == len(value):  # the keys were converted
             pairs = zip(result.values(), value.values(), strict=True)
     elif is_model or sort_of(type(result)):
-        pairs = _forget_fields(result, value)
+        pairs = _forget_fields(result, value, names)
     for inner, part in pairs:
-        forget_unset(inner, part)
+        forget_unset(inner, part, names)
 
 
-def _forget_fields(result: Any, value: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
+def _forget_fields(result: Any, value: dict[Any, Any], names: set[str]) -> Iterator[tuple[Any, Any]]:
     given: set[str] = getattr(result, "__pydantic_fields_set__", set())
     fields = fields_of(type(result)) if isinstance(result, msgspec.Struct) else ()
     attributes = {field.name: field.attribute for field in fields}
     for key, part in value.items():
         if type(key) is str:
             name = key.removeprefix(PREFIX)
-            if name != key:
+            if name != key and name in names:
                 given.discard(name)
             if isinstance(part, _NESTED):
                 yield getattr(result, attributes.get(name, name), None), part
@@ -290,9 +298,13 @@ def _content(item: Any) -> bytes:
 class Unmarked(Walker):
     """Applies `UnsetFields.given` to the data of the models in any type."""
 
+    def __init__(self) -> None:
+        super().__init__()
+        self.validated: set[str] = set()
+
     def of(self, declared: Any) -> Callable[[Any], Any]:
         if sort_of(bare(declared)) == "model":
-            return UnsetFields(adapter_of(bare(declared)).core_schema, same).given
+            return UnsetFields(adapter_of(bare(declared)).core_schema, same, self.validated).given
         return self.inside(declared) if holds_messages(declared) else same
 
 

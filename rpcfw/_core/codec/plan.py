@@ -31,6 +31,7 @@ from rpcfw._core.codec.encoders import (
     reducer_of,
     vectored,
 )
+from rpcfw._core.codec.instances import revealing
 from rpcfw._core.codec.problems import MessageError, explain_decoding, explain_encoding
 from rpcfw._core.codec.projection import projection_of, reduced
 from rpcfw._core.codec.pydantic_types import holds_arrays, holds_secrets
@@ -91,14 +92,16 @@ class Plan:
             return binary.obj
         return self.decode(head + binary)
 
-    def reducer(self, finish: Convert) -> Convert:
+    def reducer(self, finish: Convert, *, reveal: bool) -> Convert:
         """Return a function that removes undeclared fields from a value, for another format. It raises PlacedError.
 
         `finish` is applied to the result unless that is the value itself.
         """
         projection, check = projection_of(self.type), checked(self.type)
         passes = projection.passes
-        return lambda value: value if passes(value) else finish(reduced(projection, check(value)))
+        reduce: Convert = lambda value: finish(reduced(projection, check(value)))  # noqa: E731
+        reduce = revealing(reduce) if reveal else reduce
+        return lambda value: value if passes(value) else reduce(value)
 
     def converter(self, dialect: Dialect) -> Convert:
         """Return a function that validates the built-in data of another format. It raises ValueError."""
@@ -229,7 +232,7 @@ def _make_arguments_plan(
     binaries.sort(key=lambda binary: -len(binary[0]))
     if binaries:
         encode = vectored(names, encode, write)
-    reduce = reducer_of([(field, declared) for field, declared, _ in fields])
+    reduce = reducer_of([(field, declared) for field, declared, _ in fields], reveal=reveal)
     if reduce is not None:
         encode = _after(reduce, encode)
     if any(holds_arrays(declared) for _, declared, _ in fields):
@@ -276,10 +279,12 @@ class ArgumentsPlan(Plan):
     """The parameters declared as `bytes`: their encoded names and their positions. Longer names come first."""
     decode_record: Callable[[Buffer], Any] = dataclasses.field(kw_only=True)
 
-    def reducer(self, finish: Convert) -> Convert:
+    def reducer(self, finish: Convert, *, reveal: bool) -> Convert:
         """Return a function that removes undeclared fields from the arguments, and returns them by name."""
         names = self.names
-        reduce = reducer_of([(field.name, field.type) for field in fields_of(self.type)]) or same
+        reduce = (
+            reducer_of([(field.name, field.type) for field in fields_of(self.type)], reveal=reveal) or same
+        )
 
         def reduce_by_name(values: tuple[Any, ...]) -> Any:
             result = reduce(values)

@@ -33,7 +33,7 @@ from rpcfw._core.codec.structure import (
 from rpcfw._core.codec.unions import Selector, chooser_of, joins_dataclasses, members_of
 from rpcfw._core.codec.walker import Convert, Walker, at, same
 from rpcfw._core.hints import aliased, is_alias, is_as_written, parts_of, rebuilt, set_annotations
-from rpcfw._core.hints.shape import REQUIRED, Shape, sort_of
+from rpcfw._core.hints.shape import REQUIRED, UNKNOWN, Shape, sort_of
 
 _MAX_EXPANDED_REFERENCES = 64
 """A recursive alias is expanded until its last level would contain this many references to itself."""
@@ -249,12 +249,27 @@ class _Builder(Walker):
                 for place, field in enumerate(shape.fields)
             ]
 
+        defaulted = [
+            each
+            for each in shape.fields
+            if each.factory or not (each.default is REQUIRED or each.default is UNKNOWN)
+        ]
+        checked_defaults = [
+            (each, check)
+            for each in defaulted
+            if (check := validator_of_constraints(each.type, _is_complete))
+        ]
+
         def create(copy: Any) -> Any:
             values = {}
             for attribute, step, finish in steps():
                 value = copy.get(attribute, _ABSENT) if type(copy) is dict else getattr(copy, attribute)
                 if value is not _ABSENT:
                     values[attribute] = value if finish is same else at(step, finish, value)
+            for field, check in checked_defaults:
+                if field.attribute not in values:
+                    default = field.factory() if field.factory else field.default
+                    values[field.attribute] = at(f".{field.name}", check, default)
             return construct(cls, shape, values)
 
         return create
@@ -298,6 +313,11 @@ def _empty_copy(name: str, shape: Shape) -> Any:
     )
 
 
+def blank(cls: Any) -> Any:
+    """Return an instance of a dataclass without any attributes."""
+    return BaseException.__new__(cls) if issubclass(cls, BaseException) else object.__new__(cls)
+
+
 def construct(cls: Any, shape: Shape, values: Mapping[str, Any]) -> Any:
     """Create an instance from validated attributes as msgspec does, with `__post_init__` but without `__init__`.
 
@@ -306,7 +326,7 @@ def construct(cls: Any, shape: Shape, values: Mapping[str, Any]) -> Any:
     try:
         if shape.sort != "dataclass":
             return cls(**values)
-        instance = object.__new__(cls)
+        instance = blank(cls)
         for field in shape.fields:
             value = values.get(field.name, _ABSENT)
             if value is _ABSENT:

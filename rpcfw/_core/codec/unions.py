@@ -88,7 +88,7 @@ class Selector:
         self._places = {cls: place for some in (generics, classes) for place, cls in enumerate(some) if cls}
         for cls in (dict, list, tuple):  # these classes are also the data of other members
             self._places.pop(cls, None)
-        self._names = {name for each in self._described for name in each.names}
+        self._tags = {name for each in self._described for names, _ in each.tags for name in names}
 
     def select(self, value: Any) -> int | None:
         """Return the index of the member that a value belongs to, or None."""
@@ -98,6 +98,8 @@ class Selector:
             if cls in self._places:
                 return self._places[cls]
         kind = _kind_of(value)
+        if kind is list and hasattr(value, "_fields") and not self._of_kind(list):  # a database row
+            kind = dict
         places = self._of_kind(kind) or (self._of_kind(float) if kind is int else [])
         if len(places) < 2 or kind not in (dict, list):
             return places[0] if places else None
@@ -107,7 +109,9 @@ class Selector:
         elif isinstance(value, Mapping):
             data = value
         else:
-            data = {name: getattr(value, name) for name in self._names if hasattr(value, name)}
+            names = (*dir(value), *getattr(value, "_fields", ()))  # reading other attributes could load them
+            tags = {name: getattr(value, name) for name in self._tags if hasattr(value, name)}
+            data = dict.fromkeys(name for name in names if name not in self._tags) | tags
         return max(places, key=lambda place: self._described[place].score(data))
 
     def _of_kind(self, kind: type) -> list[int]:

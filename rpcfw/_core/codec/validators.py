@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import enum
 import functools
 from collections.abc import Callable
@@ -56,6 +57,10 @@ def _hook(
 
 def read_custom(custom: CustomType | ArrayType, value: Any, dialect: Dialect) -> Any:
     """Validate built-in data and convert it to a custom type. Raises ValueError."""
+    if isinstance(
+        value, custom.cls
+    ):  # from a validator, or in a dict that the sender passed in place of a model
+        return custom.decode(custom.encode(value)) if isinstance(custom, ArrayType) else value
     if dialect is MARKED:
         value, dialect = without_marks(value), BUILT_IN
     if isinstance(custom, ArrayType):
@@ -156,12 +161,14 @@ class _ModelInput(Walker):
             return _as_bytes if self.keeps_classes and bytes in map(bare, members_of(declared)) else same
         inner = bare(declared)
         target = get_origin(inner) or inner
-        if sort_of(target) == "struct":
+        if sort_of(target) == "struct" or _is_skipped(declared):
             return self._if_valid(inner)
         if not self.keeps_classes:
             if _is_ambiguous(inner) and not self._dialect.is_json:
                 return _ModelInput(self._dialect, is_strict=True).inside(inner)
-            is_needed = holds_unknown(declared) or any(map(_is_ambiguous, nested_types(declared)))
+            is_needed = holds_unknown(declared) or any(
+                _is_ambiguous(part) or _is_skipped(part) for part in nested_types(declared)
+            )
             return self.inside(declared) if is_needed else same
         if is_union(inner) or sort_of(target) in ("model", "typed dict"):
             return self.inside(declared)
@@ -190,8 +197,6 @@ class _ModelInput(Walker):
         return _if_possible(lambda value: convert()(value))  # noqa: PLW0108  # built on first use
 
     def _read(self, custom: CustomType | ArrayType, value: Any) -> Any:
-        if isinstance(value, custom.cls):  # in a dict that the sender passed in place of a model
-            return value
         try:
             return read_custom(custom, value, self._dialect)
         except ValueError as error:
@@ -203,6 +208,13 @@ def _is_ambiguous(declared: Any) -> bool:
     members = [*map(bare, members_of(declared))] if is_union(declared) else []
     scalars = [each for each in members if each in SCALARS or isinstance(each, enum.EnumType)]
     return len(scalars) > 1 and not {*scalars} <= {bool, int, float, str, bytes}
+
+
+def _is_skipped(declared: Any) -> bool:
+    """Return whether pydantic ignores data of a type: it has `SkipValidation`, or a field with ``init=False``."""
+    if any(type(note).__name__ == "SkipValidation" for note in getattr(declared, "__metadata__", ())):
+        return True
+    return sort_of(declared) == "dataclass" and not all(field.init for field in dataclasses.fields(declared))
 
 
 def _as_bytes(value: Any) -> Any:

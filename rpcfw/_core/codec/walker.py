@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, get_args, get_origin
 
 from rpcfw._core.codec.built_ins import items_of
-from rpcfw._core.codec.problems import PlacedError
-from rpcfw._core.codec.structure import LISTS, bare, is_union, shape_of
+from rpcfw._core.codec.problems import PlacedError, mismatch
+from rpcfw._core.codec.structure import LISTS, SCALARS, bare, is_union, shape_of
 from rpcfw._core.codec.unions import Selector
 from rpcfw._core.hints import MAPS, SETS
 from rpcfw._core.hints.shape import Field, sort_of
@@ -32,11 +32,13 @@ def at(step: str, convert: Convert, value: Any) -> Any:
 class Walker:
     """Builds functions that copy a value and convert some of its parts. The functions raise PlacedError.
 
-    A subclass selects the parts in `of`. A part that does not have the declared structure is left unchanged.
+    A subclass selects the parts in `of`. By default, a part without the declared structure is left unchanged.
     """
 
     keeps_classes = False
     """Whether tuples and sets are created as declared. Otherwise they become lists."""
+    rejects_objects = False
+    """Whether an object in place of a collection or of a union's members is an error, because it cannot be filtered."""
 
     def __init__(self) -> None:
         self._built: list[tuple[Any, Convert]] = []
@@ -66,7 +68,7 @@ class Walker:
         if shape.is_wrapper:
             return converters[0]
         if shape.layout == "array":
-            return _positions([same] * bool(shape.tag) + converters, list)
+            return _positions(self, [same] * bool(shape.tag) + converters, list)
         steps = {
             name: convert
             for field, convert in zip(shape.fields, converters, strict=True)
@@ -88,13 +90,23 @@ class Walker:
 
         def convert_member(value: Any) -> Any:
             place = selector.select(value)
-            return value if place is None else converters[place](value)
+            return (
+                self.unfit("one of the types in the union", value)
+                if place is None
+                else converters[place](value)
+            )
 
         return convert_member
 
     def key(self, declared: Any) -> Convert:
         """Return the function for the keys of a dict."""
         return same
+
+    def unfit(self, expected: str, value: Any) -> Any:
+        """Return a part that does not have the declared structure, or raise PlacedError."""
+        if self.rejects_objects and type(value) not in SCALARS:
+            raise mismatch(expected, value)
+        return value
 
     def _build(self, declared: Any) -> Convert:
         target, arguments = get_origin(declared) or declared, get_args(declared)
@@ -103,21 +115,21 @@ class Walker:
         if sort_of(target):
             return self.record(declared)
         if target in MAPS and arguments:
-            return _entries(self.key(arguments[0]), self.of(arguments[1]))
+            return _entries(self, self.key(arguments[0]), self.of(arguments[1]))
         if target is not tuple and target not in LISTS:
             return same
         cls = target if target in (tuple, frozenset) else set if target in SETS else list
         cls = cls if self.keeps_classes else list
         if target is tuple and arguments and Ellipsis not in arguments:
-            return _positions([*map(self.of, arguments)], cls)
-        return _items(self.of(arguments[0]) if arguments else same, cls)
+            return _positions(self, [*map(self.of, arguments)], cls)
+        return _items(self, self.of(arguments[0]) if arguments else same, cls)
 
 
-def _items(convert: Convert, cls: Any) -> Convert:
+def _items(walker: Walker, convert: Convert, cls: Any) -> Convert:
     def convert_items(value: Any) -> Any:
         items = value if type(value) is list else items_of(value)
         if items is None:
-            return value
+            return walker.unfit("a list", value)
         converted: list[Any] = []
         try:
             converted.extend(map(convert, items))
@@ -128,20 +140,20 @@ def _items(convert: Convert, cls: Any) -> Convert:
     return convert_items
 
 
-def _positions(converters: list[Convert], cls: Any) -> Convert:
+def _positions(walker: Walker, converters: list[Convert], cls: Any) -> Convert:
     def convert_positions(value: Any) -> Any:
         items = items_of(value)
         if items is None or len(items) > len(converters):
-            return value
+            return walker.unfit(f"{len(converters)} values", value)
         return cls(at(f"[{place}]", converters[place], item) for place, item in enumerate(items))
 
     return convert_positions
 
 
-def _entries(convert_key: Convert, convert: Convert) -> Convert:
+def _entries(walker: Walker, convert_key: Convert, convert: Convert) -> Convert:
     def convert_entries(value: Any) -> Any:
         if not isinstance(value, Mapping):
-            return value
+            return walker.unfit("a dict", value)
         converted = {}
         for key, part in value.items():
             try:

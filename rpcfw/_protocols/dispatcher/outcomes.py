@@ -7,11 +7,12 @@ sent in dev mode. The protocol decides how errors are encoded.
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import traceback
 from typing import TypeGuard
 
 from rpcfw._core.codec import MessageError
+from rpcfw._core.codec.instances import instance_maker
+from rpcfw._core.codec.projection import projection_of
 from rpcfw._core.method_codec import ErrorCodec, MethodCodec
 from rpcfw._core.text.logs import get_logger
 from rpcfw.crash_points import tell_host
@@ -69,7 +70,7 @@ def _caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exc
     declared = declared_as(codec, error)
     if declared is not None and isinstance(error, Exception):
         try:
-            return error if type(error) is declared.error else _narrowed(declared, error)
+            return _narrowed(declared, error)
         except MessageError as problem:
             return unsendable(codec, error, problem)
     if isinstance(error, asyncio.CancelledError):
@@ -134,8 +135,16 @@ def how_to_declare(error: BaseException) -> str:
 def _narrowed(declared: ErrorCodec, error: Exception) -> Exception:
     """Convert an exception to the base class listed in the method's `raises` option.
 
-    This prevents fields that were added by a subclass from being sent to the caller.
+    This prevents fields that were added by a subclass from being sent to the caller, also in the error's message.
     """
-    if dataclasses.is_dataclass(declared.error) or all(isinstance(arg, _PLAIN) for arg in error.args):
+    cls = declared.error
+    if declared.plan is not None:
+        has_own_text = cls.__str__ not in (ServiceError.__str__, Exception.__str__)
+        is_exact = type(error) is cls and (has_own_text or projection_of(cls).passes(error))
+        narrowed: Exception = error if is_exact else instance_maker(cls)(error)
+        return narrowed
+    if type(error) is cls:
+        return error
+    if all(isinstance(arg, _PLAIN) for arg in error.args):
         return declared.decode(declared.encode(error))
     return declared.error(str(error))  # for example, UnicodeDecodeError holds its entire input

@@ -18,7 +18,7 @@ from rpcfw._protocols.http.errors import HttpError, error_response
 from rpcfw._protocols.http.exchange import Exchange, Headers
 from rpcfw._protocols.http.headers import headers_of
 from rpcfw._protocols.http.operations import is_bytes
-from rpcfw._protocols.http.uploads import JsonLinesUpload, Upload
+from rpcfw._protocols.http.uploads import CheckedUpload, JsonLinesUpload, Upload
 from rpcfw.errors import Code, RpcError
 
 LARGE_BYTES: Final = 64 * 1024
@@ -126,7 +126,9 @@ class HttpCall(ExchangeContext, eq=False):
         exchange.is_upload = True
         source = exchange, self, self.dispatcher, self.is_gzip
         if is_bytes(stream.type):
-            self.upload = Upload(*source)
+            self.upload = (
+                Upload(*source) if stream.type is bytes else CheckedUpload(*source, codec=self.codec)
+            )
         else:
             self.upload = JsonLinesUpload(*source, codec=self.codec, charset=self.content_type[1])
         self._dispatch()
@@ -276,7 +278,7 @@ class HttpCall(ExchangeContext, eq=False):
             return template % self.codec.encode(item)
         if not isinstance(item, bytes | bytearray | memoryview):
             self.codec.encode(item)  # raises an error that describes the item
-        return bytes(item)
+        return bytes(self.codec.write_chunk(item))
 
     def _start_stream(self) -> None:
         if not self.exchange.started:

@@ -13,11 +13,13 @@ import msgspec
 
 from rpcfw._core.codec import ArgumentsPlan, MessageError, plan_of, plan_of_arguments, unions
 from rpcfw._core.codec.choices import choices_of
+from rpcfw._core.codec.instances import instance_maker, serializer_of
 from rpcfw._core.codec.json_limits import check_json
 from rpcfw._core.codec.json_reader import json_decoder
 from rpcfw._core.codec.json_writer import check_representable, encode_json, json_encoder
-from rpcfw._core.codec.pydantic_types import takes_input
+from rpcfw._core.codec.pydantic_types import serializers_of, takes_input
 from rpcfw._core.codec.structure import fields_of
+from rpcfw._core.codec.walker import same
 from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.interface import REQUIRED, Parameter
 from rpcfw._protocols.dispatcher import ServedMethod
@@ -61,6 +63,9 @@ class OperationCodec:
         self._order = [names.index(parameter.name) for parameter in given if not parameter.is_stream]
         check_representable(spec.result)
         self._encode = json_encoder(spec.result)
+        self.write_chunk = (
+            serializer_of(spec.result, is_json=False) if serializers_of(spec.result, is_json=False) else same
+        )
         self._is_in_order = self._order == sorted(self._order) and operation.bind is None
         whole = operation.in_body[0] if operation.is_whole_body else None
         self._decode_whole = None if whole is None else json_decoder(plan_of(whole.type, reveal=True))
@@ -89,6 +94,14 @@ class OperationCodec:
             return values
         bind = self.operation.bind
         return (bind(values),) if bind else tuple(values[index] for index in self._order)
+
+    def check_chunk(self, chunk: bytes) -> Any:
+        """Validate a part of an uploaded body as an item of the stream. Raises RpcError INVALID_ARGUMENT."""
+        assert self.stream is not None
+        try:
+            return instance_maker(self.stream.type)(chunk)
+        except MessageError as error:
+            raise self.invalid(error, f"{self.stream.name}: ") from None
 
     def invalid(self, error: MessageError, where: str = "") -> RpcError:
         """Return the error for invalid input, with the path of the invalid field in its details."""

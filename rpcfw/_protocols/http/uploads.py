@@ -128,6 +128,17 @@ class Upload:
             self._context.observation.items(1, size, is_sent=False)
 
 
+class CheckedUpload(Upload):
+    """An upload whose chunks are declared with constraints or validators."""
+
+    def __init__(self, *arguments: Any, codec: OperationCodec) -> None:
+        super().__init__(*arguments)
+        self._codec = codec
+
+    def _split(self, data: bytes, *, final: bool) -> Iterator[Any]:
+        return map(self._codec.check_chunk, super()._split(data, final=final))
+
+
 class JsonLinesUpload(Upload):
     """An async iterator over the JSON values in a request body, one per line. Blank lines are skipped."""
 

@@ -61,7 +61,7 @@ def message_codec(
     write_plain, read_plain = build(converter)
     as_data = data_converter(datetime.datetime, reveal=direction.is_request)
     reduce, convert, convert_marked = (
-        plan.reducer(with_prefixes),
+        plan.reducer(with_prefixes, reveal=direction.is_request),
         plan.converter(BUILT_IN),
         plan.converter(MARKED),
     )

@@ -83,6 +83,9 @@ def fill_map(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
         made.reduce = lambda value: {
             key: reduced(part, inner, f"[{key!r}]") for key, inner in _map_of(value).items()
         }
+    if arguments and holds_messages(arguments[0]):  # its keys have a serializer
+        keys, reduce_values, predicate = of(arguments[0]), made.reduce, always_false
+        made.reduce = lambda value: {reduced(keys, key): part for key, part in reduce_values(value).items()}
     made.predicates[dict] = predicate
 
 
