@@ -223,8 +223,10 @@ class _Instances(Walker):
                 is_exact = type(value) is cls and (not nested or shape.sort == "struct")
                 return value if is_exact else _copy(declared, value, nested)
             if is_flat and type(value) is dict:
-                with contextlib.suppress(msgspec.ValidationError):  # the values may need conversion
+                try:  # `suppress` is slow
                     return msgspec.convert(value, cls, builtin_types=(bytes, bytearray))
+                except msgspec.ValidationError:  # the values may need conversion
+                    pass
             given, values = given_fields(declared, value), {}
             for field, convert in steps():
                 try:

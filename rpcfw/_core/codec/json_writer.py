@@ -189,11 +189,13 @@ class _Writer(Walker):
         optional = [field for field in shape.fields if field.may_be_absent and shape.layout == "map"]
         omits_defaults = shape.sort == "struct" and cls.__struct_config__.omit_defaults
 
+        create = functools.cache(lambda: instance_maker(declared))
+
         def write_fields(value: Any) -> Any:
             if shape.sort == "typed dict":
                 fields = given_fields(declared, value)
             else:
-                value = value if isinstance(value, cls) else instance_maker(declared)(value)
+                value = value if isinstance(value, cls) else create()(value)
                 fields = dict(zip(names, get(value)))  # noqa: B905  # the last values are not fields
                 for field in optional:
                     part = fields[field.name]

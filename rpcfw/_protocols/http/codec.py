@@ -63,9 +63,8 @@ class OperationCodec:
         self._order = [names.index(parameter.name) for parameter in given if not parameter.is_stream]
         check_representable(spec.result)
         self._encode = json_encoder(spec.result)
-        self.write_chunk = (
-            serializer_of(spec.result, is_json=False) if serializers_of(spec.result, is_json=False) else same
-        )
+        has_serializers = serializers_of(spec.result, is_json=False)
+        self.write_chunk = serializer_of(spec.result, is_json=False) if has_serializers else same
         self._is_in_order = self._order == sorted(self._order) and operation.bind is None
         whole = operation.in_body[0] if operation.is_whole_body else None
         self._decode_whole = None if whole is None else json_decoder(plan_of(whole.type, reveal=True))
