@@ -219,7 +219,7 @@ async def test_another_language_can_clear_fields_and_only_gets_the_additional_fi
         assert (await web.post("/Values/Give", json={})).json() == {"credit": "0"}
         described = await web.post("/Values/Give", json={}, headers={"rpcfw-model-fields": "1"})
     assert received[0].model_dump(exclude_unset=True) == {"email": None, "roles": []}
-    assert described.json() == {"credit": "0", "rpcfwSet": [1], "rpcfwUnset": [3]}
+    assert described.json() == {"credit": "0", "rpcfwSet": [1], "rpcfwReplyUnset": [3]}
 
 
 class Account(pydantic.BaseModel):

@@ -34,10 +34,13 @@ class Direction:
     Attributes:
         is_request: Whether the client sends them. Only requests contain the values of secrets.
         is_described: Whether the messages of models say which of their fields are set.
+        omits_defaults: Whether unset fields with a built-in default are absent. Other programs do not know the default,
+            so this is limited to the messages in which version 0.3.0 omitted them.
     """
 
     is_request: bool
     is_described: bool
+    omits_defaults: bool = False
 
 
 def message_codec(
@@ -57,7 +60,7 @@ def message_codec(
         direction: The side that sends the message.
     """
     cls, parse = GetMessageClass(descriptor), parser_of(descriptor, plan.type)
-    converter = Converter(plain=True, is_request=direction.is_request, is_described=direction.is_described)
+    converter = Converter(plain=True, **dataclasses.asdict(direction))
     write_plain, read_plain = build(converter)
     as_data = data_converter(datetime.datetime, reveal=direction.is_request)
     reduce, convert, convert_marked = (

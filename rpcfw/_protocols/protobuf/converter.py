@@ -6,6 +6,7 @@ value of a message's attribute. None in place of either function means that the 
 
 from __future__ import annotations
 
+import base64
 import dataclasses
 import datetime
 import functools
@@ -25,7 +26,7 @@ from rpcfw._core.hints.shape import UNKNOWN
 from rpcfw._protocols.protobuf import model_fields, well_known
 from rpcfw._protocols.protobuf.forms import Form, Member
 from rpcfw._protocols.protobuf.layout import key_type
-from rpcfw._protocols.protobuf.model_fields import Defaulted
+from rpcfw._protocols.protobuf.model_fields import ModelField
 from rpcfw.errors import InterfaceError
 
 Convert = Callable[[Any], Any]
@@ -44,6 +45,12 @@ _UNCONVERTED: Final[dict[int, type]] = {
 }
 """The class whose instances need no conversion, for the most common types of field."""
 _TEXT_READERS: Final[dict[Any, Convert]] = {datetime.time: truncated}
+_TEXT_DECODERS: Final[dict[str, Convert]] = {
+    "hex": bytes.fromhex,
+    "base64": lambda text: base64.b64decode(
+        text.rstrip("=") + "=" * (-len(text.rstrip("=")) % 4), b"-_", True
+    ),
+}
 _pack_float: Final = struct.Struct("<f").pack
 _CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "bool": (bool,), "int": (int,), "number": (int,), "float": (float,), "bytes": (bytes, bytearray),
@@ -80,12 +87,22 @@ class Converter:
         plain: Whether the Python values are built-in data, instead of instances of the declared types.
         is_request: Whether the messages are requests.
         is_described: Whether the messages of models say which of their fields are set.
+        omits_defaults: Whether the unset fields of models are absent if they have a built-in default.
 
     Attributes:
         last_mark: An object that is replaced whenever a reader marks a field as unset.
     """
 
-    def __init__(self, *, plain: bool, is_request: bool = False, is_described: bool = False) -> None:
+    def __init__(
+        self,
+        *,
+        plain: bool,
+        is_request: bool = False,
+        is_described: bool = False,
+        omits_defaults: bool = False,
+    ) -> None:
+        self._omits_defaults = omits_defaults
+        self._unset = model_fields.UNSET if is_request else model_fields.REPLY_UNSET
         self._plain, self._is_request, self._is_described = plain, is_request, is_described
         self._records: dict[tuple[Form, Any], tuple[Convert, Convert]] = {}
         self.last_mark = object()
@@ -116,28 +133,21 @@ class Converter:
         pair = _data_writer(form, fields, checked, reveal=self._is_request), _data_reader(form, read)
         if form.shape.sort != "model":
             return pair
-        defaulted = [
-            _defaulted(*each, reveal=self._is_request)
+        described = [
+            _model_field(*each, reveal=self._is_request, omits_default=self._omits_defaults)
             for each in zip(form.members, fields, pairs, strict=True)
-            if each[0].default
         ]
-        return self._model(form, pair, defaulted, own[-1])
+        return self._model(form, pair, described, own[-1])
 
     def _model(
-        self, form: Form, pair: tuple[Convert, Convert], defaulted: list[Defaulted], last: Any
+        self, form: Form, pair: tuple[Convert, Convert], fields: list[ModelField], last: Any
     ) -> tuple[Convert, Convert]:
         """Extend the writer and reader of a pydantic model. `last` is the last field of its message."""
-        write, read = pair
-        if defaulted:
-            write = model_fields.writer(
-                write, defaulted, omits_defaults=self._is_request, is_described=self._is_described
-            )
-            read = model_fields.reader(read, defaulted, self._mark)
+        write = model_fields.writer(pair[0], fields, self._unset[0], is_described=self._is_described)
+        read = model_fields.reader(pair[1], fields, self._unset[0], self._mark)
         if not form.shape.allows_extra:
             return write, read
-        write_struct, read_struct = _untyped(last.message_type)
-        write_extra = _fields_writer([last], [write_struct])
-        extra = (lambda values: write_extra([values]), lambda message: read_struct(message.rpcfw_extra))
+        extra = _extra_writer(last), lambda message: well_known.read_struct(message.rpcfw_extra)
         names = {member.name for member in form.members}
         return model_fields.with_extra((write, read), extra, names, is_described=self._is_described)
 
@@ -345,7 +355,7 @@ def _write_none(value: Any) -> dict[str, Any]:
 def _plain_writer(form: Form) -> Convert | None:
     """Return the writer of a scalar's built-in data. It accepts the same data as the receiver's validation."""
     if form.kind == "bytes":
-        return _as_bytes
+        return functools.partial(_as_bytes, form.text_encoding)
     if form.kind == "text":  # such as a number for a Decimal
         convert = functools.partial(msgspec.convert, type=form.cls, strict=not form.is_lax)
         return lambda value: value if type(value) is str else _as_data(convert(_not_none(value)))
@@ -365,10 +375,17 @@ def _as_text(value: Any) -> Any:
     return msgspec.to_builtins(value) if isinstance(value, datetime.datetime) else _not_none(value)
 
 
-def _as_bytes(value: Any) -> Any:
+def _as_bytes(encoding: str | None, value: Any) -> Any:
     if isinstance(value, bytearray | memoryview):
         return bytes(value)
-    return value.encode() if type(value) is str else _not_none(value)  # a masked secret is text
+    if type(value) is not str:
+        return _not_none(value)
+    if encoding is None:
+        raise TypeError(
+            "protobuf cannot represent a serializer's text in a bytes field; remove the serializer, or declare the "
+            "field as pydantic.Base64Bytes"
+        )
+    return _TEXT_DECODERS.get(encoding, str.encode)(value)
 
 
 def _float32(value: Any) -> Any:
@@ -396,6 +413,22 @@ def _untyped(descriptor: Any) -> tuple[Convert, Convert]:
     return write, read
 
 
+def _extra_writer(field: Any) -> Convert:
+    """Return the writer of a model's extra fields. Its errors name the extra field."""
+    cls = GetMessageClass(field.message_type)
+
+    def write(values: dict[str, Any]) -> dict[str, Any]:
+        message = cls()
+        for name, value in values.items():
+            try:
+                well_known.fill_struct(message, without_marks({name: value}))
+            except Exception as error:
+                raise FieldError(name, error) from None
+        return {field.name: message}
+
+    return write
+
+
 def _default_data(member: Member, *, reveal: bool = False) -> Any:
     """Return a field's default as built-in data, or `ABSENT` if it has none or it varies."""
     default = UNKNOWN if member.default is None else member.default()
@@ -405,12 +438,21 @@ def _default_data(member: Member, *, reveal: bool = False) -> Any:
         return ABSENT
 
 
-def _defaulted(member: Member, field: Any, pair: Pair, *, reveal: bool) -> Defaulted:
-    """Describe a field of a model that has a default."""
+def _is_built_in(value: Any) -> bool:
+    """Return whether a value is equal to its own built-in data, unlike a Decimal, a tuple or a plain enum."""
+    if isinstance(value, list | dict):
+        return all(map(_is_built_in, [*value, *value.values()] if isinstance(value, dict) else value))
+    return value is None or isinstance(value, str | bytes | int | float | datetime.datetime)
+
+
+def _model_field(member: Member, field: Any, pair: Pair, *, reveal: bool, omits_default: bool) -> ModelField:
+    """Describe a field of a model."""
     default, (write, read) = _default_data(member, reveal=reveal), pair
 
     @functools.cache
     def received() -> Any:  # on first use, as the type may be recursive
+        if default is ABSENT or member.is_nullable:
+            return default
         try:
             message = GetMessageClass(field.containing_type)(
                 **{field.name: (write or _same)(_default_data(member, reveal=reveal))}
@@ -420,9 +462,9 @@ def _defaulted(member: Member, field: Any, pair: Pair, *, reveal: bool) -> Defau
             return ABSENT
 
     container = (dict if member.form.kind == "map" else list) if _has_empty_default(member) else None
-    return Defaulted(
-        member.name, field.number, default, received, type(None) if member.is_nullable else container
-    )
+    empty = type(None) if member.is_nullable and member.default else container
+    is_omitted = omits_default and member.default is not None and _is_built_in(member.default())
+    return ModelField(member.name, field.number, default, is_omitted, received, empty)
 
 
 def _default_tags(form: Form) -> list[tuple[str, Any, bool]]:

@@ -14,7 +14,15 @@ import inspect
 from collections.abc import Callable, Iterable, Iterator
 from typing import Annotated, Any, Literal, NewType, get_args, get_origin
 
-from rpcfw._core.codec.pydantic_types import is_encoded, is_secret, reads_input, serializers_of, takes_input
+from rpcfw._core.codec.models import custom_mode
+from rpcfw._core.codec.pydantic_types import (
+    is_encoded,
+    is_secret,
+    nested_types,
+    reads_input,
+    serializers_of,
+    takes_input,
+)
 from rpcfw._core.codec.structure import LISTS, bare, is_union, shape_of
 from rpcfw._core.custom_types import custom_of, described_of
 from rpcfw._core.hints import MAPS, SETS, is_alias
@@ -42,6 +50,8 @@ class Form:
         choices: The values of an enum, by name.
         needs_validation: Whether the values are converted through built-in data, which msgspec or pydantic validates.
         is_lax: Whether a serializer may produce another type that the receiver would accept, such as text for a number.
+        text_encoding: How the receiver reads text in place of bytes, as in pydantic's `val_json_bytes`. It is empty
+            outside models, and None if the text comes from a serializer whose format is unknown.
     """
 
     kind: str
@@ -53,6 +63,7 @@ class Form:
     shape: Shape = dataclasses.field(default_factory=lambda: Shape(()))
     needs_validation: bool = False
     is_lax: bool = False
+    text_encoding: str | None = ""
 
     @property
     def doc(self) -> str:
@@ -96,6 +107,7 @@ class Forms:
         self._classes: dict[Any, Form] = {}
         self._aliases: list[Any] = []
         self._is_lax = False
+        self._text_encoding: str | None = ""
 
     def arguments(self, parameters: Iterable[Parameter]) -> Form:
         """Return a record with a field for each parameter."""
@@ -140,7 +152,11 @@ class Forms:
         self._aliases += [declared] * is_indirect
         outside = self._is_lax
         self._is_lax = (outside or bool(serializers_of(declared))) and not takes_input(declared)
+        encoding = self._text_encoding
+        if serializers_of(declared) and (not encoding or takes_input(declared)):
+            self._text_encoding = None
         form = self._bare(bare(declared))
+        self._text_encoding = encoding
         form.is_lax, self._is_lax = self._is_lax, outside
         if is_indirect:
             self._aliases.pop()
@@ -153,7 +169,12 @@ class Forms:
         target, arguments = get_origin(declared) or declared, get_args(declared)
         if kind := scalar_kind(declared):
             is_buffer = declared in (bytearray, memoryview)
-            return Form("text" if kind in _TEXT else kind, declared, needs_validation=is_buffer)
+            return Form(
+                "text" if kind in _TEXT else kind,
+                declared,
+                needs_validation=is_buffer,
+                text_encoding=self._text_encoding,
+            )
         if target is Literal:
             values = [value for value in arguments if value is not None]
             form = Form("enum", choices={repr(value): value for value in values}, needs_validation=True)
@@ -172,7 +193,9 @@ class Forms:
             return Form("map", parts=(key, value), needs_validation=key.kind not in ("str", "int", "bool"))
         if is_secret(target):
             inner = arguments[0] if arguments else bytes if "Bytes" in target.__name__ else str
-            return dataclasses.replace(self.of(inner), needs_validation=True)
+            return dataclasses.replace(
+                self.of(inner), needs_validation=True, text_encoding=""
+            )  # for the mask
         return self._classes.get(declared) or self._class(declared, target)
 
     def _class(self, declared: Any, cls: Any) -> Form:
@@ -191,12 +214,13 @@ class Forms:
             "record", cls, label(declared), shape=shape, needs_validation=not _is_simple_dataclass(cls)
         )
         self._classes[declared] = form
-        outside, self._aliases = (self._aliases, self._is_lax), []
+        outside, self._aliases = (self._aliases, self._is_lax, self._text_encoding), []
         for field in shape.fields:
             self._is_lax = not reads_input(cls, field.name) if shape.sort == "model" else outside[1]
+            self._text_encoding = _text_encoding(cls, field) if shape.sort == "model" else outside[2]
             form.members.append(self._member(field, field.factory if shape.sort == "dataclass" else None))
             form.needs_validation |= field.may_be_absent
-        self._aliases, self._is_lax = outside
+        self._aliases, self._is_lax, self._text_encoding = outside
         return form
 
     def _member(self, field: Field, factory: Callable[[], Any] | None = None) -> Member:
@@ -218,6 +242,13 @@ class Forms:
                 else functools.partial(copy.deepcopy, default)
             )
         return Member(field.name, form, factory, needs_presence=not is_empty)
+
+
+def _text_encoding(model: Any, field: Field) -> str | None:
+    """Return the `Form.text_encoding` of the bytes in a model's field."""
+    is_written = custom_mode(model, field.name) or model.__pydantic_decorators__.model_serializers
+    is_read = reads_input(model, field.name) or any(map(takes_input, nested_types(field.type, ())))
+    return None if is_written and is_read else model.model_config.get("val_json_bytes", "utf8")
 
 
 def _union(forms: list[Form]) -> Form:

@@ -31,6 +31,7 @@ NO_ITEM: Final = ABSENT
 """Returned by `ProtoMethod.decode_item` for a message that only carries the arguments of a client stream."""
 
 _REQUESTS: Final = Direction(is_request=True, is_described=True)
+_ARGUMENTS: Final = dataclasses.replace(_REQUESTS, omits_defaults=True)
 
 
 class ProtoMethod:
@@ -107,7 +108,7 @@ class ProtoMethod:
         form = forms.arguments(each for each in spec.parameters if not each.is_stream)
         fields = list(request.fields)[: len(form.members)]
         encode, self.decode_request = message_codec(
-            request, form, native.arguments, lambda converter: converter.record(form, fields), _REQUESTS
+            request, form, native.arguments, lambda converter: converter.record(form, fields), _ARGUMENTS
         )
         self.encode_request = encode
         if (at := native.stream_index) is not None:

@@ -1,6 +1,6 @@
 """Carries `model_fields_set` and the extra fields of pydantic models, which a message's own fields cannot express.
 
-A present field counts as set, and an absent field as unset. Three more fields hold the exceptions. They are not part of
+A present field counts as set, and an absent field as unset. Additional fields hold the exceptions. They are not part of
 .proto files or of reflection, so other programs ignore them as unknown fields.
 """
 
@@ -20,16 +20,19 @@ HEADER: Final = "rpcfw-model-fields"
 SET: Final = ("rpcfw_set", 18_001)
 """The numbers of the fields that are set although they are absent, because they are None or empty."""
 UNSET: Final = ("rpcfw_unset", 18_002)
-"""The numbers of the fields that are unset although they are present."""
+"""The numbers of the fields in a request that are unset although they are present."""
+REPLY_UNSET: Final = ("rpcfw_reply_unset", 18_004)
+"""`UNSET` for replies. A server that modifies and returns a request's message also returns its outdated `UNSET`."""
 EXTRA: Final = ("rpcfw_extra", 18_003)
 """A Struct with the extra fields of a model that has ``extra="allow"``."""
 
 
-class Defaulted(NamedTuple):
-    """A field of a model that has a default.
+class ModelField(NamedTuple):
+    """A field of a model.
 
     Attributes:
-        default: The default as built-in data.
+        default: The default as built-in data. If there is no constant default, it is equal to no value.
+        is_omitted: Whether the field is absent if it is unset and has its default.
         received: Returns the default as it is read from a message.
         empty: Returns the value that protobuf sends as an absent field, such as None. It is None if there is none.
     """
@@ -37,34 +40,32 @@ class Defaulted(NamedTuple):
     name: str
     number: int
     default: Any
+    is_omitted: bool
     received: Callable[[], Any]
     empty: Callable[[], Any] | None
 
 
-def writer(
-    write: Convert, fields: Sequence[Defaulted], *, omits_defaults: bool, is_described: bool
-) -> Convert:
+def writer(write: Convert, fields: Sequence[ModelField], unset: str, *, is_described: bool) -> Convert:
     """Wrap the writer of a model's data, in which the names of unset fields start with `PREFIX`.
 
     Args:
         write: Converts data with ordinary names to the fields of the message.
-        fields: The fields that have a default.
-        omits_defaults: Whether to omit an unset field that has its default value. Replies include it, because other
-            programs do not know the default.
+        fields: The fields of the model. Even a required field can be unset, as in a SQLModel row.
+        unset: The name of the list of unset fields.
         is_described: Whether to add the lists of set and unset fields.
     """
     steps: list[tuple[Any, ...]] = [(PREFIX + field.name, *field) for field in fields]
 
     def write_model(data: Any) -> Any:
         listed: dict[str, list[int]] = {}
-        for marked, name, number, default, _, empty in steps:
+        for marked, name, number, default, is_omitted, _, empty in steps:
             if marked in data:
                 value = data.pop(marked)
-                if omits_defaults and type(value) is type(default) and value == default:
+                if is_omitted and type(value) is type(default) and value == default:
                     continue
                 data[name] = value
                 if empty is None or value or (value is None) != (default is None):
-                    listed.setdefault(UNSET[0], []).append(number)
+                    listed.setdefault(unset, []).append(number)
             elif (
                 empty is not None
                 and name in data
@@ -77,18 +78,17 @@ def writer(
     return write_model
 
 
-def reader(read: Convert, fields: Sequence[Defaulted], mark: Callable[[str], str]) -> Convert:
+def reader(read: Convert, fields: Sequence[ModelField], unset: str, mark: Callable[[str], str]) -> Convert:
     """Wrap the reader of a model's message. `mark` returns the key for an unset field that must keep its value."""
     by_number = {field.number: field for field in fields}
     has_empty = any(field.empty for field in fields)
-    has_values = any(field.default is not None for field in fields)
 
     def read_model(message: Any) -> Any:
         data = read(message)
         for number in message.rpcfw_set[:] if has_empty else ():
             if (field := by_number.get(number)) and field.empty is not None:
                 data.setdefault(field.name, field.empty())
-        for number in message.rpcfw_unset[:] if has_values else ():
+        for number in getattr(message, unset)[:]:
             if (field := by_number.get(number)) and field.name in data:
                 value = data.pop(field.name)
                 if value != field.received():
