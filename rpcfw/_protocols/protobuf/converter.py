@@ -148,8 +148,11 @@ class Converter:
         if not form.shape.allows_extra:
             return write, read
         extra = _extra_writer(last), lambda message: well_known.read_struct(message.rpcfw_extra)
-        names = {member.name for member in form.members}
-        return model_fields.with_extra((write, read), extra, names, is_described=self._is_described)
+        has_classes = {
+            each.name: any(part.name and part.kind == "record" for part in each.form.walk())
+            for each in form.members
+        }
+        return model_fields.with_extra((write, read), extra, has_classes, is_described=self._is_described)
 
     def field(self, member: Member, field: Any) -> Pair:
         """Return the writer and reader of a field that is present."""
@@ -194,7 +197,12 @@ class Converter:
     def message(self, form: Form, descriptor: Any) -> tuple[Convert, Convert]:
         """Return the writer and reader of a message."""
         if descriptor.full_name in well_known.UNTYPED:
-            return _untyped(descriptor)
+            pair = _untyped(descriptor)
+            if not form.is_recursive:
+                return pair
+            return model_fields.with_flags(
+                pair[0], self._unset[1], self._mark, is_described=self._is_described
+            )
         if form.kind == "datetime":
             return _lax(form, well_known.write_timestamp), well_known.read_timestamp
         if form.kind == "timedelta":
@@ -464,7 +472,8 @@ def _model_field(member: Member, field: Any, pair: Pair, *, reveal: bool, omits_
     container = (dict if member.form.kind == "map" else list) if _has_empty_default(member) else None
     empty = type(None) if member.is_nullable and member.default else container
     is_omitted = omits_default and member.default is not None and _is_built_in(member.default())
-    return ModelField(member.name, field.number, default, is_omitted, received, empty)
+    accepts_none = any(part.kind == "null" for part in member.form.parts if member.form.kind == "union")
+    return ModelField(member.name, field.number, default, is_omitted, received, empty, accepts_none)
 
 
 def _default_tags(form: Form) -> list[tuple[str, Any, bool]]:
@@ -658,6 +667,8 @@ def _data_writer(form: Form, fields: Sequence[Any], writers: list[Convert], *, r
             write,
             # msgspec omits a default that a dataclass stores in its class, but other programs do not know it.
             _default_data(member, reveal=reveal) if is_dataclass else ABSENT,
+            # A model's serializer may drop the fields that are None.
+            member.is_required and not (member.is_nullable and form.shape.sort == "model"),
         )
         for member, field, write in zip(form.members, fields, writers, strict=True)
     ]
@@ -666,13 +677,15 @@ def _data_writer(form: Form, fields: Sequence[Any], writers: list[Convert], *, r
         if type(data) is not dict:
             raise TypeError(f"expected {form.name or 'a message'}, got {type(data).__name__}")
         written = {}
-        for key, name, cls, write, default in steps:
+        for key, name, cls, write, default, is_required in steps:
             value = data.get(key, default)
             try:
                 if type(value) is cls:
                     written[name] = value
                 elif value is not ABSENT:
                     written[name] = write(value)
+                elif is_required:
+                    _missing()
             except Exception as error:
                 raise FieldError(name, error) from None
         if oneofs:
@@ -703,10 +716,14 @@ def _plain_array(form: Form, write: Convert, read: Convert) -> tuple[Convert, Co
     """Return the writer and reader of a record whose data is a list."""
     members, head = form.members, [form.shape.tag[1]] if form.shape.tag else []
 
+    least = len(head) + sum(member.is_required for member in members)
+
     def write_array(data: Any) -> Any:
-        if type(data) not in (list, tuple) or len(data) > len(head) + len(members):
+        if type(data) not in (list, tuple):
+            raise TypeError(f"expected {form.name or 'a tuple'}, got {type(data).__name__}")
+        if not least <= len(data) <= len(head) + len(members):
             raise TypeError(
-                f"expected {form.name or 'a tuple'} with {len(members)} values, got {type(data).__name__}"
+                f"expected {form.name or 'a tuple'} with {len(members)} values, got {len(data) - len(head)}"
             )
         return write([*data[len(head) :], *[ABSENT] * len(members)])
 

@@ -52,6 +52,7 @@ class Form:
         is_lax: Whether a serializer may produce another type that the receiver would accept, such as text for a number.
         text_encoding: How the receiver reads text in place of bytes, as in pydantic's `val_json_bytes`. It is empty
             outside models, and None if the text comes from a serializer whose format is unknown.
+        is_recursive: Whether the values have a declared type, but are sent untyped because it is a recursive alias.
     """
 
     kind: str
@@ -64,6 +65,7 @@ class Form:
     needs_validation: bool = False
     is_lax: bool = False
     text_encoding: str | None = ""
+    is_recursive: bool = False
 
     @property
     def doc(self) -> str:
@@ -98,6 +100,11 @@ class Member:
     default: Callable[[], Any] | None = None
     is_nullable: bool = False
     needs_presence: bool = False
+
+    @property
+    def is_required(self) -> bool:
+        """Whether the sender's data must contain the field."""
+        return self.default is None and (self.is_nullable or not self.needs_presence)
 
 
 class Forms:
@@ -141,7 +148,7 @@ class Forms:
     def of(self, declared: Any) -> Form:
         """Return the form of a type."""
         if declared in self._aliases:  # a recursive alias, such as `Json = int | list[Json]`
-            return Form("any", needs_validation=True)
+            return Form("any", needs_validation=True, is_recursive=True)
         if custom := described_of(declared) or custom_of(declared):
             form = self.of(custom.wire_type)
             form.needs_validation = True
@@ -256,7 +263,7 @@ def _union(forms: list[Form]) -> Form:
     if len(parts) == 1:
         return parts[0]
     if any(part.kind == "any" for part in parts):
-        return Form("any", needs_validation=True)
+        return Form("any", needs_validation=True, is_recursive=any(part.is_recursive for part in parts))
     is_ambiguous = sum(part.kind != "null" for part in parts) > 1
     return Form(
         "union",

@@ -22,6 +22,7 @@ from rpcfw._protocols.protobuf.descriptors import describe
 from rpcfw._protocols.protobuf.expansion import json_costs
 from rpcfw._protocols.protobuf.forms import Form, Forms
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
+from rpcfw._protocols.protobuf.model_fields import varint
 from rpcfw.errors import Code, RpcError
 
 __all__ = ["NO_ITEM", "CustomCodec", "MessageTooLarge", "ProtoMethod", "proto_method", "unavailable"]
@@ -49,7 +50,7 @@ class ProtoMethod:
         decode_item: Returns the item in a message of the client stream, or `NO_ITEM`.
         encode_result: Encodes the result, or an item of the server stream.
         decode_result: Returns the result, or an item of the server stream.
-        described: The codec for callers that send `model_fields.HEADER`, or None if replies contain no models.
+        described: The codec for callers that send `model_fields.HEADER`, or None if replies do not need it.
     """
 
     described: ProtoMethod | None = None
@@ -91,7 +92,7 @@ class ProtoMethod:
             response, result, native.result, replies
         )
         forms_out = [result, *map(forms.error, spec.raises)]
-        if any(part.shape.sort == "model" for form in forms_out for part in form.walk()):
+        if any(part.shape.sort == "model" or part.is_recursive for form in forms_out for part in form.walk()):
             self.described = self if describes_replies else ProtoMethod(spec, describes_replies=True)
         self._errors: dict[type[Exception], tuple[str, Codec]] = {}
         for error in spec.raises:
@@ -183,19 +184,14 @@ def _wrapped(descriptor: Any, form: Form, plan: Plan, direction: Direction) -> C
     field = descriptor.fields[-1] if form.members else None
     if field is None or field.type != field.TYPE_BYTES or field.is_repeated:
         return encode, decode
-    tag = _varint(field.number << 3 | _LENGTH_DELIMITED)
+    tag = varint(field.number << 3 | _LENGTH_DELIMITED)
 
     def encode_bytes(value: Any) -> bytes:
         if type(value) is bytes and len(value) >= LARGE_BYTES:  # protobuf would copy the data three times
-            return tag + _varint(len(value)) + value
+            return tag + varint(len(value)) + value
         return encode(value)
 
     return encode_bytes if plan.type is bytes else encode, decode
-
-
-def _varint(number: int) -> bytes:
-    groups = [number >> shift & 0x7F for shift in range(0, max(number.bit_length(), 1), 7)]
-    return bytes([*(group | 0x80 for group in groups[:-1]), groups[-1]])
 
 
 def _error(descriptor: Any, form: Form, native: ErrorCodec, direction: Direction) -> Codec:

@@ -9,7 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
+from google.protobuf.unknown_fields import UnknownFieldSet
+
 from rpcfw._core.codec.unset import PREFIX
+from rpcfw._protocols.protobuf.well_known import read_value
 
 Convert = Callable[[Any], Any]
 Pair = tuple[Convert, Convert]
@@ -25,6 +28,8 @@ REPLY_UNSET: Final = ("rpcfw_reply_unset", 18_004)
 """`UNSET` for replies. A server that modifies and returns a request's message also returns its outdated `UNSET`."""
 EXTRA: Final = ("rpcfw_extra", 18_003)
 """A Struct with the extra fields of a model that has ``extra="allow"``."""
+FLOAT: Final = 18_005
+"""The number of the field that flags a whole float in a Value."""
 
 
 class ModelField(NamedTuple):
@@ -35,6 +40,7 @@ class ModelField(NamedTuple):
         is_omitted: Whether the field is absent if it is unset and has its default.
         received: Returns the default as it is read from a message.
         empty: Returns the value that protobuf sends as an absent field, such as None. It is None if there is none.
+        wraps_none: Whether None is sent as an empty message. A caller without the class lists it in `SET` instead.
     """
 
     name: str
@@ -43,6 +49,7 @@ class ModelField(NamedTuple):
     is_omitted: bool
     received: Callable[[], Any]
     empty: Callable[[], Any] | None
+    wraps_none: bool
 
 
 def writer(write: Convert, fields: Sequence[ModelField], unset: str, *, is_described: bool) -> Convert:
@@ -58,7 +65,7 @@ def writer(write: Convert, fields: Sequence[ModelField], unset: str, *, is_descr
 
     def write_model(data: Any) -> Any:
         listed: dict[str, list[int]] = {}
-        for marked, name, number, default, is_omitted, _, empty in steps:
+        for marked, name, number, default, is_omitted, _, empty, _ in steps:
             if marked in data:
                 value = data.pop(marked)
                 if is_omitted and type(value) is type(default) and value == default:
@@ -81,13 +88,13 @@ def writer(write: Convert, fields: Sequence[ModelField], unset: str, *, is_descr
 def reader(read: Convert, fields: Sequence[ModelField], unset: str, mark: Callable[[str], str]) -> Convert:
     """Wrap the reader of a model's message. `mark` returns the key for an unset field that must keep its value."""
     by_number = {field.number: field for field in fields}
-    has_empty = any(field.empty for field in fields)
+    has_empty = any(field.empty or field.wraps_none for field in fields)
 
     def read_model(message: Any) -> Any:
         data = read(message)
         for number in message.rpcfw_set[:] if has_empty else ():
-            if (field := by_number.get(number)) and field.empty is not None:
-                data.setdefault(field.name, field.empty())
+            if (field := by_number.get(number)) and (field.empty or field.wraps_none):
+                data.setdefault(field.name, field.empty() if field.empty else None)
         for number in getattr(message, unset)[:]:
             if (field := by_number.get(number)) and field.name in data:
                 value = data.pop(field.name)
@@ -98,18 +105,82 @@ def reader(read: Convert, fields: Sequence[ModelField], unset: str, mark: Callab
     return read_model
 
 
-def with_extra(pair: Pair, extra: Pair, names: set[str], *, is_described: bool) -> Pair:
-    """Wrap the writer and reader of a model that keeps unknown fields. `extra` converts the Struct that holds them."""
+def with_extra(pair: Pair, extra: Pair, has_classes: dict[str, bool], *, is_described: bool) -> Pair:
+    """Wrap the writer and reader of a model that keeps unknown fields.
+
+    Args:
+        pair: Converts the declared fields.
+        extra: Converts the Struct that holds the extra fields.
+        has_classes: Whether the type of each declared field contains a message class, by name.
+        is_described: Whether to send the extra fields.
+    """
     (write, read), (write_extra, read_extra) = pair, extra
-    known = names | {PREFIX + name for name in names}
+    known = {*has_classes, *(PREFIX + name for name in has_classes)}
 
     def write_model(data: Any) -> Any:
         others = {name: value for name, value in data.items() if name not in known}
         return write(data) | write_extra(others) if others and is_described else write(data)
 
     def read_model(message: Any) -> Any:
-        return {name: value for name, value in read_extra(message).items() if name not in names} | read(
-            message
-        )
+        data = read(message)
+        for name, value in read_extra(message).items():
+            if data.get(name) or PREFIX + name in data:
+                continue
+            if value and has_classes.get(name):  # the memory estimate priced the value as untyped data
+                raise ValueError(
+                    f"{name}: an extra field cannot be read as a message class; declare the field in the sender's model"
+                )
+            data[name] = value
+        return data
 
     return write_model, read_model
+
+
+def with_flags(write: Convert, unset: int, mark: Callable[[str], str], *, is_described: bool) -> Pair:
+    """Return the writer and reader of the Value that holds the inner levels of a recursive alias.
+
+    A Value has an unknown field with the number `FLOAT` if it is a whole float, and with the number `unset` if it
+    belongs to an unset field. `write` converts data to a Value without these flags.
+    """
+
+    def add_flags(message: Any, value: Any) -> Any:
+        if isinstance(value, float) and value.is_integer():
+            add_unknown(message, FLOAT, 1)
+        elif isinstance(value, list | tuple):
+            for inner, part in zip(message.list_value.values, value, strict=True):
+                add_flags(inner, part)
+        elif isinstance(value, dict):
+            for key, part in value.items():
+                inner = add_flags(message.struct_value.fields[key.removeprefix(PREFIX)], part)
+                if key.startswith(PREFIX):
+                    add_unknown(inner, unset, 1)
+        return message
+
+    def has_flag(message: Any, number: int) -> bool:
+        return any(field.field_number == number for field in UnknownFieldSet(message))
+
+    def read(message: Any) -> Any:
+        kind = message.WhichOneof("kind")
+        if kind == "list_value":
+            return list(map(read, message.list_value.values))
+        if kind == "struct_value":
+            entries = message.struct_value.fields.items()
+            return {mark(key) if has_flag(inner, unset) else key: read(inner) for key, inner in entries}
+        return (
+            message.number_value
+            if kind == "number_value" and has_flag(message, FLOAT)
+            else read_value(message)
+        )
+
+    return (lambda value: add_flags(write(value), value)) if is_described else write, read
+
+
+def add_unknown(message: Any, number: int, value: int) -> None:
+    """Add an integer field that its descriptor does not declare to a message."""
+    message.MergeFromString(varint(number << 3) + varint(value))
+
+
+def varint(number: int) -> bytes:
+    """Encode a non-negative integer as a protobuf varint."""
+    groups = [number >> shift & 0x7F for shift in range(0, max(number.bit_length(), 1), 7)]
+    return bytes([*(group | 0x80 for group in groups[:-1]), groups[-1]])

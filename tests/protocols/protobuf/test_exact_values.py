@@ -10,10 +10,12 @@ from typing import Annotated, Any
 import pydantic
 import pytest
 from google.protobuf.message_factory import GetMessageClass
+from typing_extensions import TypeAliasType, TypedDict
 
 import rpcfw
 from rpcfw._core.codec import MessageError
 from rpcfw._core.interface.declare import spec_of
+from rpcfw._protocols.grpc.client.dynamic import DynamicMethod
 from rpcfw._protocols.protobuf.descriptors import describe
 from rpcfw._protocols.protobuf.method import proto_method
 
@@ -132,3 +134,60 @@ def test_bytes_that_pydantic_writes_as_text_arrive_unchanged(encoding):
             return handler(self)
 
     assert [each.data for each in received(Blob(data=b"???>"), Blob)] == [b"???>"] * 2
+
+
+class Transfer(TypedDict):
+    cents: int
+    note: str | None
+
+
+@pytest.mark.parametrize(
+    ("declared", "value", "problem"),
+    [
+        (Transfer, {"note": "a"}, "cents: a required value is missing"),
+        (Transfer, {"cents": 1}, "note: a required value is missing"),
+        (tuple[float, float], (59.9,), "with 2 values, got 1"),
+    ],
+)
+def test_a_missing_required_value_is_rejected(declared, value, problem):
+    with pytest.raises(MessageError, match=problem):
+        codec_of(declared).encode_request((value,))
+
+
+class Open(pydantic.BaseModel, extra="allow"):
+    pass
+
+
+def test_an_extra_field_fills_the_field_that_the_receiver_declares():
+    newer = pydantic.create_model(
+        "Open", __base__=Open, phone=(str | None, None), age=(int, ...), row=(Row | None, None)
+    )
+    for each in received(Open(phone="123", age=4), Open, newer):
+        assert each.model_dump(exclude_unset=True) == {"phone": "123", "age": 4}
+    with pytest.raises(MessageError, match="row: an extra field cannot"):
+        received(Open(row={"name": "a"}), Open, newer)
+
+
+class Change(pydantic.BaseModel):
+    email: str | None = None
+    roles: list[str] = []
+    limit: int | None = 10
+
+
+def test_the_generic_client_sends_an_explicit_none_or_empty_list():
+    method, change = method_of(Change), {"email": None, "roles": [], "limit": None}
+    data = DynamicMethod(describe(method)[0]).encode_request((change,))
+    assert proto_method(method).decode_request(data)[0].model_dump(exclude_unset=True) == change
+
+
+Tree = TypeAliasType("Tree", "list[Tree] | Change")
+Json = TypeAliasType("Json", "dict[str, Json] | list[Json] | int | float")
+Loose = TypeAliasType("Loose", "list[Loose] | dict[str, Any]")
+
+
+def test_a_recursive_alias_keeps_unset_fields_and_whole_floats():
+    for each in received([[Change(limit=10)]], Tree):
+        assert each[0][0].model_fields_set == {"limit"}
+    for each in received({"a": [2.0, 2, {"b": 0.0}]}, Json):
+        assert repr(each) == "{'a': [2.0, 2, {'b': 0.0}]}"
+    assert received([{"a": Change()}], Loose) == [[{"a": Change().model_dump()}]] * 2

@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec import MessageError
-from rpcfw._protocols.protobuf import well_known
+from rpcfw._protocols.protobuf import model_fields, well_known
 from rpcfw._protocols.protobuf.expansion import parser_of
 from rpcfw._protocols.protobuf.method import ProtoMethod
 
@@ -78,6 +78,23 @@ def _fill(message: Any, value: Any) -> None:
         _fill_fields(message, _TIMES[name][0](value))
     else:
         _fill_fields(message, {"value": value} if name in WRAPPERS else value)
+        if not name.startswith("google.protobuf."):
+            _list_cleared(message, value)
+
+
+def _list_cleared(message: Any, values: Mapping[str, Any]) -> None:
+    """List the fields that are explicitly None or empty, in case the server reads the message as a pydantic model."""
+    descriptor, number = message.DESCRIPTOR, model_fields.SET[1]
+    if number in descriptor.fields_by_number or descriptor.extension_ranges:
+        return
+    for name, value in values.items():
+        field = descriptor.fields_by_name[name]
+        if (
+            field.has_presence
+            if value is None
+            else (field.is_repeated and value is not msgspec.UNSET and not value)
+        ):
+            model_fields.add_unknown(message, number, field.number)
 
 
 def _fill_fields(message: Any, values: Any) -> None:
