@@ -28,7 +28,7 @@ import pydantic
 
 import rpcfw
 from rpcfw._protocols.protobuf.messages import ProtoEnum
-from rpcfw._protocols.protobuf.method import _varint
+from rpcfw._protocols.protobuf.model_fields import varint
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from tests.protocols.calls.rawpeer import SERVICE, RawPeer
@@ -55,7 +55,7 @@ def union(count, **options):
 
 def nested(data, number=1):
     """Return a length-delimited protobuf field."""
-    return _varint(number << 3 | 2) + _varint(len(data)) + data
+    return varint(number << 3 | 2) + varint(len(data)) + data
 
 
 def reject(value):

@@ -15,9 +15,11 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec import MessageError, Plan
+from rpcfw._core.codec.choices import types_at
 from rpcfw._core.codec.models import data_converter
 from rpcfw._core.codec.problems import explain_conversion
 from rpcfw._core.codec.pydantic_types import holds_secrets
+from rpcfw._core.codec.structure import bare
 from rpcfw._core.codec.unset import with_prefixes, without_marks
 from rpcfw._core.codec.validators import BUILT_IN, MARKED
 from rpcfw._protocols.protobuf.converter import ABSENT, Convert, Converter, located
@@ -69,6 +71,8 @@ def message_codec(
         plan.converter(MARKED),
     )
 
+    is_recursive = any(part.is_recursive for part in form.walk())
+
     def encode_plain(value: Any) -> bytes:
         try:
             data = as_data(reduce(value))
@@ -96,6 +100,8 @@ def message_codec(
         if plain is ABSENT:
             return plain
         is_plain = converter.last_mark is mark
+        if is_recursive and not is_plain:  # an untyped value can have marks outside of models
+            plain = without_marks(plain, [*types_at(bare(plan.type), [])])
         try:
             return convert(plain) if is_plain else convert_marked(plain)
         except Exception as error:
