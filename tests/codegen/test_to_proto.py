@@ -123,6 +123,16 @@ def test_an_invalid_lock_file_is_an_error(app, text):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("versions", [("count: int", "count: int = 5"), ("count: int = 5", "count: int")])
+def test_check_warns_if_a_scalar_gains_or_loses_its_default(app, versions):
+    app(versions[0])
+    Path("old.json").write_text(schema_document("app"))
+    app(versions[1])
+    findings = {(each.path, each.kind, each.level) for each in check("old.json", "app").findings}
+    assert ("shop.Item.count", "protobuf presence changed", "warning") in findings
+
+
+@pytest.mark.slow
 def test_check_reports_changes_that_only_break_protobuf(app):
     def found():
         report = check("old.json", "app")

@@ -105,7 +105,8 @@ def _change(path: str, was: Schema, now: Schema, new_name: str) -> Change | None
         return Change(path, "protobuf number reused", False, f"{path}: {problem}", warning=True)
     if was.get("optional") != now.get("optional"):
         problem = (
-            "it is optional in only one version, which reads a zero from the other version as an absent field"
+            "it is optional in only one version, so a zero, False or empty string can arrive as the default, and an "
+            "omitted default as zero; upgrade all gRPC peers together, or add a field with a new name"
         )
         return Change(path, "protobuf presence changed", False, f"{path}: {problem}", warning=True)
     return None

@@ -473,7 +473,19 @@ def _model_field(member: Member, field: Any, pair: Pair, *, reveal: bool, omits_
     empty = type(None) if member.is_nullable and member.default else container
     is_omitted = omits_default and member.default is not None and _is_built_in(member.default())
     accepts_none = any(part.kind == "null" for part in member.form.parts if member.form.kind == "union")
-    return ModelField(member.name, field.number, default, is_omitted, received, empty, accepts_none)
+    is_scalar = not (field.is_repeated or field.message_type or field.enum_type)
+    zero = functools.partial(read or _same, field.default_value) if is_scalar else None
+    return ModelField(
+        member.name,
+        field.number,
+        default,
+        is_omitted,
+        received,
+        empty,
+        accepts_none,
+        zero,
+        field.has_presence,
+    )
 
 
 def _default_tags(form: Form) -> list[tuple[str, Any, bool]]:

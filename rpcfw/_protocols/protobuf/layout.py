@@ -184,7 +184,12 @@ class Layout:
         for number in unused:
             message.reserved_range.add(start=number, end=number + 1)
         if self._extends_models and form.shape.sort == "model":
-            for own, number in (model_fields.SET, model_fields.UNSET, model_fields.REPLY_UNSET):
+            for own, number in (
+                model_fields.SET,
+                model_fields.UNSET,
+                model_fields.REPLY_UNSET,
+                model_fields.ZERO,
+            ):
                 field = _add_field(message, own, "uint32")
                 field.number, field.label = number, FieldDescriptorProto.LABEL_REPEATED
             if form.shape.allows_extra:

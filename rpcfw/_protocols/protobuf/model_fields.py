@@ -23,12 +23,14 @@ HEADER: Final = "rpcfw-model-fields"
 SET: Final = ("rpcfw_set", 18_001)
 """The numbers of the fields that are set although they are absent, because they are None or empty."""
 UNSET: Final = ("rpcfw_unset", 18_002)
-"""The numbers of the fields in a request that are unset although they are present."""
+"""The numbers of the fields in a request that are unset although they are present, or omit a non-zero default."""
 REPLY_UNSET: Final = ("rpcfw_reply_unset", 18_004)
 """`UNSET` for replies. A server that modifies and returns a request's message also returns its outdated `UNSET`."""
 EXTRA: Final = ("rpcfw_extra", 18_003)
 """A Struct with the extra fields of a model that has ``extra="allow"``."""
-FLOAT: Final = 18_005
+ZERO: Final = ("rpcfw_zero", 18_005)
+"""The numbers of the required scalars that are absent because they are zero. The receiver may have a default."""
+FLOAT: Final = 18_006
 """The number of the field that flags a whole float in a Value."""
 
 
@@ -41,6 +43,8 @@ class ModelField(NamedTuple):
         received: Returns the default as it is read from a message.
         empty: Returns the value that protobuf sends as an absent field, such as None. It is None if there is none.
         wraps_none: Whether None is sent as an empty message. A caller without the class lists it in `SET` instead.
+        zero: Returns protobuf's zero value as it is read from a message. It is None unless the field is a scalar.
+        has_presence: Whether protobuf distinguishes an absent field from its zero value.
     """
 
     name: str
@@ -50,6 +54,8 @@ class ModelField(NamedTuple):
     received: Callable[[], Any]
     empty: Callable[[], Any] | None
     wraps_none: bool
+    zero: Callable[[], Any] | None
+    has_presence: bool
 
 
 def writer(write: Convert, fields: Sequence[ModelField], unset: str, *, is_described: bool) -> Convert:
@@ -61,14 +67,20 @@ def writer(write: Convert, fields: Sequence[ModelField], unset: str, *, is_descr
         unset: The name of the list of unset fields.
         is_described: Whether to add the lists of set and unset fields.
     """
-    steps: list[tuple[Any, ...]] = [(PREFIX + field.name, *field) for field in fields]
+    steps: list[tuple[Any, ...]] = [
+        (PREFIX + field.name, field.name, field.number, field.default, field.is_omitted, field.empty)
+        for field in fields
+    ]
+    scalars = [(field.name, field.number) for field in fields if field.zero and not field.has_presence]
 
     def write_model(data: Any) -> Any:
         listed: dict[str, list[int]] = {}
-        for marked, name, number, default, is_omitted, _, empty, _ in steps:
+        for marked, name, number, default, is_omitted, empty in steps:
             if marked in data:
                 value = data.pop(marked)
                 if is_omitted and type(value) is type(default) and value == default:
+                    if value:  # a receiver without the default must not read zero
+                        listed.setdefault(unset, []).append(number)
                     continue
                 data[name] = value
                 if empty is None or value or (value is None) != (default is None):
@@ -80,7 +92,13 @@ def writer(write: Convert, fields: Sequence[ModelField], unset: str, *, is_descr
                 and (data[name] is None) == (default is None)
             ):
                 listed.setdefault(SET[0], []).append(number)
-        return write(data) | listed if listed and is_described else write(data)
+        written = write(data)
+        if not is_described:
+            return written
+        for name, number in scalars:
+            if not written[name]:
+                listed.setdefault(ZERO[0], []).append(number)
+        return written | listed if listed else written
 
     return write_model
 
@@ -89,15 +107,21 @@ def reader(read: Convert, fields: Sequence[ModelField], unset: str, mark: Callab
     """Wrap the reader of a model's message. `mark` returns the key for an unset field that must keep its value."""
     by_number = {field.number: field for field in fields}
     has_empty = any(field.empty or field.wraps_none for field in fields)
+    zeros = {field.number: field.zero for field in fields if field.zero and field.has_presence}
 
     def read_model(message: Any) -> Any:
         data = read(message)
+        for number in message.rpcfw_zero[:] if zeros else ():
+            if number in zeros:
+                data.setdefault(by_number[number].name, zeros[number]())
         for number in message.rpcfw_set[:] if has_empty else ():
             if (field := by_number.get(number)) and (field.empty or field.wraps_none):
                 data.setdefault(field.name, field.empty() if field.empty else None)
         for number in getattr(message, unset)[:]:
             if (field := by_number.get(number)) and field.name in data:
                 value = data.pop(field.name)
+                if not value and field.zero and not field.has_presence and number not in message.rpcfw_zero:
+                    raise ValueError(f"{field.name}: a required value is missing")
                 if value != field.received():
                     data[mark(field.name)] = value
         return data
@@ -157,7 +181,8 @@ def with_flags(write: Convert, unset: int, mark: Callable[[str], str], *, is_des
         return message
 
     def has_flag(message: Any, number: int) -> bool:
-        return any(field.field_number == number for field in UnknownFieldSet(message))
+        unknown: Any = UnknownFieldSet(message)
+        return any(field.field_number == number for field in unknown)
 
     def read(message: Any) -> Any:
         kind = message.WhichOneof("kind")

@@ -191,3 +191,17 @@ def test_a_recursive_alias_keeps_unset_fields_and_whole_floats():
     for each in received({"a": [2.0, 2, {"b": 0.0}]}, Json):
         assert repr(each) == "{'a': [2.0, 2, {'b': 0.0}]}"
     assert received([{"a": Change()}], Loose) == [[{"a": Change().model_dump()}]] * 2
+
+
+Required = pydantic.create_model("Options", notify=(bool, ...), days=(int, ...))
+Defaults = pydantic.create_model("Options", notify=(bool | None, None), days=(int, 5))
+
+
+def test_a_zero_keeps_its_value_if_the_receiver_has_added_a_default():
+    for each in received(Required(notify=False, days=0), Required, Defaults):
+        assert each.model_dump(exclude_unset=True) == {"notify": False, "days": 0}
+
+
+def test_an_omitted_default_is_rejected_if_the_receiver_has_removed_it():
+    with pytest.raises(MessageError, match="days: a required value is missing"):
+        received(Defaults(notify=True), Defaults, Required)
