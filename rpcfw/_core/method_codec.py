@@ -58,7 +58,7 @@ class MethodCodec:
                  "has_references", "is_plain", "is_unary", "items_in", "items_out", "path", "result", "spec",
                  "stream_index")  # fmt: skip
 
-    def __init__(self, spec: MethodSpec) -> None:
+    def __init__(self, spec: MethodSpec, *, stored: bool = False) -> None:
         self._observed: Self | None = None
         self.spec = spec
         self.path = spec.path
@@ -67,8 +67,10 @@ class MethodCodec:
         self.is_unary = spec.kind is CallKind.UNARY
         self.is_plain = self.is_unary and not spec.oneway
         fields = [(p.name, p.type, p.default) for p in spec.parameters if not p.is_stream]
-        self.arguments: ArgumentsPlan = plan_of_arguments(f"{spec.name}_arguments", fields, REQUIRED)
-        self.result: Plan = plan_of(spec.result)
+        self.arguments: ArgumentsPlan = plan_of_arguments(
+            f"{spec.name}_arguments", fields, REQUIRED, stored=stored
+        )
+        self.result: Plan = plan_of(spec.result, stored=stored)
         self.decode_result, self.decode_small = self.result.decode, self.result.decode_small
         self.stream_index: int | None = next((i for i, p in enumerate(spec.parameters) if p.is_stream), None)
         self.encode_call: Callable[[tuple[Any, ...]], Encoded] = (
@@ -81,7 +83,9 @@ class MethodCodec:
         streamed = spec.stream_parameter
         self.items_in: Plan | None = plan_of_items(streamed.type, reveal=True) if streamed else None
         self.items_out: Plan | None = plan_of_items(spec.result) if spec.kind.streams_out else None
-        self.errors: dict[str, ErrorCodec] = {raised.__name__: ErrorCodec(raised) for raised in spec.raises}
+        self.errors: dict[str, ErrorCodec] = {
+            raised.__name__: ErrorCodec(raised, stored=stored) for raised in spec.raises
+        }
 
     @property
     def observed(self) -> Self:
@@ -134,7 +138,7 @@ class ErrorCodec:
 
     __slots__ = ("error", "plan")
 
-    def __init__(self, error: type[Exception]) -> None:
+    def __init__(self, error: type[Exception], *, stored: bool = False) -> None:
         self.error = error
         self.plan: ArgumentsPlan | None = None
         if dataclasses.is_dataclass(error):
@@ -142,7 +146,7 @@ class ErrorCodec:
             specs = [
                 (each.name, each.type, each.factory() if each.factory else each.default) for each in fields
             ]
-            self.plan = plan_of_arguments(error.__name__, specs, REQUIRED, reveal=False)
+            self.plan = plan_of_arguments(error.__name__, specs, REQUIRED, reveal=False, stored=stored)
 
     def values(self, error: Exception) -> tuple[Any, ...]:
         """Return the values to send for an error."""
@@ -195,10 +199,13 @@ def _check_references(spec: MethodSpec) -> None:
 
 
 @functools.lru_cache(maxsize=4096)
-def codec_of(spec: MethodSpec) -> MethodCodec:
-    """Return the cached codec of a method. Raises InterfaceError for a type that cannot be serialized."""
+def codec_of(spec: MethodSpec, *, stored: bool = False) -> MethodCodec:
+    """Return the cached codec of a method. Raises InterfaceError for a type that cannot be serialized.
+
+    Set `stored` for arguments, results and errors that rpcfw stores or copies for its own use, as in `plan_of`.
+    """
     try:
-        return MethodCodec(spec)
+        return MethodCodec(spec, stored=stored)
     except InterfaceError:
         raise
     except TypeError as error:

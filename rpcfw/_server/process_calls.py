@@ -37,7 +37,7 @@ def process_handler(implementation: Any, method: MethodSpec, executors: Executor
 
     Raises InterfaceError if the other process cannot import the class.
     """
-    cls, codec = type(implementation), codec_of(method)
+    cls, codec = type(implementation), codec_of(method, stored=True)
     if "<locals>" in cls.__qualname__:
         raise InterfaceError(
             f"{cls.__qualname__}.{method.attribute}: offload='process' requires a class defined at module level"
@@ -236,7 +236,7 @@ def _run_in_process(where: _Where, data: bytes, limits: tuple[int, int, int]) ->
         worker = _restored[where.key]
         spec = next(spec for spec in specs_of(worker) if spec.name == where.service)
         method = spec.methods[where.method]
-        codec = codec_of(method)
+        codec = codec_of(method, stored=True)
         function, arguments = (
             with_keywords(getattr(worker, method.attribute), method),
             codec.arguments.decode(data),

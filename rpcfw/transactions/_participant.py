@@ -83,8 +83,9 @@ class Participant:
         """Handle the call of a step or inbox method."""
         context, method = self._context_of(call, step), call.method
         row = self._new_row(context, "running" if step.external else "done")
-        arguments = codec_of(method).encode_arguments(call.arguments)
-        decode = codec_of(method).arguments.decode  # an attempt may change its arguments
+        codec = codec_of(method, stored=True)
+        arguments = codec.encode_arguments(call.arguments)
+        decode = codec.arguments.decode  # an attempt may change its arguments
         row["arguments"] = hashlib.sha256(arguments).digest() if step.kind == "inbox" else arguments
         if step.kind != "inbox":
             row["metadata"] = msgspec.msgpack.encode(context.metadata) if context.metadata else None
@@ -288,7 +289,7 @@ def _encode_result(method: MethodSpec, result: Any) -> bytes | None:
     """Encode a result, and check that a follow-up can decode it."""
     if method.result is type(None):
         return None
-    plan = plan_of(method.result, reveal=True)
+    plan = plan_of(method.result, reveal=True, stored=True)
     plan.decode(encoded := joined(plan.encode(result)))
     return encoded
 

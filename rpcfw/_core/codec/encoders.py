@@ -13,7 +13,7 @@ from typing import Any
 
 from rpcfw._core.codec.instances import instance_maker, revealing
 from rpcfw._core.codec.models import encoder_with, pack_foreign, pack_revealing
-from rpcfw._core.codec.projection import Projection, projection_of, reduced
+from rpcfw._core.codec.projection import Projection, Purpose, projection_of, reduced
 from rpcfw._core.codec.pydantic_types import holds_messages
 from rpcfw._core.codec.structure import SCALARS
 from rpcfw._core.codec.walker import same
@@ -33,9 +33,9 @@ encode_revealing: Callable[[Any], bytes] = encoder_with(pack_revealing).encode
 _UNKNOWN = object()
 
 
-def checked(declared: Any) -> Callable[[Any], Any]:
+def checked(declared: Any, purpose: Purpose = Purpose.SEND) -> Callable[[Any], Any]:
     """Return a function that validates and converts a value, unless it is an instance of the declared class."""
-    projection = projection_of(declared)
+    projection = projection_of(declared, purpose)
     if projection.is_open or projection.is_encoded:
         return same
     classes = tuple(cls for cls in projection.predicates if cls not in SCALARS)  # a datetime is also a date
@@ -46,16 +46,18 @@ def checked(declared: Any) -> Callable[[Any], Any]:
     )
 
 
-def encoder_of(declared: Any, encode_value: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
+def encoder_of(
+    declared: Any, encode_value: Callable[[Any], bytes], purpose: Purpose
+) -> Callable[[Any], bytes]:
     """Return the encoder for a declared type. `encode_value` encodes a value that has no undeclared fields."""
-    projection = projection_of(declared)
+    projection = projection_of(declared, purpose)
     if projection.is_open:
         return encode_value
     predicates, classes = projection.predicates, tuple(projection.predicates)
     only = classes[0] if len(classes) == 1 else None
     predicate = predicates[only] if only is not None else None
 
-    check = checked(declared)
+    check = checked(declared, purpose)
 
     def reduce_and_encode(value: Any) -> bytes:
         return encode_value(reduced(projection, check(value)))
@@ -118,7 +120,7 @@ def bytes_encoder(encode: Callable[[Any], bytes]) -> Callable[[Any], Encoded]:
 
 
 def reducer_of(
-    fields: Sequence[tuple[str, Any]], *, reveal: bool
+    fields: Sequence[tuple[str, Any]], purpose: Purpose = Purpose.SEND, *, reveal: bool
 ) -> Callable[[tuple[Any, ...]], tuple[Any, ...]] | None:
     """Return a function that removes undeclared fields from a call's arguments before they are sent.
 
@@ -126,7 +128,7 @@ def reducer_of(
     validate the arguments; the receiver does.
     """
     parts = [
-        (place, name, part := projection_of(declared), _check_of(part))
+        (place, name, part := projection_of(declared, purpose), _check_of(part))
         for place, (name, declared) in enumerate(fields)
         if holds_messages(declared)
     ]

@@ -33,7 +33,7 @@ from rpcfw._core.codec.encoders import (
 )
 from rpcfw._core.codec.instances import revealing
 from rpcfw._core.codec.problems import MessageError, explain_decoding, explain_encoding
-from rpcfw._core.codec.projection import projection_of, reduced
+from rpcfw._core.codec.projection import Purpose, projection_of, reduced
 from rpcfw._core.codec.pydantic_types import holds_arrays, holds_secrets
 from rpcfw._core.codec.structure import LISTS, bare, fields_of, parts_of
 from rpcfw._core.codec.targets import Dialect, converter_of, decoder_of
@@ -117,22 +117,24 @@ class Plan:
         return explain_decoding(error, data, self.decode, self.read or self.type)
 
 
-def plan_of(declared: Any, *, reveal: bool = False) -> Plan:
+def plan_of(declared: Any, *, reveal: bool = False, stored: bool = False) -> Plan:
     """Return the encoder and decoder for a type, as a `Plan`. Raises TypeError if it cannot be serialized.
 
-    Secrets are masked unless `reveal` is true.
+    Secrets are masked unless `reveal` is true. Set `stored` for a value that rpcfw stores or copies for its own use,
+    so that the user's serializers do not change it. Both kinds of plan decode the same data.
     """
+    purpose = Purpose.STORE if stored else Purpose.SEND
     try:
         hash(declared)
     except TypeError:  # not hashable, because the metadata of an Annotated may be any object
-        return _make_plan(declared, reveal)
-    return _known_plan(declared, reveal)
+        return _make_plan(declared, reveal, purpose)
+    return _known_plan(declared, reveal, purpose)
 
 
-def _make_plan(declared: Any, reveal: bool) -> Plan:
+def _make_plan(declared: Any, reveal: bool, purpose: Purpose) -> Plan:
     decode, decode_small = _decoders(declared)
 
-    encode = encoder_of(declared, encode_revealing if reveal else encode_value)
+    encode = encoder_of(declared, encode_revealing if reveal else encode_value, purpose)
     if holds_arrays(declared):
         return Plan(declared, sending_arrays(encode), decode, decode_small)
     return Plan(declared, bytes_encoder(encode) if declared is bytes else encode, decode, decode_small)
@@ -171,7 +173,12 @@ def fitting_items(plan: Plan, batch: Buffer) -> list[Any]:
 
 
 def plan_of_arguments(
-    name: str, fields: Sequence[tuple[str, Any, Any]], required: Any, *, reveal: bool = True
+    name: str,
+    fields: Sequence[tuple[str, Any, Any]],
+    required: Any,
+    *,
+    reveal: bool = True,
+    stored: bool = False,
 ) -> ArgumentsPlan:
     """Return the codec for a call's arguments, which are a tuple in Python and a map on the wire.
 
@@ -180,34 +187,40 @@ def plan_of_arguments(
         fields: The name, declared type and default of each argument.
         required: The sentinel that means "no default".
         reveal: Whether to send the values of secrets.
+        stored: Whether rpcfw stores or copies the arguments for its own use, as in `plan_of`.
     """
+    purpose = Purpose.STORE if stored else Purpose.SEND
     if not all(default is required or isinstance(default, _IMMUTABLE) for _, _, default in fields):
-        return _make_arguments_plan(name, fields, required, reveal)
+        return _make_arguments_plan(name, fields, required, reveal, purpose)
     exactly: tuple[Any, ...] = tuple(
         (field, declared, type(default), default) for field, declared, default in fields
     )
     try:
         hash(exactly)
     except TypeError:  # not hashable, because the metadata of an Annotated may be any object
-        return _make_arguments_plan(name, fields, required, reveal)
-    return _known_arguments_plan(exactly, required, reveal)
+        return _make_arguments_plan(name, fields, required, reveal, purpose)
+    return _known_arguments_plan(exactly, required, reveal, purpose)
 
 
 @functools.lru_cache(maxsize=4096)
 def _known_arguments_plan(
-    fields: tuple[tuple[str, Any, type, Any], ...], required: Any, reveal: bool
+    fields: tuple[tuple[str, Any, type, Any], ...], required: Any, reveal: bool, purpose: Purpose
 ) -> ArgumentsPlan:
     """Return a cached codec for call arguments, shared by all methods with the same parameters.
 
     The cache key includes the types of the defaults, because 1 equals True.
     """
     return _make_arguments_plan(
-        "arguments", [(name, declared, default) for name, declared, _, default in fields], required, reveal
+        "arguments",
+        [(name, declared, default) for name, declared, _, default in fields],
+        required,
+        reveal,
+        purpose,
     )
 
 
 def _make_arguments_plan(
-    name: str, fields: Sequence[tuple[str, Any, Any]], required: Any, reveal: bool
+    name: str, fields: Sequence[tuple[str, Any, Any]], required: Any, reveal: bool, purpose: Purpose
 ) -> ArgumentsPlan:
     specs: list[tuple[str, Any, Any]] = []
     for field, declared, default in fields:
@@ -232,7 +245,7 @@ def _make_arguments_plan(
     binaries.sort(key=lambda binary: -len(binary[0]))
     if binaries:
         encode = vectored(names, encode, write)
-    reduce = reducer_of([(field, declared) for field, declared, _ in fields], reveal=reveal)
+    reduce = reducer_of([(field, declared) for field, declared, _ in fields], purpose, reveal=reveal)
     if reduce is not None:
         encode = _after(reduce, encode)
     if any(holds_arrays(declared) for _, declared, _ in fields):

@@ -164,6 +164,33 @@ def is_input_validator(note: Any) -> bool:
     return bool(_pydantic_names(type(note)) & {"BeforeValidator", "WrapValidator", "PlainValidator"})
 
 
+@remembered
+def holds_validators(declared: Any) -> bool:
+    """Return whether decoding a type runs a user's validator or initializer, at any depth."""
+    for part in nested_types(declared):
+        if has_validators(get_origin(part) or part) or any(map(_is_validator, _own_notes(part))):
+            return True
+    return False
+
+
+def has_validators(cls: Any, name: str = "") -> bool:
+    """Return whether a class has a validator or an initializer that can change any field, or the field `name`."""
+    decorators = getattr(cls, "__pydantic_decorators__", None)
+    if decorators is None:
+        return hasattr(cls, "__post_init__")
+    hooks = ("__post_init__", "__pydantic_post_init__", "__pydantic_custom_init__")
+    of_fields = (*decorators.field_validators.values(), *decorators.validators.values())
+    return (
+        any(getattr(cls, hook, None) for hook in hooks)
+        or bool(decorators.model_validators or decorators.root_validators)
+        or any(not name or {name, "*"} & {*each.info.fields} for each in of_fields)
+    )
+
+
+def _is_validator(note: Any) -> bool:
+    return hasattr(note, "__get_pydantic_core_schema__") and not hasattr(note, "when_used")
+
+
 def _own_notes(declared: Any) -> list[Any]:
     return unwrapped(declared)[1] if "pydantic" in sys.modules else []
 

@@ -95,7 +95,9 @@ class ServiceMachine:
                 f"{cls.__name__}.{different[0]} requires both a type annotation in the class and an initial value"
             )
         methods = rpcfw.spec_of(cls).methods
-        self.commands = {name: codec_of(each) for name, each in methods.items() if not each.marker(Reads)}
+        self.commands = {
+            name: codec_of(each, stored=True) for name, each in methods.items() if not each.marker(Reads)
+        }
         self.applied = self.unconfirmed = self.seed = 0
         self.on_failure: Callable[[], None] = lambda: None
         self.time = 0.0
@@ -212,7 +214,7 @@ class ServiceMachine:
     def _state_plan(self) -> ArgumentsPlan:
         initial = vars(self._cls())
         fields = [(name, declared, initial[name]) for name, declared in self._state.items()]
-        return plan_of_arguments(f"{self._cls.__name__}_state", fields, REQUIRED)
+        return plan_of_arguments(f"{self._cls.__name__}_state", fields, REQUIRED, stored=True)
 
     def _run(self, codec: MethodCodec, values: tuple[Any, ...]) -> Outcome:
         method = codec.spec

@@ -9,6 +9,6 @@ not sent.
 # the value to built-in types with only the declared fields. The msgpack and protobuf encoders share this step.
 
 from rpcfw._core.codec.projection.maker import projection_of
-from rpcfw._core.codec.projection.projection import Projection, reduced
+from rpcfw._core.codec.projection.projection import Projection, Purpose, reduced
 
-__all__ = ["Projection", "projection_of", "reduced"]
+__all__ = ["Projection", "Purpose", "projection_of", "reduced"]

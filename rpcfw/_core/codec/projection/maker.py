@@ -10,9 +10,10 @@ from rpcfw._core.codec.array_data import pack_array
 from rpcfw._core.codec.instances import serializer_of
 from rpcfw._core.codec.models import dump, mode_of_encoded
 from rpcfw._core.codec.problems import PlacedError
-from rpcfw._core.codec.projection.collections import fill_array, fill_map, fill_tuple
-from rpcfw._core.codec.projection.projection import Everything, Projection, always_false, reduced
+from rpcfw._core.codec.projection.collections import Make, fill_array, fill_map, fill_tuple
+from rpcfw._core.codec.projection.projection import Everything, Projection, Purpose, always_false, reduced
 from rpcfw._core.codec.projection.records import fill_class
+from rpcfw._core.codec.projection.stored import may_need_serializer, restorable
 from rpcfw._core.codec.projection.unions import fill_union
 from rpcfw._core.codec.pydantic_types import adapter_of, is_encoded, serializers_of
 from rpcfw._core.codec.structure import LISTS, SCALARS, bare, is_union, unqualified
@@ -25,10 +26,10 @@ _known: dict[Any, Projection] = {}
 _MAX_CACHED = 4096
 
 
-def projection_of(declared: Any) -> Projection:
+def projection_of(declared: Any, purpose: Purpose = Purpose.SEND) -> Projection:
     """Return the cached `Projection` for a type, which removes undeclared fields from outgoing values."""
     maker = _Maker()
-    made = maker.of(declared)
+    made = maker.of(declared, purpose)
     if len(_known) + len(maker.made) > _MAX_CACHED:
         _known.clear()
     _known.update(maker.made)
@@ -41,7 +42,7 @@ class _Maker:
     def __init__(self) -> None:
         self.made: dict[Any, Projection] = {}
 
-    def of(self, declared: Any) -> Projection:
+    def of(self, declared: Any, purpose: Purpose) -> Projection:
         """Return the `Projection` for a type, creating it if necessary.
 
         For a recursive type, the returned object may not be fully initialized yet.
@@ -51,15 +52,18 @@ class _Maker:
             serializer = adapter_of(declared).serializer
             return _encoded(functools.partial(dump, serializer, mode=mode_of_encoded(declared)))
         if serializers_of(declared, is_json=False):
-            return _encoded(serializer_of(declared, is_json=False))
+            if purpose is Purpose.SEND:
+                return _encoded(serializer_of(declared, is_json=False))
+            if may_need_serializer(declared):
+                return _encoded(restorable(declared, self.of(bare(declared), purpose)))
         declared = bare(declared)
         try:
-            known = _known.get(declared) or self.made.get(declared)
+            known = _known.get((declared, purpose)) or self.made.get((declared, purpose))
         except TypeError:  # not hashable, because the metadata of an Annotated may be any object
-            return _fill(Projection(), declared, self)
+            return _fill(Projection(), declared, self, purpose)
         if known is None:
-            known = self.made[declared] = Projection()
-            _fill(known, declared, self)
+            known = self.made[declared, purpose] = Projection()
+            _fill(known, declared, self, purpose)
         return known
 
 
@@ -69,10 +73,10 @@ def _encoded(reduce: Callable[[Any], Any]) -> Projection:
     return made
 
 
-def _fill_custom(made: Projection, custom: CustomType | ArrayType, maker: _Maker) -> None:
+def _fill_custom(made: Projection, custom: CustomType | ArrayType, of: Make) -> None:
     made.is_encoded = True
     made.predicates[custom.cls] = always_false
-    wire = maker.of(custom.wire_type)
+    wire = of(custom.wire_type)
 
     def reduce(value: Any) -> Any:
         try:
@@ -86,7 +90,8 @@ def _fill_custom(made: Projection, custom: CustomType | ArrayType, maker: _Maker
     made.reduce = reduce
 
 
-def _fill(made: Projection, declared: Any, maker: _Maker) -> Projection:
+def _fill(made: Projection, declared: Any, maker: _Maker, purpose: Purpose) -> Projection:
+    of = functools.partial(maker.of, purpose=purpose)
     target, arguments = get_origin(declared) or declared, get_args(declared)
     if target in (Any, object):
         made.predicates = Everything()
@@ -95,17 +100,17 @@ def _fill(made: Projection, declared: Any, maker: _Maker) -> Projection:
     elif target is Literal:
         made.predicates.update(dict.fromkeys(map(type, arguments)))
     elif custom := custom_of(declared):
-        _fill_custom(made, custom, maker)
+        _fill_custom(made, custom, of)
     elif is_union(declared):
-        fill_union(made, declared, maker.of)
+        fill_union(made, declared, of)
     elif target is tuple and arguments and Ellipsis not in arguments:
-        fill_tuple(made, arguments, maker.of)
+        fill_tuple(made, arguments, of)
     elif target is tuple or target in LISTS:
-        fill_array(made, arguments, maker.of)
+        fill_array(made, arguments, of)
     elif target in MAPS:
-        fill_map(made, arguments, maker.of)
+        fill_map(made, arguments, of)
     elif sort_of(target):
-        fill_class(made, declared, maker.of)
+        fill_class(made, declared, of)
     elif is_reference(target):
         made.reduce = target.encode
     elif isinstance(target, type):

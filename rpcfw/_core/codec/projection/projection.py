@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -10,6 +11,14 @@ from rpcfw._core.codec.structure import SCALARS
 
 Predicate = Callable[[Any], bool]
 """Checks whether all objects in a value are of the declared classes."""
+
+
+class Purpose(enum.Enum):
+    """The use of an encoded value, which determines whether serializers run."""
+
+    SEND = enum.auto()
+    STORE = enum.auto()
+    """rpcfw stores or copies the value, and decodes it again."""
 
 
 class Projection:
