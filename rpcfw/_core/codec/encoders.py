@@ -14,7 +14,6 @@ from typing import Any
 from rpcfw._core.codec.instances import instance_maker, revealing
 from rpcfw._core.codec.models import encoder_with, pack_foreign, pack_revealing
 from rpcfw._core.codec.projection import Projection, Purpose, projection_of, reduced
-from rpcfw._core.codec.pydantic_types import holds_messages
 from rpcfw._core.codec.structure import SCALARS
 from rpcfw._core.codec.walker import same
 from rpcfw._core.speedups.choice import records
@@ -130,7 +129,7 @@ def reducer_of(
     parts = [
         (place, name, part := projection_of(declared, purpose), _check_of(part))
         for place, (name, declared) in enumerate(fields)
-        if holds_messages(declared)
+        if purpose.may_change(declared)
     ]
     if not parts:
         return None

@@ -19,9 +19,10 @@ from rpcfw._core.codec.pydantic_types import (
     nested_types,
     writer_of,
 )
-from rpcfw._core.codec.structure import is_native, is_union
+from rpcfw._core.codec.structure import LISTS, is_native, is_union, parts_of
 from rpcfw._core.codec.unset import PREFIX, marked_name, with_marks, with_prefixes
 from rpcfw._core.custom_types import custom_of, described_of
+from rpcfw._core.hints import MAPS
 from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.speedups.choice import records
 
@@ -187,17 +188,18 @@ def _restore_key(original: Any, text: Any) -> Any:
 
 
 @functools.lru_cache(maxsize=_MAX_CACHED)
-def packer_of(model: Any) -> Callable[[Any], Any]:
+def packer_of(model: Any, skipped: frozenset[str] = frozenset()) -> Callable[[Any], Any]:
     """Return a function that converts an instance of a model or its subclass to a map of the model's fields.
 
     Values that msgpack supports are left unchanged. All other values are serialized by pydantic in JSON mode.
+    The fields in `skipped` bypass their serializers. If there are any, the model's own serializer is bypassed too.
     """
     decorators = model.__pydantic_decorators__
     serialize = functools.partial(dump, model.__pydantic_serializer__)
-    if decorators.model_serializers:
+    if decorators.model_serializers and not skipped:
         (serializer,) = decorators.model_serializers.values()
         return functools.partial(serialize, mode=_mode(serializer.info.when_used))
-    written = written_fields(model)
+    written = {name: mode for name, mode in written_fields(model).items() if name not in skipped}
     if getattr(model, "__pydantic_root_model__", False):
         return functools.partial(serialize, mode=written["root"]) if written else lambda value: value.root
     as_they_are = {
@@ -206,7 +208,7 @@ def packer_of(model: Any) -> Callable[[Any], Any]:
     groups = [(mode, {name for name in written if written[name] == mode}) for mode in set(written.values())]
     customized = {name for name in written if custom_mode(model, name) or _is_conditional(model, name)}
     allows_extra = model.model_config.get("extra") == "allow"
-    if not groups and not allows_extra and len(_unconverted) < _MAX_CACHED:
+    if not groups and not allows_extra and not skipped and len(_unconverted) < _MAX_CACHED:
         declared = tuple(model.model_fields)
         seen: set[type] = set()
         is_simple = _is_simple(model, seen)
@@ -240,6 +242,14 @@ def written_fields(model: Any) -> dict[str, str]:
     The result maps each field name to its serialization mode, either "json" or "python".
     """
     return {name: mode for name in model.model_fields if (mode := _written(model, name))}
+
+
+def is_plain_field(model: Any, name: str) -> bool:
+    """Return whether msgpack can hold every value of a field without pydantic's serializer."""
+    declared = model.model_fields[name].rebuild_annotation()
+    is_open = any(part in (Any, object, tuple, *LISTS, *MAPS) for part in parts_of(declared))
+    is_special = _is_conditional(model, name) or any(map(is_encoded, nested_types(declared, ())))
+    return is_native(declared) and not is_open and not is_special
 
 
 def _written(model: Any, name: str) -> str:

@@ -11,22 +11,22 @@ from rpcfw._core.codec.problems import mismatch
 from rpcfw._core.codec.projection.projection import (
     Predicate,
     Projection,
+    Purpose,
     always_false,
     fields_predicate,
     reduced,
 )
-from rpcfw._core.codec.pydantic_types import holds_messages
 
-Make = Callable[[Any], Projection]
+Make = Callable[[Any, Purpose], Projection]
 """A function that returns the `Projection` for a type. For a recursive type, the result may be incomplete."""
 
 
-def fill_array(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
+def fill_array(made: Projection, arguments: tuple[Any, ...], of: Make, purpose: Purpose) -> None:
     """Set up a `Projection` to strip undeclared fields from the items of a list, set or variable-length tuple."""
     predicate: Predicate | None = None
     made.reduce = _items_of
-    if arguments and holds_messages(arguments[0]):
-        item = of(arguments[0])
+    if arguments and purpose.may_change(arguments[0]):
+        item = of(arguments[0], purpose)
         predicate, made.items = _items_predicate(item), item.only
         made.reduce = lambda value: [
             reduced(item, part, f"[{place}]") for place, part in enumerate(_items_of(value))
@@ -55,9 +55,9 @@ def _items_predicate(item: Projection) -> Predicate:
     return predicate if only is None else all_have_class
 
 
-def fill_tuple(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
+def fill_tuple(made: Projection, arguments: tuple[Any, ...], of: Make, purpose: Purpose) -> None:
     """Set up a `Projection` to strip undeclared fields from each element of a fixed-length tuple."""
-    parts = [(place, of(part)) for place, part in enumerate(arguments) if holds_messages(part)]
+    parts = [(place, of(part, purpose)) for place, part in enumerate(arguments) if purpose.may_change(part)]
 
     def reduce(value: Any) -> Any:
         items = list(_items_of(value))
@@ -72,12 +72,12 @@ def fill_tuple(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
     made.predicates.update(dict.fromkeys((tuple, list), predicate))
 
 
-def fill_map(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
+def fill_map(made: Projection, arguments: tuple[Any, ...], of: Make, purpose: Purpose) -> None:
     """Set up a `Projection` to strip undeclared fields from the entries of a dict."""
     predicate: Predicate | None = None
     made.reduce = _map_of
-    if arguments and holds_messages(arguments[1]):
-        part = of(arguments[1])
+    if arguments and purpose.may_change(arguments[1]):
+        part = of(arguments[1], purpose)
         items_pass = _items_predicate(part)
         predicate = lambda value: items_pass(value.values())  # noqa: E731  # a def would redefine `predicate`
         made.reduce = lambda value: {

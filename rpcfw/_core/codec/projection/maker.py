@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import functools
 from collections.abc import Callable
 from typing import Any, Literal, get_args, get_origin
@@ -13,9 +14,9 @@ from rpcfw._core.codec.problems import PlacedError
 from rpcfw._core.codec.projection.collections import Make, fill_array, fill_map, fill_tuple
 from rpcfw._core.codec.projection.projection import Everything, Projection, Purpose, always_false, reduced
 from rpcfw._core.codec.projection.records import fill_class
-from rpcfw._core.codec.projection.stored import may_need_serializer, restorable
+from rpcfw._core.codec.projection.stored import fill_datetime, may_need_serializer, restorable
 from rpcfw._core.codec.projection.unions import fill_union
-from rpcfw._core.codec.pydantic_types import adapter_of, is_encoded, serializers_of
+from rpcfw._core.codec.pydantic_types import adapter_of, is_encoded, serializers_of, takes_input
 from rpcfw._core.codec.structure import LISTS, SCALARS, bare, is_union, unqualified
 from rpcfw._core.custom_types import ArrayType, CustomType, custom_of
 from rpcfw._core.hints import MAPS
@@ -51,6 +52,8 @@ class _Maker:
         if is_encoded(declared):
             serializer = adapter_of(declared).serializer
             return _encoded(functools.partial(dump, serializer, mode=mode_of_encoded(declared)))
+        if takes_input(declared):
+            purpose = purpose.as_input()
         if serializers_of(declared, is_json=False):
             if purpose is Purpose.SEND:
                 return _encoded(serializer_of(declared, is_json=False))
@@ -73,10 +76,10 @@ def _encoded(reduce: Callable[[Any], Any]) -> Projection:
     return made
 
 
-def _fill_custom(made: Projection, custom: CustomType | ArrayType, of: Make) -> None:
+def _fill_custom(made: Projection, custom: CustomType | ArrayType, of: Make, purpose: Purpose) -> None:
     made.is_encoded = True
     made.predicates[custom.cls] = always_false
-    wire = of(custom.wire_type)
+    wire = of(custom.wire_type, purpose)
 
     def reduce(value: Any) -> Any:
         try:
@@ -91,26 +94,27 @@ def _fill_custom(made: Projection, custom: CustomType | ArrayType, of: Make) -> 
 
 
 def _fill(made: Projection, declared: Any, maker: _Maker, purpose: Purpose) -> Projection:
-    of = functools.partial(maker.of, purpose=purpose)
     target, arguments = get_origin(declared) or declared, get_args(declared)
     if target in (Any, object):
         made.predicates = Everything()
+    elif target is datetime.datetime and purpose is Purpose.STORE:
+        fill_datetime(made)
     elif target in SCALARS:
         made.predicates.update(dict.fromkeys(SCALARS[target]))
     elif target is Literal:
         made.predicates.update(dict.fromkeys(map(type, arguments)))
     elif custom := custom_of(declared):
-        _fill_custom(made, custom, of)
+        _fill_custom(made, custom, maker.of, purpose)
     elif is_union(declared):
-        fill_union(made, declared, of)
+        fill_union(made, declared, maker.of, purpose)
     elif target is tuple and arguments and Ellipsis not in arguments:
-        fill_tuple(made, arguments, of)
+        fill_tuple(made, arguments, maker.of, purpose)
     elif target is tuple or target in LISTS:
-        fill_array(made, arguments, of)
+        fill_array(made, arguments, maker.of, purpose)
     elif target in MAPS:
-        fill_map(made, arguments, of)
+        fill_map(made, arguments, maker.of, purpose)
     elif sort_of(target):
-        fill_class(made, declared, of)
+        fill_class(made, declared, maker.of, purpose)
     elif is_reference(target):
         made.reduce = target.encode
     elif isinstance(target, type):

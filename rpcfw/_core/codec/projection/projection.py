@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import datetime
 import enum
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from rpcfw._core.codec.problems import PlacedError
+from rpcfw._core.codec.pydantic_types import holds_messages, nested_types
 from rpcfw._core.codec.structure import SCALARS
 
 Predicate = Callable[[Any], bool]
@@ -19,6 +21,18 @@ class Purpose(enum.Enum):
     SEND = enum.auto()
     STORE = enum.auto()
     """rpcfw stores or copies the value, and decodes it again."""
+    STORE_AS_INPUT = enum.auto()
+    """Like `STORE`, but a validator or a union inspects the data, so models and datetimes keep their wire format."""
+
+    def as_input(self) -> Purpose:
+        """Return the purpose for a nested value whose data is inspected before it is converted."""
+        return Purpose.STORE_AS_INPUT if self is Purpose.STORE else self
+
+    def may_change(self, declared: Any) -> bool:
+        """Return whether the values of a type need a projection."""
+        return holds_messages(declared) or (
+            self is Purpose.STORE and datetime.datetime in nested_types(declared, ())
+        )
 
 
 class Projection:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from operator import attrgetter, itemgetter
 from typing import Any, get_origin
 
@@ -11,38 +11,67 @@ import msgspec
 from rpcfw._core.codec.instances import given_fields, instance_maker
 from rpcfw._core.codec.models import packer_of, written_fields
 from rpcfw._core.codec.problems import PlacedError
-from rpcfw._core.codec.projection.projection import Part, Predicate, Projection, fields_predicate, reduced
-from rpcfw._core.codec.pydantic_types import holds_encoded, holds_messages
+from rpcfw._core.codec.projection.collections import Make
+from rpcfw._core.codec.projection.projection import (
+    Part,
+    Predicate,
+    Projection,
+    Purpose,
+    always_false,
+    fields_predicate,
+    reduced,
+)
+from rpcfw._core.codec.projection.stored import skipped_serializers
+from rpcfw._core.codec.pydantic_types import holds_encoded, is_input_validator, reads_input
 from rpcfw._core.codec.structure import parts_of, shape_of
 from rpcfw._core.codec.unset import with_marks
-from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.hints.shape import Field, sort_of
 
 
-def fill_class(made: Projection, declared: Any, of: Callable[[Any], Projection]) -> None:
+def fill_class(made: Projection, declared: Any, of: Make, purpose: Purpose) -> None:
     """Set up a `Projection` to send only the fields that a dataclass, pydantic model or similar class declares."""
     # The type checks are registered before the fields are processed, because a field may refer to the class itself.
     cls, shape = get_origin(declared) or declared, shape_of(declared)
-    written = written_fields(cls) if shape.sort == "model" else {}
+    is_model = shape.sort == "model"
+    skipped = skipped_serializers(cls) if is_model and purpose is Purpose.STORE else frozenset[str]()
+    written = frozenset(written_fields(cls) if is_model else ()) - skipped
+    purposes = {
+        field.name: purpose.as_input() if is_model and _is_input(cls, field) else purpose
+        for field in shape.fields
+    }
     # pydantic encodes these fields, and they must not be encoded twice
     encoded = {field.name for field in shape.fields if field.name in written and holds_encoded(field.type)}
-    deep = [field for field in shape.fields if holds_messages(field.type) and field.name not in encoded]
+    deep = [
+        field
+        for field in shape.fields
+        if purposes[field.name].may_change(field.type) and field.name not in encoded
+    ]
     parts: list[Part] = []
     if shape.sort == "typed dict":
         made.predicates[dict] = _entries_predicate(frozenset(field.name for field in shape.fields), parts)
+    elif skipped:  # the encoder's hook would run the serializers
+        made.predicates[cls] = always_false
     else:
         made.predicates[cls] = fields_predicate(parts) if deep else None
-    record = _Record(declared, frozenset(written))
+    record = _Record(declared, written, skipped)
     made.reduce = record.reduce
     for field in deep:
-        part = of(field.type)
+        part = of(field.type, purposes[field.name])
         if field.name in written and any(sort_of(get_origin(each) or each) for each in parts_of(field.type)):
             record.needs_instances = True  # pydantic serializes the classes in this field
         else:
             record.parts[field.name] = part
         get = itemgetter(field.name) if shape.sort == "typed dict" else attrgetter(field.attribute)
         parts.append((get, part))
-    if len(parts) == 1 and shape.sort in ("dataclass", "struct", "model") and parts[0][1].items is not None:
+    has_rows = len(parts) == 1 and shape.sort in ("dataclass", "struct", "model") and not skipped
+    if has_rows and parts[0][1].items is not None:
         made.rows = parts[0][0], parts[0][1].items
+
+
+def _is_input(model: Any, field: Field) -> bool:
+    """Return whether a validator of a model receives the data of a field before it is converted."""
+    notes = model.model_fields[field.name].metadata if field.name in model.model_fields else ()
+    return reads_input(model, field.name) or any(map(is_input_validator, notes))
 
 
 def _entries_predicate(names: frozenset[str], parts: Sequence[Part]) -> Predicate:
@@ -57,13 +86,14 @@ def _entries_predicate(names: frozenset[str], parts: Sequence[Part]) -> Predicat
 class _Record:
     """Extracts the fields of the declared message class from an object."""
 
-    __slots__ = ("_cls", "_declared", "_shape", "_written", "needs_instances", "parts")
+    __slots__ = ("_cls", "_declared", "_shape", "_skipped", "_written", "needs_instances", "parts")
 
-    def __init__(self, declared: Any, written: frozenset[str]) -> None:
+    def __init__(self, declared: Any, written: frozenset[str], skipped: frozenset[str]) -> None:
         self._declared = declared
         self._cls = get_origin(declared) or declared
         self._shape = shape_of(declared)
         self._written = written
+        self._skipped = skipped
         self.needs_instances = False
         self.parts: dict[str, Projection] = {}
 
@@ -91,8 +121,8 @@ class _Record:
 
     def _reduce_model(self, value: Any) -> Any:
         """Serialize a pydantic model, and strip undeclared fields from the objects nested in it."""
-        packed = packer_of(self._cls)(value)
-        if self._cls.__pydantic_decorators__.model_serializers:
+        packed = packer_of(self._cls, self._skipped)(value)
+        if self._cls.__pydantic_decorators__.model_serializers and not self._skipped:
             return packed if self._shape.is_wrapper else with_marks(value, packed)
         given = {"root": packed} if self._shape.is_wrapper else dict(packed)
         for name, part in self.parts.items():

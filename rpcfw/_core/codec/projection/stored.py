@@ -6,18 +6,45 @@ depend on their output.
 
 from __future__ import annotations
 
+import datetime
 import functools
 from typing import Any
 
 from rpcfw._core.codec.instances import serializer_of
-from rpcfw._core.codec.models import encoder_with, pack_foreign
+from rpcfw._core.codec.models import custom_mode, encoder_with, is_plain_field, pack_foreign
 from rpcfw._core.codec.projection.projection import Projection, reduced
-from rpcfw._core.codec.pydantic_types import holds_secrets, holds_validators
+from rpcfw._core.codec.pydantic_types import has_validators, holds_secrets, holds_validators
 from rpcfw._core.codec.targets import decoder_of
 from rpcfw._core.codec.validators import BUILT_IN
 from rpcfw._core.codec.walker import Convert
 
 _encode = encoder_with(pack_foreign).encode
+_MINUTE = datetime.timedelta(minutes=1)
+
+
+def fill_datetime(made: Projection) -> None:
+    """Set up a `Projection` to store a datetime with a UTC offset as text, because a msgpack timestamp has none."""
+    made.is_encoded = True
+    made.predicates[datetime.datetime] = lambda value: not _has_offset(value)
+    made.reduce = lambda value: datetime.datetime.isoformat(value) if _has_offset(value) else value
+
+
+def _has_offset(value: Any) -> bool:
+    offset = value.utcoffset() if isinstance(value, datetime.datetime) else None
+    return bool(offset and not offset % _MINUTE)  # RFC 3339 has no seconds in an offset
+
+
+def skipped_serializers(model: Any) -> frozenset[str]:
+    """Return the fields of a pydantic model that have a serializer, and can be stored without it."""
+    free = {
+        name
+        for name, info in model.model_fields.items()
+        if is_plain_field(model, name)
+        and not (has_validators(model, name) or may_need_serializer(info.rebuild_annotation()))
+    }
+    if model.__pydantic_decorators__.model_serializers:  # it applies to all fields or to none
+        return frozenset(free if len(free) == len(model.model_fields) else ())
+    return frozenset(name for name in free if custom_mode(model, name))
 
 
 def may_need_serializer(declared: Any) -> bool:
