@@ -1,0 +1,301 @@
+"""Serializers run once, on the sender, even if rpcfw stores or copies the value on its way."""
+
+import asyncio
+import dataclasses
+import datetime
+from typing import Annotated, Any
+
+import msgspec
+import pydantic
+import pytest
+from pydantic import AfterValidator, BaseModel, BeforeValidator, PlainSerializer, SecretStr, WrapSerializer
+from sqlalchemy.ext.asyncio import AsyncSession
+
+import rpcfw
+import rpcfw.raft
+from rpcfw import transactions as tx
+from rpcfw._core.codec import plan_of, plan_of_arguments
+from rpcfw._core.idempotency_keys import KEY
+from rpcfw._core.interface import REQUIRED
+from rpcfw.middleware import IdempotencyCache
+from rpcfw.raft.services.state_machine import ServiceMachine
+from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
+from tests.transactions.shop import SESSION, App
+
+Cents = Annotated[float, PlainSerializer(lambda cents: cents / 100)]
+Words = Annotated[list[str], BeforeValidator(lambda text: text.split(",")), PlainSerializer(",".join)]
+AT = datetime.datetime.fromisoformat("2026-01-01T00:00:00+02:00")
+
+
+@dataclasses.dataclass
+class Line:
+    cents: Cents
+
+
+class Price(BaseModel):
+    cents: float
+
+    @pydantic.field_serializer("cents")
+    def write(self, cents):
+        return cents / 100
+
+
+@dataclasses.dataclass
+class TooMuch(Exception):
+    line: Line
+    price: Price
+
+
+def service_for(kind):
+    """Return a service whose method `echo` returns its argument, and the list of the received arguments."""
+    received = []
+
+    @rpcfw.service
+    class Echo:
+        async def echo(self, value: kind) -> kind:
+            received.append(value)
+            return value
+
+    return Echo, received
+
+
+in_and_outside_models = pytest.mark.parametrize("kind", [Line, Price])
+
+
+@in_and_outside_models
+async def test_idempotency_cache_replays_the_first_reply(kind):
+    service, received = service_for(kind)
+    async with (
+        rpcfw.serve(service(), listen="tcp://127.0.0.1:0", middleware=[IdempotencyCache()]) as server,
+        rpcfw.connect(server.endpoint) as client,
+    ):
+        stub = rpcfw.with_options(client.stub(service), metadata={KEY: "k"})
+        assert [await stub.echo(kind(cents=20000)) for _ in range(2)] == [kind(cents=2)] * 2
+    assert received == [kind(cents=200)]
+
+
+@rpcfw.service
+class Pool:
+    @rpcfw.in_process
+    def echo(self, line: Line, price: Price) -> tuple[Line, Price]:
+        return line, price
+
+    @rpcfw.in_process
+    @rpcfw.method(raises=[TooMuch])
+    def fail(self, line: Line, price: Price) -> None:
+        raise TooMuch(line, price)
+
+
+@pytest.mark.slow
+async def test_in_process_does_not_serialize_arguments_results_or_errors():
+    sent, expected = (Line(20000), Price(cents=20000)), (Line(2), Price(cents=2))
+    async with (
+        rpcfw.serve(Pool(), listen="tcp://127.0.0.1:0") as server,
+        rpcfw.connect(server.endpoint) as client,
+    ):
+        assert await client.stub(Pool).echo(*sent) == expected
+        with pytest.raises(TooMuch) as raised:
+            await client.stub(Pool).fail(*sent)
+    assert (raised.value.line, raised.value.price) == expected
+
+
+def bank_for(kind):
+    @rpcfw.raft.replicated
+    @rpcfw.service
+    class Bank:
+        values: list[kind]
+
+        async def add(self, value: kind) -> list[kind]:
+            self.values.append(value)
+            return self.values
+
+    return Bank
+
+
+@pytest.mark.slow
+@in_and_outside_models
+async def test_replicated_log_and_outcomes_are_not_serialized(kind, tmp_path):
+    bank = bank_for(kind)
+    for count in (1, 2):
+        async with (
+            rpcfw.raft.serve(bank, "tcp://127.0.0.1:0", data=tmp_path) as server,
+            rpcfw.connect(server.endpoint) as client,
+        ):
+            assert await client.stub(bank).add(kind(cents=20000)) == [kind(cents=2)] * count
+
+
+@in_and_outside_models
+def test_snapshot_is_not_serialized(kind):
+    saved, loaded = ServiceMachine(bank_for(kind)), ServiceMachine(bank_for(kind))
+    saved.instance.values.append(kind(cents=20000))
+    loaded.load(saved.save())
+    assert loaded.instance.values == [kind(cents=20000)]
+
+
+@pytest.fixture
+def transactions(tmp_path):
+    return tx.Transactions("shop", SqlAlchemyStore(f"sqlite:///{tmp_path}/shop.db"))
+
+
+@in_and_outside_models
+async def test_inbox_does_not_serialize_arguments(kind, transactions):
+    received = []
+
+    @rpcfw.service
+    class Inbox:
+        @tx.inbox()
+        async def put(self, value: kind, db: AsyncSession = SESSION) -> None:
+            received.append(value)
+
+    async with (
+        transactions.serve(Inbox(), listen="tcp://127.0.0.1:0") as server,
+        rpcfw.connect(server.endpoint) as client,
+    ):
+        stub = rpcfw.with_options(client.stub(Inbox), metadata={"message-id": "1"})
+        await stub.put(kind(cents=20000))
+    assert received == [kind(cents=200)]
+
+
+@in_and_outside_models
+async def test_outbox_passes_the_original_message_to_its_sink(kind, transactions):
+    topic, received = tx.Topic("values", kind), asyncio.Queue()
+    transactions.route(topic, received.put)
+    async with transactions.serve(service_for(kind)[0](), listen="tcp://127.0.0.1:0"):
+        async with transactions.begin() as db:
+            await transactions.send(db, topic, kind(cents=20000))
+        assert await asyncio.wait_for(received.get(), 30) == kind(cents=20000)
+
+
+@in_and_outside_models
+async def test_compensation_receives_the_values_of_its_step(kind, tmp_path):
+    undone = asyncio.Queue()
+
+    @rpcfw.service
+    class Shop:
+        @tx.step()
+        async def pay(self, value: kind, db: AsyncSession = SESSION) -> kind:
+            return value
+
+        @tx.compensate(pay)
+        async def refund(self, value: kind, result: kind, db: AsyncSession = SESSION) -> None:
+            undone.put_nowait((value, result))
+
+    async with App(f"sqlite:///{tmp_path}/shop.db", tmp_path, Shop()) as app:
+        async with app.aborted():
+            await app.stub.pay(kind(cents=20000))
+        assert await asyncio.wait_for(undone.get(), 30) == (kind(cents=200),) * 2
+
+
+class Annotations(BaseModel):
+    cents: Cents
+    lines: list[Line]
+    unset: Cents = 300.0
+    name: Annotated[str, AfterValidator(str.strip)] = ""
+
+
+class Whole(BaseModel):
+    cents: float
+
+    @pydantic.model_serializer
+    def write(self):
+        return {"cents": self.cents / 100}
+
+
+class Pairs(Price):
+    words: Words
+    scaled: Annotated[Cents, AfterValidator(lambda euros: euros * 100)]
+    secret: Annotated[SecretStr, PlainSerializer(SecretStr.get_secret_value)]
+    anything: Annotated[Any, PlainSerializer(str)] = ""
+
+
+class Point(BaseModel):
+    x: int
+
+    @pydantic.model_serializer
+    def write(self):
+        return str(self.x)
+
+
+class Shape(BaseModel):
+    point: Point
+
+    @pydantic.field_validator("point", mode="before")
+    @classmethod
+    def read(cls, text):
+        return {"x": int(text)}
+
+
+class Links(Price):
+    visits: dict[pydantic.HttpUrl, pydantic.RootModel[int]]
+
+
+class Event(BaseModel):
+    at: datetime.datetime
+    others: dict[str, datetime.datetime | None]
+
+
+class StrictEvent(BaseModel, strict=True):
+    at: datetime.datetime
+
+
+@dataclasses.dataclass
+class Visit:
+    at: datetime.datetime
+
+
+def copies(declared, value):
+    plan = plan_of(declared, stored=True)
+    arguments = plan_of_arguments("arguments", [("value", declared, REQUIRED)], REQUIRED, stored=True)
+    return plan.decode_stored(plan.encode(value)), *arguments.decode_stored(arguments.encode((value,)))
+
+
+@pytest.mark.parametrize(
+    ("declared", "value"),
+    [
+        (Cents, 200.0),
+        (dict[str, Cents | None], {"a": 200.0, "b": None}),
+        (Annotated[int, WrapSerializer(lambda value, write: write(value) + 1)], 1),
+        (Annotated[str, BeforeValidator(str.strip), PlainSerializer(lambda card: "****")], "4111"),
+        (tuple[Words, Cents], (["a", "b"], 200.0)),
+        (Annotated[SecretStr, PlainSerializer(SecretStr.get_secret_value)], SecretStr("key")),
+        (Annotations, Annotations(cents=200, lines=[Line(200.0)])),
+        (list[Whole], [Whole(cents=200)]),
+        (Price | Event, Price(cents=200)),
+        (pydantic.RootModel[Cents], pydantic.RootModel[Cents](200)),
+        (Pairs, Pairs(cents=200, words="a,b", scaled=2, secret="key")),
+        (Links, Links(cents=200, visits={"https://example.org/": 1})),
+        (Shape, Shape(point="1")),
+    ],
+)
+def test_stored_value_is_restored(declared, value):
+    for copy in copies(declared, value):
+        assert copy == value
+        assert getattr(copy, "model_fields_set", None) == getattr(value, "model_fields_set", None)
+
+
+@pytest.mark.parametrize(
+    ("declared", "value"),
+    [
+        (datetime.datetime, AT),
+        (list[datetime.datetime | None], [AT, None]),
+        (Visit, Visit(AT)),
+        (Event, Event(at=AT, others={"a": AT})),
+        (StrictEvent, StrictEvent(at=AT)),
+    ],
+)
+def test_stored_datetime_keeps_its_utc_offset(declared, value):
+    dump = pydantic.TypeAdapter(declared).dump_json
+    assert [*map(dump, copies(declared, value))] == [dump(value)] * 2
+
+
+def test_datetime_that_could_be_read_as_text_is_stored_as_a_timestamp():
+    class Note(BaseModel):
+        at: str | datetime.datetime
+
+    assert copies(Note, Note(at=AT)) == (Note(at=AT),) * 2
+
+
+def test_value_outside_a_model_is_stored_as_in_release_0_3():
+    plan, released = plan_of(Line, stored=True), msgspec.msgpack.encode({"cents": 20000.0})
+    assert plan.encode(Line(20000.0)) == released
+    assert plan.decode_stored(released) == Line(20000)
