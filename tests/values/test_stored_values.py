@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 import rpcfw
 import rpcfw.raft
 from rpcfw import transactions as tx
-from rpcfw._core.codec import plan_of, plan_of_arguments
+from rpcfw._core.codec import encode_value, plan_of, plan_of_arguments
 from rpcfw._core.idempotency_keys import KEY
 from rpcfw._core.interface import REQUIRED
 from rpcfw.middleware import IdempotencyCache
@@ -299,3 +299,14 @@ def test_value_outside_a_model_is_stored_as_in_release_0_3():
     plan, released = plan_of(Line, stored=True), msgspec.msgpack.encode({"cents": 20000.0})
     assert plan.encode(Line(20000.0)) == released
     assert plan.decode_stored(released) == Line(20000)
+
+
+def test_a_value_that_was_encoded_without_its_serializer_is_still_decoded():
+    def parse(value):
+        return datetime.datetime.strptime(value, "%d/%m/%Y").date() if isinstance(value, str) else value
+
+    declared = Annotated[
+        datetime.date, pydantic.BeforeValidator(parse), pydantic.PlainSerializer("{:%d/%m/%Y}".format)
+    ]
+    days = [plan_of(declared).decode(encode_value(text)) for text in ("2026-01-02", "02/01/2026")]
+    assert days == [datetime.date(2026, 1, 2)] * 2

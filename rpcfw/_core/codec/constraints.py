@@ -98,17 +98,24 @@ def input_validator(declared: Any, converter: Callable[..., Convert], *, is_json
     rules.insert(first, BeforeValidator(convert_output))
     readable = _readable(inner, lambda part: not _is_plain(part))  # `convert` validates the other parts
     validate = _validator(Annotated[(readable, *rules)], declared, allow_inf_nan=not is_json)
-    is_typed = (has_custom or (is_plain and not is_json)) and not serializers_of(declared, is_json=False)
-
+    has_typed_form = has_custom or (is_plain and not is_json)  # the sender's date or UUID is text on the wire
+    is_serialized = bool(serializers_of(declared, is_json=False))
     unmarked = Unmarked()
     unmark = same if is_json else unmarked.of(inner)
 
+    def typed(data: Any) -> Any:
+        with contextlib.suppress(ValueError):
+            return convert()(data) if has_typed_form else data
+        return data
+
     def validate_input(data: Any) -> Any:
         given = without_marks(unmark(data))
-        if is_typed:
-            with contextlib.suppress(ValueError):  # the sender's date or UUID is text on the wire
-                given = convert()(given)
-        value = validate(given)
+        try:
+            value = validate(given if is_serialized else typed(given))
+        except Exception:  # earlier releases and stored values do not apply the serializer
+            if not is_serialized or (original := typed(given)) is given:
+                raise
+            value = validate(original)
         forget_unset(value, data, unmarked.validated)
         return value
 

@@ -22,9 +22,10 @@ from rpcfw._core.codec.pydantic_types import holds_secrets
 from rpcfw._core.codec.structure import bare
 from rpcfw._core.codec.unset import with_prefixes, without_marks
 from rpcfw._core.codec.validators import BUILT_IN, MARKED
-from rpcfw._protocols.protobuf.converter import ABSENT, Convert, Converter, located
+from rpcfw._protocols.protobuf.converter import Converter, located
 from rpcfw._protocols.protobuf.expansion import parser_of
 from rpcfw._protocols.protobuf.forms import Form
+from rpcfw._protocols.protobuf.records import ABSENT, Convert
 
 Codec = tuple[Callable[[Any], bytes], Callable[[bytes], Any]]
 

@@ -7,7 +7,6 @@ value of a message's attribute. None in place of either function means that the 
 from __future__ import annotations
 
 import base64
-import dataclasses
 import datetime
 import functools
 import operator
@@ -16,34 +15,37 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import msgspec
-from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec.json_literals import truncated
-from rpcfw._core.codec.models import data_converter
 from rpcfw._core.codec.unset import PREFIX, without_marks
-from rpcfw._core.hints.shape import UNKNOWN
 from rpcfw._protocols.protobuf import model_fields, well_known
 from rpcfw._protocols.protobuf.forms import Form, Member
 from rpcfw._protocols.protobuf.layout import key_type
 from rpcfw._protocols.protobuf.model_fields import ModelField
+from rpcfw._protocols.protobuf.records import (
+    ABSENT,
+    MISSING,
+    Convert,
+    FieldError,
+    as_data,
+    data_reader,
+    data_writer,
+    dataclass_reader,
+    dataclass_writer,
+    default_data,
+    fields_reader,
+    fields_writer,
+    has_empty_default,
+    missing,
+    not_none,
+    plain_array,
+)
 from rpcfw.errors import InterfaceError
 
-Convert = Callable[[Any], Any]
 Pair = tuple[Convert | None, Convert | None]
 """A writer and a reader."""
 
-ABSENT: Final = object()
-_as_data: Final = data_converter(datetime.datetime, reveal=True)
-_SPARSE_FIELDS: Final = 4
-"""With this many repeated or optional fields, it is faster to ask a message which of its fields are set."""
-_UNCONVERTED: Final[dict[int, type]] = {
-    FieldDescriptor.TYPE_BOOL: bool,
-    FieldDescriptor.TYPE_INT64: int,
-    FieldDescriptor.TYPE_DOUBLE: float,
-    FieldDescriptor.TYPE_STRING: str,
-}
-"""The class whose instances need no conversion, for the most common types of field."""
 _TEXT_READERS: Final[dict[Any, Convert]] = {datetime.time: truncated}
 _TEXT_DECODERS: Final[dict[str, Convert]] = {
     "hex": bytes.fromhex,
@@ -56,15 +58,6 @@ _CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "bool": (bool,), "int": (int,), "number": (int,), "float": (float,), "bytes": (bytes, bytearray),
     "list": (list, tuple), "map": (dict,),
 }  # fmt: skip
-
-
-class FieldError(ValueError):
-    """A value cannot be converted. `path` locates it in the message."""
-
-    def __init__(self, name: str, error: Exception | str) -> None:
-        self.path: str = f"{name}.{error.path}" if isinstance(error, FieldError) else name
-        self.problem: str = error.problem if isinstance(error, FieldError) else str(error)
-        super().__init__(f"{self.path}: {self.problem}")
 
 
 def located(descriptor: Any, fields: Any) -> FieldError | None:
@@ -119,18 +112,18 @@ class Converter:
                 f"{form.name} does not match its .proto file; run `rpcfw gen --from-proto` again"
             )
         pairs = [self.field(member, field) for member, field in zip(form.members, fields, strict=True)]
-        read = _fields_reader(
+        read = fields_reader(
             fields, [self.reader(*each) for each in zip(form.members, fields, pairs, strict=True)]
         )
         writers = [pair[0] for pair in pairs]
         if not self._plain and form.cls is not None:
-            return _dataclass_writer(form, fields, writers), _dataclass_reader(form, read)
+            return dataclass_writer(form, fields, writers), dataclass_reader(form, read)
         checked = [_checked(*each) for each in zip(form.members, writers, strict=True)]
         if not self._plain:
-            return _fields_writer(fields, checked), lambda message: tuple(read(message))
+            return fields_writer(fields, checked), lambda message: tuple(read(message))
         if form.shape.layout == "array":
-            return _plain_array(form, _fields_writer(fields, checked), read)
-        pair = _data_writer(form, fields, checked, reveal=self._is_request), _data_reader(form, read)
+            return plain_array(form, fields_writer(fields, checked), read)
+        pair = data_writer(form, fields, checked, reveal=self._is_request), data_reader(form, read)
         if form.shape.sort != "model":
             return pair
         described = [
@@ -170,7 +163,7 @@ class Converter:
         if not field.has_presence:
             return pair[1], None
         if member.default is None:
-            return pair[1], type(None) if member.is_nullable else _missing
+            return pair[1], type(None) if member.is_nullable else missing
         return pair[1], (lambda: ABSENT) if self._plain else member.default
 
     def single(self, form: Form, field: Any) -> Pair:
@@ -227,7 +220,7 @@ class Converter:
         if absent is None:
             get = operator.attrgetter(name)
             return lambda value: {name: write(value)}, (lambda message: read(get(message))) if read else get
-        read_all = _fields_reader([field], [(read, absent)])
+        read_all = fields_reader([field], [(read, absent)])
         return lambda value: {name: write(value)}, lambda message: read_all(message)[0]
 
     def _repeated(self, form: Form, field: Any) -> Pair:
@@ -258,7 +251,7 @@ class Converter:
             write_key = str
             choices = {str(value): value for value in form.parts[0].choices.values()}
             read_key = lambda text: choices.get(text, text)  # noqa: E731
-        write_value, read_value = write or _not_none, read or _same
+        write_value, read_value = write or not_none, read or _same
         if field.message_type is not None and field.message_type.full_name not in well_known.UNTYPED:
             cls, write_fields = GetMessageClass(field.message_type), write_value
             write_value = lambda value: _created(cls, write_fields(value))  # noqa: E731
@@ -285,7 +278,7 @@ class Converter:
                 return by_number[number]
             except KeyError:
                 raise ValueError(
-                    f"{number} is not a value of {descriptor.name}" if number else _MISSING
+                    f"{number} is not a value of {descriptor.name}" if number else MISSING
                 ) from None
 
         return write, read
@@ -308,7 +301,7 @@ class Converter:
                 if len(parts) > 1
                 else choices[0][1]
             )
-            return {name: (pairs[name][0] or _not_none)(value)}
+            return {name: (pairs[name][0] or not_none)(value)}
 
         def read(message: Any) -> Any:
             name = message.WhichOneof("kind")
@@ -325,9 +318,6 @@ class Converter:
         return write, read
 
 
-_MISSING: Final = "a required value is missing"
-
-
 def _created(cls: Any, fields: dict[str, Any]) -> Any:
     try:
         return cls(**fields)
@@ -335,23 +325,13 @@ def _created(cls: Any, fields: dict[str, Any]) -> Any:
         raise located(cls.DESCRIPTOR, fields) or error from None
 
 
-def _missing() -> Any:
-    raise ValueError(_MISSING)
-
-
 def _same(value: Any) -> Any:
-    return value
-
-
-def _not_none(value: Any) -> Any:
-    if value is None:
-        raise TypeError("None is not allowed")
     return value
 
 
 def _checked(member: Member, write: Convert | None) -> Convert:
     """Return a field's writer, or one that only rejects None, which protobuf would send as the zero value."""
-    return write or (_same if member.is_nullable else _not_none)
+    return write or (_same if member.is_nullable else not_none)
 
 
 def _write_none(value: Any) -> dict[str, Any]:
@@ -366,7 +346,7 @@ def _plain_writer(form: Form) -> Convert | None:
         return functools.partial(_as_bytes, form.text_encoding)
     if form.kind == "text":  # such as a number for a Decimal
         convert = functools.partial(msgspec.convert, type=form.cls, strict=not form.is_lax)
-        return lambda value: value if type(value) is str else _as_data(convert(_not_none(value)))
+        return lambda value: value if type(value) is str else as_data(convert(not_none(value)))
     if form.kind == "str":  # a datetime is not converted to text in advance
         return lambda value: value if type(value) is str else _as_text(value)
     return _lax(form, _same) if form.is_lax and form.cls in (bool, int, float) else None
@@ -380,14 +360,14 @@ def _lax(form: Form, write: Convert) -> Convert:
 
 
 def _as_text(value: Any) -> Any:
-    return msgspec.to_builtins(value) if isinstance(value, datetime.datetime) else _not_none(value)
+    return msgspec.to_builtins(value) if isinstance(value, datetime.datetime) else not_none(value)
 
 
 def _as_bytes(encoding: str | None, value: Any) -> Any:
     if isinstance(value, bytearray | memoryview):
         return bytes(value)
     if type(value) is not str:
-        return _not_none(value)
+        return not_none(value)
     if encoding is None:
         raise TypeError(
             "protobuf cannot represent a serializer's text in a bytes field; remove the serializer, or declare the "
@@ -437,15 +417,6 @@ def _extra_writer(field: Any) -> Convert:
     return write
 
 
-def _default_data(member: Member, *, reveal: bool = False) -> Any:
-    """Return a field's default as built-in data, or `ABSENT` if it has none or it varies."""
-    default = UNKNOWN if member.default is None else member.default()
-    try:
-        return ABSENT if default is UNKNOWN else data_converter(datetime.datetime, reveal=reveal)(default)
-    except (NotImplementedError, TypeError, ValueError):
-        return ABSENT
-
-
 def _is_built_in(value: Any) -> bool:
     """Return whether a value is equal to its own built-in data, unlike a Decimal, a tuple or a plain enum."""
     if isinstance(value, list | dict):
@@ -455,7 +426,7 @@ def _is_built_in(value: Any) -> bool:
 
 def _model_field(member: Member, field: Any, pair: Pair, *, reveal: bool, omits_default: bool) -> ModelField:
     """Describe a field of a model."""
-    default, (write, read) = _default_data(member, reveal=reveal), pair
+    default, (write, read) = default_data(member, reveal=reveal), pair
 
     @functools.cache
     def received() -> Any:  # on first use, as the type may be recursive
@@ -463,13 +434,13 @@ def _model_field(member: Member, field: Any, pair: Pair, *, reveal: bool, omits_
             return default
         try:
             message = GetMessageClass(field.containing_type)(
-                **{field.name: (write or _same)(_default_data(member, reveal=reveal))}
+                **{field.name: (write or _same)(default_data(member, reveal=reveal))}
             )
             return (read or _same)(getattr(message, field.name))
         except Exception:
             return ABSENT
 
-    container = (dict if member.form.kind == "map" else list) if _has_empty_default(member) else None
+    container = (dict if member.form.kind == "map" else list) if has_empty_default(member) else None
     empty = type(None) if member.is_nullable and member.default else container
     is_omitted = omits_default and member.default is not None and _is_built_in(member.default())
     accepts_none = any(part.kind == "null" for part in member.form.parts if member.form.kind == "union")
@@ -491,7 +462,7 @@ def _model_field(member: Member, field: Any, pair: Pair, *, reveal: bool, omits_
 def _default_tags(form: Form) -> list[tuple[str, Any, bool]]:
     """Return the name and default of each of a record's Literal and enum fields, and whether the record is a model."""
     tags = (member for member in form.members if member.form.kind == "enum" and not member.is_nullable)
-    defaults = [(member.name, _default_data(member), form.shape.sort == "model") for member in tags]
+    defaults = [(member.name, default_data(member), form.shape.sort == "model") for member in tags]
     return [each for each in defaults if each[1] is not ABSENT]
 
 
@@ -514,238 +485,3 @@ def _fit(form: Form, value: Any) -> float:
     shared = sum(member.name in data for member in form.members)  # it distinguishes dataclasses without a tag
     has_tags = all(_fit(member.form, data.get(member.name)) for member in enums)
     return 1 + has_tags + (shared / (len(data) + 1) if data else (not form.members) / 2)
-
-
-def _getter(names: Sequence[str]) -> Convert:
-    """Return a function that returns the named attributes of an object as a tuple."""
-    if len(names) > 1:
-        return operator.attrgetter(*names)
-    if not names:
-        return lambda _: ()
-    (name,) = names
-    return lambda value: (getattr(value, name),)
-
-
-def _oneofs(fields: Sequence[Any]) -> list[list[str]]:
-    groups = {field.containing_oneof for field in fields} - {None}
-    return [[field.name for field in group.fields] for group in groups if len(group.fields) > 1]
-
-
-def _check_oneofs(oneofs: list[list[str]], values: dict[str, Any]) -> None:
-    for group in oneofs:
-        chosen = None
-        for name in group:
-            if values.get(name) is not None:
-                if chosen:
-                    raise FieldError(chosen, f"only one field of a oneof can be set, but {name} is also set")
-                chosen = name
-
-
-def _fields_writer(fields: Sequence[Any], writers: list[Convert]) -> Convert:
-    """Return a function that converts the values of a record's fields to the keyword arguments of a message."""
-    steps = [(place, fields[place].name, write) for place, write in enumerate(writers)]
-    oneofs = _oneofs(fields)
-
-    def write_fields(values: Sequence[Any]) -> dict[str, Any]:
-        written = {}
-        for place, name, write in steps:
-            try:
-                if values[place] is not ABSENT:
-                    written[name] = write(values[place])
-            except Exception as error:
-                raise FieldError(name, error) from None
-        if oneofs:
-            _check_oneofs(oneofs, written)
-        return written
-
-    return write_fields
-
-
-def _fields_reader(
-    fields: Sequence[Any], readers: list[tuple[Convert | None, Callable[[], Any] | None]]
-) -> Convert:
-    """Return a function that returns the values of a message's fields."""
-    names = [field.name for field in fields]
-    get = _getter(names)
-    converted = [(place, names[place], *each) for place, each in enumerate(readers) if any(each)]
-    if not converted:
-        return get
-    if sum(field.is_repeated or field.has_presence for field in fields) >= _SPARSE_FIELDS:
-        return _sparse_reader(fields, converted)
-    has_field = GetMessageClass(fields[0].containing_type).HasField  # on an instance, a field could hide it
-
-    def read_fields(message: Any) -> list[Any]:
-        values = [*get(message)]
-        for place, name, read, absent in converted:
-            try:
-                if absent is not None and not has_field(message, name):
-                    values[place] = absent()
-                elif read is not None:
-                    values[place] = read(values[place])
-            except Exception as error:
-                raise FieldError(name, error) from None
-        return values
-
-    return read_fields
-
-
-def _sparse_reader(fields: Sequence[Any], converted: list[tuple[int, str, Any, Any]]) -> Convert:
-    """Return a reader that only fetches the fields that are set, because protobuf creates objects for the others."""
-    list_fields = GetMessageClass(fields[0].containing_type).ListFields
-    places = {field: place for place, field in enumerate(fields)}
-    unset: list[Any] = [
-        [] if field.is_repeated else None if field.has_presence else field.default_value for field in fields
-    ]
-    steps = [
-        (place, name, read, absent)
-        for place, name, read, absent in converted
-        if read or absent is not type(None)
-    ]
-
-    def read_fields(message: Any) -> list[Any]:
-        values = unset.copy()
-        for field, value in list_fields(message):
-            if field in places:
-                values[places[field]] = value
-        for place, name, read, absent in steps:
-            try:
-                if (value := values[place]) is None:
-                    values[place] = absent()
-                elif read is not None:
-                    values[place] = read(value)
-            except Exception as error:
-                raise FieldError(name, error) from None
-        return values
-
-    return read_fields
-
-
-def _dataclass_writer(form: Form, fields: Sequence[Any], writers: list[Convert | None]) -> Convert:
-    """Return the writer of a dataclass. Its errors have no path, because the caller then retries with plain data."""
-    cls, oneofs = form.cls, _oneofs(fields)
-    steps = [
-        (
-            member.name,
-            field.name,
-            write,
-            member.is_nullable,
-            (member.form.cls or dict) if field.is_repeated else None,
-        )
-        for member, field, write in zip(form.members, fields, writers, strict=True)
-    ]
-
-    def write_dataclass(record: Any) -> dict[str, Any]:
-        if not isinstance(record, cls):
-            raise TypeError(f"expected {cls.__name__}, got {type(record).__name__}")
-        written = {}
-        for attribute, name, write, is_nullable, container in steps:
-            value = getattr(record, attribute)
-            if value is None:
-                if not is_nullable:
-                    written[name] = (write or _not_none)(value)
-            elif write is None:
-                written[name] = value
-            elif type(value) is not container or value:
-                written[name] = write(value)
-        if oneofs:
-            _check_oneofs(oneofs, written)
-        return written
-
-    return write_dataclass
-
-
-def _dataclass_reader(form: Form, read: Convert) -> Convert:
-    cls, attributes = form.cls, [member.name for member in form.members]
-    if any(field.kw_only for field in dataclasses.fields(cls)):
-        return lambda message: cls(**dict(zip(attributes, read(message))))  # noqa: B905  # `strict` is slow
-    return lambda message: cls(*read(message))
-
-
-def _has_empty_default(member: Member) -> bool:
-    """Return whether a field is a list or map for which protobuf cannot distinguish empty from absent."""
-    return member.default is not None and not member.needs_presence and member.form.kind in ("list", "map")
-
-
-def _data_writer(form: Form, fields: Sequence[Any], writers: list[Convert], *, reveal: bool) -> Convert:
-    """Return the writer of a record whose data is a dict."""
-    oneofs, is_dataclass = _oneofs(fields), form.shape.sort == "dataclass"
-    steps = [
-        (
-            member.name,
-            field.name,
-            _UNCONVERTED.get(field.type)
-            if member.form.kind in ("bool", "int", "float", "str", "text")
-            else None,
-            write,
-            # msgspec omits a default that a dataclass stores in its class, but other programs do not know it.
-            _default_data(member, reveal=reveal) if is_dataclass else ABSENT,
-            # A model's serializer may drop the fields that are None.
-            member.is_required and not (member.is_nullable and form.shape.sort == "model"),
-        )
-        for member, field, write in zip(form.members, fields, writers, strict=True)
-    ]
-
-    def write_data(data: Any) -> Any:
-        if type(data) is not dict:
-            raise TypeError(f"expected {form.name or 'a message'}, got {type(data).__name__}")
-        written = {}
-        for key, name, cls, write, default, is_required in steps:
-            value = data.get(key, default)
-            try:
-                if type(value) is cls:
-                    written[name] = value
-                elif value is not ABSENT:
-                    written[name] = write(value)
-                elif is_required:
-                    _missing()
-            except Exception as error:
-                raise FieldError(name, error) from None
-        if oneofs:
-            _check_oneofs(oneofs, written)
-        return written
-
-    return write_data
-
-
-def _data_reader(form: Form, read: Convert) -> Convert:
-    """Return the reader of a record whose data is a dict."""
-    names, tag = [member.name for member in form.members], form.shape.tag
-    optional = [(each.name, _has_empty_default(each)) for each in form.members if each.default is not None]
-
-    def read_data(message: Any) -> Any:
-        data = dict(zip(names, read(message)))  # noqa: B905  # `strict` is slow
-        for name, may_be_empty in optional:
-            if data[name] is ABSENT or (may_be_empty and not data[name]):
-                del data[name]
-        if tag:
-            data[tag[0]] = tag[1]
-        return data
-
-    return read_data
-
-
-def _plain_array(form: Form, write: Convert, read: Convert) -> tuple[Convert, Convert]:
-    """Return the writer and reader of a record whose data is a list."""
-    members, head = form.members, [form.shape.tag[1]] if form.shape.tag else []
-
-    least = len(head) + sum(member.is_required for member in members)
-
-    def write_array(data: Any) -> Any:
-        if type(data) not in (list, tuple):
-            raise TypeError(f"expected {form.name or 'a tuple'}, got {type(data).__name__}")
-        if not least <= len(data) <= len(head) + len(members):
-            raise TypeError(
-                f"expected {form.name or 'a tuple'} with {len(members)} values, got {len(data) - len(head)}"
-            )
-        return write([*data[len(head) :], *[ABSENT] * len(members)])
-
-    def read_array(message: Any) -> Any:
-        values = list(read(message))
-        while values and values[-1] is ABSENT:
-            values.pop()
-        return head + [
-            _as_data((each.default or _missing)()) if value is ABSENT else value
-            for each, value in zip(members, values, strict=False)
-        ]
-
-    return write_array, read_array

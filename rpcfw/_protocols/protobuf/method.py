@@ -17,12 +17,13 @@ from rpcfw._core.codec.problems import MessageTooLarge
 from rpcfw._core.interface import Marker, MethodSpec
 from rpcfw._core.method_codec import ERROR_ARGS, ErrorCodec, codec_of
 from rpcfw._protocols.protobuf.codec import Codec, Direction, message_codec
-from rpcfw._protocols.protobuf.converter import ABSENT, Convert, Converter
+from rpcfw._protocols.protobuf.converter import Converter
 from rpcfw._protocols.protobuf.descriptors import describe
 from rpcfw._protocols.protobuf.expansion import json_costs
 from rpcfw._protocols.protobuf.forms import Form, Forms
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw._protocols.protobuf.model_fields import varint
+from rpcfw._protocols.protobuf.records import ABSENT, Convert
 from rpcfw.errors import Code, RpcError
 
 __all__ = ["NO_ITEM", "CustomCodec", "MessageTooLarge", "ProtoMethod", "proto_method", "unavailable"]

@@ -1,0 +1,294 @@
+"""Builds the functions that convert all fields of a record, given the functions that convert each field."""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+import operator
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message_factory import GetMessageClass
+
+from rpcfw._core.codec.models import data_converter
+from rpcfw._core.hints.shape import UNKNOWN
+from rpcfw._protocols.protobuf.forms import Form, Member
+
+Convert = Callable[[Any], Any]
+
+ABSENT: Final = object()
+as_data: Final = data_converter(datetime.datetime, reveal=True)
+_SPARSE_FIELDS: Final = 4
+"""With this many repeated or optional fields, it is faster to ask a message which of its fields are set."""
+_UNCONVERTED: Final[dict[int, type]] = {
+    FieldDescriptor.TYPE_BOOL: bool,
+    FieldDescriptor.TYPE_INT64: int,
+    FieldDescriptor.TYPE_DOUBLE: float,
+    FieldDescriptor.TYPE_STRING: str,
+}
+"""The class whose instances need no conversion, for the most common types of field."""
+MISSING: Final = "a required value is missing"
+
+
+class FieldError(ValueError):
+    """A value cannot be converted. `path` locates it in the message."""
+
+    def __init__(self, name: str, error: Exception | str) -> None:
+        self.path: str = f"{name}.{error.path}" if isinstance(error, FieldError) else name
+        self.problem: str = error.problem if isinstance(error, FieldError) else str(error)
+        super().__init__(f"{self.path}: {self.problem}")
+
+
+def missing() -> Any:
+    raise ValueError(MISSING)
+
+
+def not_none(value: Any) -> Any:
+    if value is None:
+        raise TypeError("None is not allowed")
+    return value
+
+
+def default_data(member: Member, *, reveal: bool = False) -> Any:
+    """Return a field's default as built-in data, or `ABSENT` if it has none or it varies."""
+    default = UNKNOWN if member.default is None else member.default()
+    try:
+        return ABSENT if default is UNKNOWN else data_converter(datetime.datetime, reveal=reveal)(default)
+    except (NotImplementedError, TypeError, ValueError):
+        return ABSENT
+
+
+def _getter(names: Sequence[str]) -> Convert:
+    """Return a function that returns the named attributes of an object as a tuple."""
+    if len(names) > 1:
+        return operator.attrgetter(*names)
+    if not names:
+        return lambda _: ()
+    (name,) = names
+    return lambda value: (getattr(value, name),)
+
+
+def _oneofs(fields: Sequence[Any]) -> list[list[str]]:
+    groups = {field.containing_oneof for field in fields} - {None}
+    return [[field.name for field in group.fields] for group in groups if len(group.fields) > 1]
+
+
+def _check_oneofs(oneofs: list[list[str]], values: dict[str, Any]) -> None:
+    for group in oneofs:
+        chosen = None
+        for name in group:
+            if values.get(name) is not None:
+                if chosen:
+                    raise FieldError(chosen, f"only one field of a oneof can be set, but {name} is also set")
+                chosen = name
+
+
+def fields_writer(fields: Sequence[Any], writers: list[Convert]) -> Convert:
+    """Return a function that converts the values of a record's fields to the keyword arguments of a message."""
+    steps = [(place, fields[place].name, write) for place, write in enumerate(writers)]
+    oneofs = _oneofs(fields)
+
+    def write_fields(values: Sequence[Any]) -> dict[str, Any]:
+        written = {}
+        for place, name, write in steps:
+            try:
+                if values[place] is not ABSENT:
+                    written[name] = write(values[place])
+            except Exception as error:
+                raise FieldError(name, error) from None
+        if oneofs:
+            _check_oneofs(oneofs, written)
+        return written
+
+    return write_fields
+
+
+def fields_reader(
+    fields: Sequence[Any], readers: list[tuple[Convert | None, Callable[[], Any] | None]]
+) -> Convert:
+    """Return a function that returns the values of a message's fields."""
+    names = [field.name for field in fields]
+    get = _getter(names)
+    converted = [(place, names[place], *each) for place, each in enumerate(readers) if any(each)]
+    if not converted:
+        return get
+    if sum(field.is_repeated or field.has_presence for field in fields) >= _SPARSE_FIELDS:
+        return _sparse_reader(fields, converted)
+    has_field = GetMessageClass(fields[0].containing_type).HasField  # on an instance, a field could hide it
+
+    def read_fields(message: Any) -> list[Any]:
+        values = [*get(message)]
+        for place, name, read, absent in converted:
+            try:
+                if absent is not None and not has_field(message, name):
+                    values[place] = absent()
+                elif read is not None:
+                    values[place] = read(values[place])
+            except Exception as error:
+                raise FieldError(name, error) from None
+        return values
+
+    return read_fields
+
+
+def _sparse_reader(fields: Sequence[Any], converted: list[tuple[int, str, Any, Any]]) -> Convert:
+    """Return a reader that only fetches the fields that are set, because protobuf creates objects for the others."""
+    list_fields = GetMessageClass(fields[0].containing_type).ListFields
+    places = {field: place for place, field in enumerate(fields)}
+    unset: list[Any] = [
+        [] if field.is_repeated else None if field.has_presence else field.default_value for field in fields
+    ]
+    steps = [
+        (place, name, read, absent)
+        for place, name, read, absent in converted
+        if read or absent is not type(None)
+    ]
+
+    def read_fields(message: Any) -> list[Any]:
+        values = unset.copy()
+        for field, value in list_fields(message):
+            if field in places:
+                values[places[field]] = value
+        for place, name, read, absent in steps:
+            try:
+                if (value := values[place]) is None:
+                    values[place] = absent()
+                elif read is not None:
+                    values[place] = read(value)
+            except Exception as error:
+                raise FieldError(name, error) from None
+        return values
+
+    return read_fields
+
+
+def dataclass_writer(form: Form, fields: Sequence[Any], writers: list[Convert | None]) -> Convert:
+    """Return the writer of a dataclass. Its errors have no path, because the caller then retries with plain data."""
+    cls, oneofs = form.cls, _oneofs(fields)
+    steps = [
+        (
+            member.name,
+            field.name,
+            write,
+            member.is_nullable,
+            (member.form.cls or dict) if field.is_repeated else None,
+        )
+        for member, field, write in zip(form.members, fields, writers, strict=True)
+    ]
+
+    def write_dataclass(record: Any) -> dict[str, Any]:
+        if not isinstance(record, cls):
+            raise TypeError(f"expected {cls.__name__}, got {type(record).__name__}")
+        written = {}
+        for attribute, name, write, is_nullable, container in steps:
+            value = getattr(record, attribute)
+            if value is None:
+                if not is_nullable:
+                    written[name] = (write or not_none)(value)
+            elif write is None:
+                written[name] = value
+            elif type(value) is not container or value:
+                written[name] = write(value)
+        if oneofs:
+            _check_oneofs(oneofs, written)
+        return written
+
+    return write_dataclass
+
+
+def dataclass_reader(form: Form, read: Convert) -> Convert:
+    cls, attributes = form.cls, [member.name for member in form.members]
+    if any(field.kw_only for field in dataclasses.fields(cls)):
+        return lambda message: cls(**dict(zip(attributes, read(message))))  # noqa: B905  # `strict` is slow
+    return lambda message: cls(*read(message))
+
+
+def has_empty_default(member: Member) -> bool:
+    """Return whether a field is a list or map for which protobuf cannot distinguish empty from absent."""
+    return member.default is not None and not member.needs_presence and member.form.kind in ("list", "map")
+
+
+def data_writer(form: Form, fields: Sequence[Any], writers: list[Convert], *, reveal: bool) -> Convert:
+    """Return the writer of a record whose data is a dict."""
+    oneofs, is_dataclass = _oneofs(fields), form.shape.sort == "dataclass"
+    steps = [
+        (
+            member.name,
+            field.name,
+            _UNCONVERTED.get(field.type)
+            if member.form.kind in ("bool", "int", "float", "str", "text")
+            else None,
+            write,
+            # msgspec omits a default that a dataclass stores in its class, but other programs do not know it.
+            default_data(member, reveal=reveal) if is_dataclass else ABSENT,
+            # A model's serializer may drop the fields that are None.
+            member.is_required and not (member.is_nullable and form.shape.sort == "model"),
+        )
+        for member, field, write in zip(form.members, fields, writers, strict=True)
+    ]
+
+    def write_data(data: Any) -> Any:
+        if type(data) is not dict:
+            raise TypeError(f"expected {form.name or 'a message'}, got {type(data).__name__}")
+        written = {}
+        for key, name, cls, write, default, is_required in steps:
+            value = data.get(key, default)
+            try:
+                if type(value) is cls:
+                    written[name] = value
+                elif value is not ABSENT:
+                    written[name] = write(value)
+                elif is_required:
+                    missing()
+            except Exception as error:
+                raise FieldError(name, error) from None
+        if oneofs:
+            _check_oneofs(oneofs, written)
+        return written
+
+    return write_data
+
+
+def data_reader(form: Form, read: Convert) -> Convert:
+    """Return the reader of a record whose data is a dict."""
+    names, tag = [member.name for member in form.members], form.shape.tag
+    optional = [(each.name, has_empty_default(each)) for each in form.members if each.default is not None]
+
+    def read_data(message: Any) -> Any:
+        data = dict(zip(names, read(message)))  # noqa: B905  # `strict` is slow
+        for name, may_be_empty in optional:
+            if data[name] is ABSENT or (may_be_empty and not data[name]):
+                del data[name]
+        if tag:
+            data[tag[0]] = tag[1]
+        return data
+
+    return read_data
+
+
+def plain_array(form: Form, write: Convert, read: Convert) -> tuple[Convert, Convert]:
+    """Return the writer and reader of a record whose data is a list."""
+    members, head = form.members, [form.shape.tag[1]] if form.shape.tag else []
+
+    least = len(head) + sum(member.is_required for member in members)
+
+    def write_array(data: Any) -> Any:
+        if type(data) not in (list, tuple):
+            raise TypeError(f"expected {form.name or 'a tuple'}, got {type(data).__name__}")
+        if not least <= len(data) <= len(head) + len(members):
+            raise TypeError(
+                f"expected {form.name or 'a tuple'} with {len(members)} values, got {len(data) - len(head)}"
+            )
+        return write([*data[len(head) :], *[ABSENT] * len(members)])
+
+    def read_array(message: Any) -> Any:
+        values = list(read(message))
+        while values and values[-1] is ABSENT:
+            values.pop()
+        return head + [
+            as_data((each.default or missing)()) if value is ABSENT else value
+            for each, value in zip(members, values, strict=False)
+        ]
+
+    return write_array, read_array
