@@ -14,7 +14,13 @@ from typing import Any
 import msgspec
 
 from rpcfw._core.codec.models import dump, pack_foreign, pack_revealing, packer_of, written_fields
-from rpcfw._core.codec.pydantic_types import adapter_of, holds_encoded, holds_messages, holds_secrets
+from rpcfw._core.codec.pydantic_types import (
+    adapter_of,
+    holds_encoded,
+    holds_messages,
+    holds_secrets,
+    nested_types,
+)
 from rpcfw._core.codec.structure import bare, fields_of, shape_of
 from rpcfw._core.codec.unset import PREFIX, expose_marks, is_marked, without_marks
 from rpcfw._core.codec.walker import Walker, same
@@ -148,6 +154,8 @@ def _tags_of(field: Schema) -> list[Any] | None:
 def _has_tags(schema: Schema, value: dict[Any, Any]) -> bool:
     for name, field in _fields_in(schema).items():
         tags = _tags_of(field)
+        if schema["type"] == "dataclass-args" and field["schema"]["type"] != "default" and name not in value:
+            return False  # required fields distinguish dataclasses
         if tags and value.get(name, value.get(PREFIX + name, tags[0])) not in tags:
             return False
     return True
@@ -238,7 +246,7 @@ def _sent_defaults(model: Any, name: str, schema: Schema, is_empty: bool) -> tup
             blank = object.__new__(model)
             blank.__setstate__({"__dict__": {name: default}, "__pydantic_fields_set__": set()})
             default = packer_of(model)(blank)[name]
-        elif holds_encoded(declared):
+        elif any(map(holds_encoded, nested_types(declared))):
             default = dump(adapter_of(declared).serializer, default, mode="python", warnings=False)
         for encode in (_encode, _encode_masked) if holds_secrets(declared) else (_encode,):
             encoded = encode(default)

@@ -181,7 +181,12 @@ def tag_names(declared: Any) -> set[str]:
 
 def _tags(declared: Any) -> list[Any]:
     """Return the values of a Literal or an enum, or an empty list for any other type."""
-    values = [choices_of(bare(member)) for member in members_of(declared)]
+    members = [*map(bare, members_of(declared))]
+    if any(
+        isinstance(each, type) and issubclass(each, enum.Flag) for each in members
+    ):  # they can be combined
+        return []
+    values = [*map(choices_of, members)]
     tags = [getattr(value, "value", value) for some in values for value in some]
     return tags if all(values) and type(None) not in _alternatives(declared) else []
 
