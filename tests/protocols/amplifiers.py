@@ -107,17 +107,10 @@ Closed = [
     model(f"Closed{n}", 0, None, kind=(Literal[n], n), __config__={"extra": "forbid"}) for n in range(12)
 ]
 
-AMPLIFYING = {
+INVALID = {
     "missing": Shape(model("Required", 10, (Positive, ...)), {}, 240_000),
     "missing_tiny": Shape(model("Required600", 600, (Positive, ...)), {}, 2_500),
     "union": Shape(union(8), {}, 100_000, nested(nested(b"")), {"kind0_value": {}}),
-    "recursive_union": Shape(
-        Sum | Product,
-        repeated(lambda inner: {"left": inner}, {"kind": "x"}, 24),
-        1,
-        nested(nested(repeated(lambda inner: nested(nested(inner), 2), b"", 24))),
-        {"sum_value": repeated(lambda inner: {"left": {"sum_value": inner}}, {}, 24)},
-    ),
     "forbidden": Shape(functools.reduce(operator.or_, Closed), dict.fromkeys("abcdefghij", 0), 20_000, None),
     "long_key": Shape(
         dict[str, list[Positive]],
@@ -125,6 +118,21 @@ AMPLIFYING = {
         1,
         nested(nested(nested(KEY.encode()) + nested(nested(bytes(30_000)), 2))),
         {"values": {KEY: {"values": [0] * 30_000}}},
+    ),
+    "choices": Shape(Literal[tuple(f"c{n}" for n in range(256))], 0, 490_000, None),
+    "pattern": Shape(
+        Annotated[str, pydantic.Field(pattern="|".join(f"word{n}" for n in range(200)))], "", 490_000
+    ),
+    "copied_input": Shape(model("Required60", 60, (int, ...)), {"junk": "a" * 15_000_000}, 1, None),
+}
+"""Requests whose errors would fill the memory if pydantic kept all of them."""
+
+AMPLIFYING = {
+    "recursive_union": Shape(
+        Sum | Product,
+        repeated(lambda inner: {"left": inner}, {"kind": "x"}, 24),
+        1,
+        None,  # protobuf always says which member it is
     ),
     "wide_model": Shape(model("WideModel", 300, (list[int], [])), {}, 240_000),
     "wide_dataclass": Shape(record("Wide", 600, int, default=0), {}, 240_000, in_model=False),
@@ -136,10 +144,23 @@ AMPLIFYING = {
         20_000,
         in_model=False,
     ),
+    "deep_default": Shape(
+        model("Deep", 1, (dict[str, list[int]], {str(n): [n] for n in range(50)})), {}, 240_000
+    ),
+    "factory": Shape(
+        record("Grid", 1, list[list[int]], default_factory=lambda: [[0] * 1000]), {}, 240_000, in_model=False
+    ),
     "decimal": Shape(decimal.Decimal, "1", 4_000_000, nested(b"1"), in_model=False),
     "url": Shape(pydantic.AnyUrl, "a:b", 2_700_000, nested(b"a:b"), in_model=False),
     "enum": Shape(State, 2, 4_000_000, b"\x08\x02", in_model=False),
-    "flag": Shape(Access, 6, 4_000_000, b"\x08\x06", in_model=False),
+    "flag": Shape(
+        list[Access],
+        [*range(400_000)],
+        1,
+        nested(nested(b"".join(map(_varint, range(400_000))))),
+        {"values": [*range(400_000)]},
+        in_model=False,
+    ),
 }
 """Requests that exceed a limit."""
 
@@ -150,6 +171,20 @@ ORDINARY = {
     "dataclasses": Shape(Small, {"f0": 1, "f1": 1}, 200_000, nested(TEN_PROTO[:4]), in_model=False),
     "models": Shape(Ten, TEN, 40_000, nested(TEN_PROTO)),
     "known_enum": Shape(State, 1, 1_000_000, b"\x08\x01", in_model=False),
+    "combined_flags": Shape(Access, 6, 300_000, b"\x08\x06", in_model=False),
+    "sparse": Shape(model("Sparse", 25, (str | None, None)), {"f0": "a"}, 150_000, nested(nested(b"a"))),
+    "recursive": Shape(
+        Sum | Product,
+        repeated(lambda inner: {"kind": "sum", "left": inner}, None, 30),
+        100,
+        nested(nested(repeated(lambda inner: nested(nested(inner), 2), b"", 30))),
+    ),
+    "hashed_keys": Shape(
+        dict[str, list[float]],
+        {"k" * 64: [0.5] * 768},
+        300,
+        nested(nested(nested(b"k" * 64) + nested(nested(bytes(8 * 768)), 2))),
+    ),
     "tagged": Shape(
         union(8, discriminator="kind"),
         {**TEN, "kind": "k0"},
@@ -161,9 +196,10 @@ ORDINARY = {
 """Large requests that must succeed."""
 
 BORDERLINE = {
-    "most_missing": dataclasses.replace(AMPLIFYING["missing"], count=49_000),
-    "most_rejected": Shape(Annotated[int, pydantic.AfterValidator(reject)], 1, 499_000, b"\x08\x01"),
-    "most_long_key": dataclasses.replace(AMPLIFYING["long_key"], item={KEY: [0] * 550}, proto=None),
+    "most_retries": dataclasses.replace(
+        AMPLIFYING["recursive_union"], item=repeated(lambda inner: {"left": inner}, {"kind": "x"}, 15)
+    ),
+    "most_floats": Shape(Annotated[float, pydantic.Field(ge=0)], 0, 6_500_000, None, in_model=False),
     "most_wide_model": dataclasses.replace(AMPLIFYING["wide_model"], count=1_450),
     "most_wide": dataclasses.replace(AMPLIFYING["wide_dataclass"], count=5_000),
     "most_wide_struct": dataclasses.replace(AMPLIFYING["wide_struct"], count=15_000),
@@ -174,7 +210,7 @@ BORDERLINE = {
 }
 """The most expensive requests within the limits. They are only measured."""
 
-SHAPES = AMPLIFYING | ORDINARY | BORDERLINE
+SHAPES = INVALID | AMPLIFYING | ORDINARY | BORDERLINE
 PROTOCOLS = ("native", "json", "gzip", "msgpack", "query", "ndjson", "grpc", "connect")
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.protocols.amplifiers import AMPLIFYING, ORDINARY, PROTOCOLS, capped_server, carries
+from tests.protocols.amplifiers import AMPLIFYING, INVALID, ORDINARY, PROTOCOLS, capped_server, carries
 
 pytestmark = pytest.mark.slow
 
@@ -15,13 +15,23 @@ async def test_an_amplifying_request_is_rejected_and_the_server_survives(protoco
         "msgpack",
         "ndjson",
     ):  # they share their decoders with JSON and the native protocol
-        names = ["missing", "wide_struct", "enum"]
+        names = ["wide_model", "wide_struct", "enum"]
     expected = "RESOURCE_EXHAUSTED" if protocol in ("grpc", "connect") else "INVALID_ARGUMENT"
     async with capped_server(*names) as server:
         for name in names:
             code, message = await server.send(protocol, name)
             assert code == expected, (name, message)
             assert "rpcfw.set_message_limits(max_decoded_bytes=...)" in message, name
+
+
+@pytest.mark.parametrize("protocol", ["native", "json", "grpc"])
+async def test_a_request_full_of_errors_reports_the_first_one(protocol):
+    names = [name for name, shape in INVALID.items() if carries(protocol, shape)]
+    async with capped_server(*names) as server:
+        for name in names:
+            code, message = await server.send(protocol, name)
+            assert code == "INVALID_ARGUMENT", (name, message)
+            assert "rows[0]" in message, (name, message[:200])
 
 
 @pytest.mark.parametrize("protocol", ["native", "json", "grpc"])

@@ -13,6 +13,7 @@ from typing import Annotated, Any, NewType, get_origin
 
 import msgspec
 
+from rpcfw._core.codec.fail_fast import python_validator
 from rpcfw._core.codec.model_inputs import Unmarked, forget_unset
 from rpcfw._core.codec.models import data_converter
 from rpcfw._core.codec.problems import PlacedError, explain_conversion
@@ -197,7 +198,7 @@ def _validator(readable: Any, declared: Any, *, allow_inf_nan: bool = True) -> C
     if not allow_inf_nan:
         config["allow_inf_nan"] = False
     try:
-        validate = TypeAdapter(readable, config=config).validate_python
+        validate = python_validator(TypeAdapter(readable, config=config).validator)
     except (PydanticUserError, SchemaError) as error:
         problem = " ".join(str(error).split())
         raise TypeError(

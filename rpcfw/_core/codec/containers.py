@@ -24,8 +24,8 @@ _DECODED_BYTES, _CONTAINERS, _VALUES = 256 << 20, 250_000, 500_000
 _UNTYPED_VALUE_BYTES = 40
 
 Decode = Callable[[Any], Any]
-Counts = tuple[int, int, int]
-"""The number of containers and of values in a message, and at least the length of its longest string."""
+Counts = tuple[int, int]
+"""The number of containers and of values in a message."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -62,8 +62,8 @@ def set_message_limits(
     Args:
         max_values: the maximum number of values in a message that contains pydantic models. The default is 500,000.
         max_containers: the maximum number of lists, maps and objects in a message. The default is 250,000.
-        max_decoded_bytes: the maximum estimated memory for the objects and validation errors of a message. The default
-            is 256 MiB, and grows in proportion if you raise one of the other limits.
+        max_decoded_bytes: the maximum estimated memory for the objects of a message. The default is 256 MiB, and
+            grows in proportion if you raise one of the other limits.
 
     Raises:
         ValueError: a limit is not an integer, a count is below 65,536, or `max_decoded_bytes` is below 64 MiB.
@@ -89,7 +89,7 @@ def set_message_limits(
 def unchecked_bytes(model: CostModel) -> int:
     """Return a size of at most `GUARDED_BYTES` up to which no message of a type can exceed a limit."""
     size = GUARDED_BYTES
-    while model.at_most(size, size, size) > MIN_DECODED_BYTES:
+    while model.at_most(size, size) > MIN_DECODED_BYTES:
         size = size * 3 // 4
     return size
 
@@ -106,7 +106,7 @@ def check_prices(prices: Iterable[int]) -> None:
 
 def check_values(model: CostModel, values: int) -> None:
     """Raise ContainersError if pydantic would validate too many values."""
-    if model.error and values > LIMITS.max_values:
+    if model.has_models and values > LIMITS.max_values:
         raise ContainersError(
             f"the message contains more than {LIMITS.max_values:,} values, which is the limit for pydantic models; "
             "use dataclasses, send the data as a stream, or call rpcfw.set_message_limits(max_values=...)"
@@ -129,15 +129,15 @@ def check_price(
         decode: Decodes the message without a type.
         recount: Returns the same counts for the result of `decode`.
     """
-    if model.at_most(len(data), *counts) > LIMITS.decoded_bytes:
+    if model.at_most(*counts) > LIMITS.decoded_bytes:
         check_prices([counts[1] * _UNTYPED_VALUE_BYTES])
         message = decode(data)
 
         def prices() -> Iterable[int]:
             yield from model.prices(message)
             # If a map repeats a key, only the last value is left. The typed decoder would create all of them.
-            containers, values, _ = recount(message)
-            yield model.at_most(len(data), counts[0] - containers, counts[1] - values)
+            containers, values = recount(message)
+            yield model.at_most(counts[0] - containers, counts[1] - values)
 
         check_prices(prices())
 
@@ -149,7 +149,9 @@ def guarded(declared: Any, decode: Decode, *, small: bool = False) -> Decode:
     """
     model = cost_model(declared)
     low, high = (unchecked_bytes(model), GUARDED_BYTES) if small else (GUARDED_BYTES, 1 << 62)
-    if low == high or not (model.per_container or model.per_value):
+    if not (small or model.per_container or model.enums) and model.per_value:  # a flat list of floats, say
+        low = MIN_DECODED_BYTES // model.per_value
+    if low == high or not (model.per_container or model.per_value or model.enums):
         return decode
 
     def decode_guarded(data: bytes | bytearray | memoryview) -> Any:
@@ -164,16 +166,26 @@ def check_msgpack(model: CostModel, data: bytes) -> None:
     """Raise ContainersError if a msgpack message exceeds a limit."""
     size = len(data)
     suspects = size - len(data.translate(None, _CONTAINER_HEADS))  # much faster than counting
+    unknown = len(data.translate(None, _known_numbers(model))) if model.enums else 0
     if (
-        suspects > LIMITS.max_containers
-        or (model.error and size > LIMITS.max_values)
-        or model.at_most(size, suspects, size) > LIMITS.decoded_bytes
+        (model.per_container and suspects > LIMITS.max_containers)
+        or (model.has_models and size > LIMITS.max_values)
+        or model.at_most(suspects, size, unknown) > LIMITS.decoded_bytes
     ):
         counts = check_containers(data)
         check_values(model, counts[1])
-        check_price(
-            model, data, counts, decode_untyped, lambda value: check_containers(msgspec.msgpack.encode(value))
-        )
+        if model.at_most(*counts, unknown) > LIMITS.decoded_bytes:
+            check_price(model, data, counts, decode_untyped, _recount)
+
+
+def _recount(value: Any) -> Counts:
+    return check_containers(msgspec.msgpack.encode(value))
+
+
+@functools.lru_cache(maxsize=4096)
+def _known_numbers(model: CostModel) -> bytes:
+    """Return the one-byte integers that every enum of a type knows. An unknown number starts with another byte."""
+    return bytes(n for n in range(128) if all(n in cls._value2member_map_ for cls in model.enums))
 
 
 def check_containers(data: bytes | bytearray | memoryview, limit: int | None = None) -> Counts:
@@ -224,7 +236,6 @@ def _count(data: bytes, max_containers: int) -> Counts:
     Malformed messages are left for the decoder to reject.
     """
     position, containers, values, size, run = 0, 0, 0, len(data), _runs().match
-    longest = 31  # of the strings that `run` skips
     while position < size and containers <= max_containers:
         if passed := run(data, position):
             position = passed.end()
@@ -233,7 +244,7 @@ def _count(data: bytes, max_containers: int) -> Counts:
         if head in _SIZES:
             width, extra = _SIZES[head]
             length = int.from_bytes(data[position + 1 : position + 1 + width], "big")
-            position, longest = position + 1 + width + extra + length, max(longest, length)
+            position += 1 + width + extra + length
         elif head in _CONTAINER_HEADS:
             width = 0 if head < 0xA0 else 2 if head in (0xDC, 0xDE) else 4
             position += 1 + width
@@ -241,4 +252,4 @@ def _count(data: bytes, max_containers: int) -> Counts:
             containers += 1
         else:
             break
-    return containers, values, longest
+    return containers, values

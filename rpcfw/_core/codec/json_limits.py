@@ -5,7 +5,6 @@ from __future__ import annotations
 import array
 import itertools
 import json
-import re
 from typing import Any
 
 import msgspec
@@ -26,7 +25,6 @@ MAX_DEPTH = 128
 
 _SLICE_BYTES = 256 * 1024
 _NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{},'))
-_LONG_TEXT = re.compile(rb'"[^"]{32,}')
 _STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 
 
@@ -40,9 +38,7 @@ def check_json(data: bytes, model: CostModel | None = None) -> None:
     size = len(data)
     if size <= GUARDED_BYTES:
         suspects = data.count(b"[") + data.count(b"{")
-        if suspects <= MAX_DEPTH and not (
-            model and model.at_most(size, suspects, size) > LIMITS.decoded_bytes
-        ):
+        if suspects <= MAX_DEPTH and not (model and model.at_most(suspects, size) > LIMITS.decoded_bytes):
             return
     structure = _structure(data)
     steps = structure.translate(_STEPS, b",")
@@ -57,9 +53,6 @@ def check_json(data: bytes, model: CostModel | None = None) -> None:
         try:
             check_values(model, structure.count(b","))
             counts = _counts(structure)
-            if model.error and model.at_most(size, *counts) > LIMITS.decoded_bytes:
-                texts = _LONG_TEXT.finditer(data.replace(b'\\"', b"__"))
-                counts = _counts(structure, max((text.end() - text.start() for text in texts), default=31))
             check_price(model, data, counts, json.loads, _recount)  # like pydantic, `json` accepts NaN
         except ContainersError as error:
             raise MessageTooLarge(str(error)) from None
@@ -67,9 +60,9 @@ def check_json(data: bytes, model: CostModel | None = None) -> None:
             raise MessageError(f"invalid JSON ({error})") from None
 
 
-def _counts(structure: bytes, longest: int = 1 << 62) -> Counts:
+def _counts(structure: bytes) -> Counts:
     containers = structure.count(b"[") + structure.count(b"{")
-    return containers, containers + structure.count(b","), longest
+    return containers, containers + structure.count(b",")
 
 
 def _recount(value: Any) -> Counts:

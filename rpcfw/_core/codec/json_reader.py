@@ -13,6 +13,7 @@ import msgspec
 
 from rpcfw._core.codec.containers import unchecked_bytes
 from rpcfw._core.codec.costs import cost_model
+from rpcfw._core.codec.fail_fast import json_validator
 from rpcfw._core.codec.json_limits import MAX_DEPTH, check_json
 from rpcfw._core.codec.json_literals import COARSE, Literals
 from rpcfw._core.codec.json_writer import check_representable, encode_json
@@ -48,7 +49,7 @@ def json_decoder(plan: Plan) -> Callable[[bytes], Any]:
     check_representable(declared)
     parse = decoder_of(declared, JSON)
     if sort_of(declared) == "model" and not holds_unknown(declared):
-        parse = declared.__pydantic_validator__.validate_json
+        parse = json_validator(declared.__pydantic_validator__)
     literals = Literals(declared)
     rewrite = literals.before
     costs, has_secrets = cost_model(declared), any(map(holds_secrets, parts))

@@ -75,10 +75,11 @@ class Plan:
         dataclasses.field(default=None, kw_only=True)
     )
     """Only set for stream items that contain references. Returns an encoder, and a callback for the items sent."""
+    decode_unlimited: Callable[[Buffer], Any] | None = dataclasses.field(default=None, kw_only=True)
 
     def decode_stored(self, data: Buffer) -> Any:
-        """Decode data that was accepted and stored earlier, when the limits for large messages may have been higher."""
-        return self.decode_small(data)
+        """Decode data that was accepted and stored earlier. No limit on messages applies."""
+        return (self.decode_unlimited or self.decode_small)(data)
 
     def decode_parts(self, head: bytes, binary: memoryview) -> Any:
         """Decode a message whose trailing binary value was received in a separate buffer.
@@ -132,12 +133,14 @@ def plan_of(declared: Any, *, reveal: bool = False, stored: bool = False) -> Pla
 
 
 def _make_plan(declared: Any, reveal: bool, purpose: Purpose) -> Plan:
-    decode, decode_small = _decoders(declared)
+    decode, decode_small, unlimited = _decoders(declared)
 
     encode = encoder_of(declared, encode_revealing if reveal else encode_value, purpose)
     if holds_arrays(declared):
-        return Plan(declared, sending_arrays(encode), decode, decode_small)
-    return Plan(declared, bytes_encoder(encode) if declared is bytes else encode, decode, decode_small)
+        encode = sending_arrays(encode)
+    elif declared is bytes:
+        encode = bytes_encoder(encode)
+    return Plan(declared, encode, decode, decode_small, decode_unlimited=unlimited)
 
 
 _known_plan = functools.lru_cache(maxsize=4096)(_make_plan)
@@ -149,7 +152,9 @@ def plan_of_items(item: Any, *, reveal: bool = False) -> Plan:
     encode = encode_value if item is bytes else plan_of(item, reveal=reveal).encode  # as one buffer
     if holds_arrays(item):
         encode = in_one_buffer(encode)
-    return Plan(item, encode, batch.decode, batch.decode_small, list[item])
+    return Plan(
+        item, encode, batch.decode, batch.decode_small, list[item], decode_unlimited=batch.decode_stored
+    )
 
 
 def in_one_buffer(encode: Callable[[Any], Encoded]) -> Callable[[Any], bytes]:
@@ -229,7 +234,9 @@ def _make_arguments_plan(
     in_order = optional == sorted(optional)
     record = msgspec.defstruct(name, specs, frozen=True, kw_only=not in_order)
     names = tuple(field for field, _, _ in fields)
-    decode, decode_record = _decoders(record, [spec[1] for spec in specs], names if in_order else ())
+    decode, decode_record, unlimited = _decoders(
+        record, [spec[1] for spec in specs], names if in_order else ()
+    )
     write = encode_revealing if reveal else encode_value
 
     def encode_in_order(values: tuple[Any, ...]) -> Encoded:
@@ -258,6 +265,7 @@ def _make_arguments_plan(
         names=names,
         binaries=tuple(binaries),
         decode_record=decode_record,
+        decode_unlimited=_to_tuple(unlimited),
     )
 
 
@@ -333,20 +341,24 @@ class ArgumentsPlan(Plan):
 
 def _decoders(
     declared: Any, parts: Sequence[Any] = (), positional: Sequence[str] = ()
-) -> tuple[Callable[[Buffer], Any], Callable[[Buffer], Any]]:
-    """Return two decoders for a type: one for messages of any size, and one that is faster."""
-    # The second is for small messages. `parts` are the field types, if `declared` is a class generated for one method.
+) -> tuple[Callable[[Buffer], Any], ...]:
+    """Return three decoders for a type: for messages of any size, for small messages, and without limits."""
+    # `parts` are the field types, if `declared` is a class generated for one method.
     # `positional` has the names of those fields, if the class accepts them by position.
     decode = _model_decoder(declared) or decoder_of(declared, BUILT_IN)
     parts = parts or [declared]
     if any(map(holds_models, parts)):
         decode = _with_unset_fields(declared, parts, decode)
-    decode = guarded(declared, decode, small=True)  # the C decoder needs no guard, as it requires every field
-    decode = quick_decoder(declared, decode, list(zip(positional, parts, strict=False)))
-    if any(map(holds_secrets, parts)):
-        decode = _without_values_in_errors(declared, decode)
-    decode_guarded = guarded(declared, decode)
-    return receiving_arrays(decode_guarded) if any(map(holds_arrays, parts)) else decode_guarded, decode
+
+    def finished(inner: Callable[[Buffer], Any]) -> Callable[[Buffer], Any]:
+        quick = quick_decoder(declared, inner, list(zip(positional, parts, strict=False)))
+        return _without_values_in_errors(declared, quick) if any(map(holds_secrets, parts)) else quick
+
+    limited = guarded(declared, decode, small=True)  # the C decoder needs no guard: it requires every field
+    small = finished(limited)
+    large = guarded(declared, small)
+    unlimited = small if limited is decode else finished(decode)
+    return receiving_arrays(large) if any(map(holds_arrays, parts)) else large, small, unlimited
 
 
 def _with_unset_fields(

@@ -114,6 +114,8 @@ def explain_decoding(
     error, decode = abridged(error), _rationed(decode, declared)
     if isinstance(error, MessageError):
         return error
+    if isinstance(error, MemoryError):
+        return MessageTooLarge("there is not enough memory to decode the message; send the data as a stream")
     if isinstance(error, RecursionError):
         return MessageError("the message is nested too deeply; flatten it or send it as a stream")
     located: Any = getattr(error, "errors", None)

@@ -13,6 +13,7 @@ import msgspec
 
 from rpcfw._core.codec.array_data import unpack_array
 from rpcfw._core.codec.constraints import has_constraints
+from rpcfw._core.codec.fail_fast import json_validator, python_validator
 from rpcfw._core.codec.model_inputs import Aliases, UnsetFields, needs_aliases, nested_schemas
 from rpcfw._core.codec.models import custom_mode
 from rpcfw._core.codec.problems import PlacedError, abridged, explain_conversion
@@ -101,10 +102,10 @@ def validator_of(declared: Any) -> Convert | None:
     validator = getattr(declared, "__pydantic_validator__", None)
     if validator is None:
         return None
-    schema = _core_schema(declared)
-    validate: Convert = functools.partial(validator.validate_python, by_alias=False, by_name=True)
+    schema, validate_python = _core_schema(declared), python_validator(validator)
+    validate: Convert = functools.partial(validate_python, by_alias=False, by_name=True)
     if needs_aliases(schema):
-        validate = _then(Aliases(schema), validator.validate_python)
+        validate = _then(Aliases(schema), validate_python)
     return _prepared(declared, validate, BUILT_IN)
 
 
@@ -114,8 +115,8 @@ def _json_validator_of(declared: Any) -> Convert | None:
     if validator is None:
         return None
     if holds_unknown(declared):  # pydantic's JSON mode rejects them
-        return _prepared(declared, validator.validate_python, JSON)
-    return _then(msgspec.json.encode, validator.validate_json)
+        return _prepared(declared, python_validator(validator), JSON)
+    return _then(msgspec.json.encode, json_validator(validator))
 
 
 BUILT_IN: Dialect = Dialect(_hook(validator_of, lambda: BUILT_IN))
@@ -192,7 +193,9 @@ class _ModelInput(Walker):
     def _if_valid(self, declared: Any) -> Convert:
         """Return a converter that passes invalid values on, so that pydantic reports the error."""
         if is_foreign(declared):
-            return _if_possible(functools.partial(adapter_of(declared).validate_python, strict=False))
+            return _if_possible(
+                functools.partial(python_validator(adapter_of(declared).validator), strict=False)
+            )
         convert = functools.cache(lambda: converter_of(declared, self._dialect))
         return _if_possible(lambda value: convert()(value))  # noqa: PLW0108  # built on first use
 

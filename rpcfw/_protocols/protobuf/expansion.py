@@ -18,7 +18,7 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorP
 from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec.containers import LIMITS, ContainersError, check_prices, check_values, unchecked_bytes
-from rpcfw._core.codec.costs import FIELD_BYTES, Cost, CostModel, cost_model, key_steps
+from rpcfw._core.codec.costs import FIELD_BYTES, RETRY_BYTES, Cost, CostModel, cost_model
 from rpcfw._core.codec.problems import MessageTooLarge
 from rpcfw._core.codec.structure import remembered
 
@@ -31,6 +31,8 @@ _MAX_DEPTH = 100
 """Protobuf rejects messages that are nested more deeply."""
 _JSON_FIELD_BYTES = 2 * FIELD_BYTES
 """The price of a field in JSON, whose parser visits every field of a message in Python."""
+_JSON_SCALAR_BYTES = 128
+"""The price of a list item or map value in JSON, which that parser also visits."""
 _JSON_VALUE_BYTES = 1024
 _UNTYPED = ("google.protobuf.Value", "google.protobuf.Struct", "google.protobuf.ListValue")
 
@@ -44,7 +46,8 @@ def parser_of(descriptor: Any, declared: Any = Any) -> Callable[[bytes], Any]:
     fields, level, model = _all_nested(descriptor), {descriptor}, copy.copy(cost_model(declared))
     for _ in range(_SHALLOW_DEPTH):
         level = {field.message_type for each in level for field in _nested(each)}
-    if not (level or model.per_value or any(field.is_repeated for field in fields)):
+    has_lists = bool(level) or any(field.is_repeated for field in fields)
+    if not (has_lists or model.per_value or model.enums):
         return parse
     model.per_container = max(model.per_container, _widest(fields) * FIELD_BYTES)
     unchecked, has_groups = unchecked_bytes(model), any(field.type == field.TYPE_GROUP for field in fields)
@@ -57,9 +60,9 @@ def parser_of(descriptor: Any, declared: Any = Any) -> Callable[[bytes], Any]:
 
     def parse_guarded(data: bytes) -> Any:
         if (size := len(data)) > unchecked and (
-            size > LIMITS.max_containers * _MIN_MESSAGE_BYTES
-            or (model.error and size > LIMITS.max_values)
-            or model.at_most(size, size // _MIN_MESSAGE_BYTES, size) > LIMITS.decoded_bytes
+            (has_lists and size > LIMITS.max_containers * _MIN_MESSAGE_BYTES)
+            or (model.has_models and size > LIMITS.max_values)
+            or model.at_most(size // _MIN_MESSAGE_BYTES, size) > LIMITS.decoded_bytes
         ):
             suspects = size - len(bytes(data).translate(None, tags)) if has_groups else 0
             try:
@@ -81,6 +84,7 @@ def json_costs(types: tuple[Any, ...]) -> CostModel:
     held = _contents(cost for cost, _ in model.root.fields.values())
     model.root = _Layout(_JSON_FIELD_BYTES).cost(descriptor, held)
     model.per_container = max(model.per_container, _widest(fields) * _JSON_FIELD_BYTES)
+    model.per_value = max(model.per_value, _JSON_SCALAR_BYTES)
     if any(field.message_type.full_name in _UNTYPED for field in fields):
         model.per_value = max(model.per_value, _JSON_VALUE_BYTES)
     return model
@@ -157,22 +161,23 @@ class _Layout:
         if (descriptor, expected) in self._known:
             return self._known[descriptor, expected]
         records = {each: fields for each in expected if (fields := _fields_of(descriptor, each)) is not None}
-        cost = copy.copy(max(records, key=lambda each: each.when_empty(FIELD_BYTES), default=Cost()))
+        cost = copy.copy(max(records, key=lambda each: each.size + each.defaults, default=Cost()))
         width = 0 if descriptor.GetOptions().map_entry else len(descriptor.fields)
         cost.size, cost.fields = max(cost.size, width * self._field_bytes), {}
-        unions = (each.members for each in expected if each.tries_all and records)
-        cost.tries = max([1, *(sum(bool(member.shape) for member in members) for members in unions)])
+        cost.branches = max([1, *(each.branches for each in expected if records)])
         self._known[descriptor, expected] = cost
         for field in descriptor.fields:
             own = [fields[field.number] for fields in records.values() if field.number in fields]
             inner = _contents([each for each, _ in own] or expected - records.keys())
-            saved = min((saved for _, saved in own), key=lambda saved: saved or 0, default=0)
+            saved = min((saved for _, saved in own), default=0)
             if field.message_type:
                 part = in_json = self.cost(field.message_type, inner)
             else:
                 scalars = (each for each in inner if not (each.shape or each.items or each.entries))
-                dearest = max(scalars, key=lambda each: (each.size, bool(each.known)), default=Cost())
-                part = in_json = Cost(dearest.size, dearest.known)
+                dearest = max(scalars, key=lambda each: (each.size, bool(each.enum)), default=Cost())
+                part = Cost(dearest.size, dearest.enum)
+                is_item = field.is_repeated or descriptor.GetOptions().map_entry
+                in_json = Cost(max(part.size, _JSON_SCALAR_BYTES * is_item), part.enum)
             if field.message_type and field.message_type.full_name in _UNTYPED:
                 in_json = Cost(_JSON_VALUE_BYTES)
                 in_json.members = (Cost(items=in_json), Cost(entries=(Cost(), in_json)))
@@ -181,11 +186,13 @@ class _Layout:
             elif field.is_repeated:
                 in_json = Cost(items=in_json)
             cost.fields[field.number] = part, saved
-            cost.fields |= dict.fromkeys((field.name, field.json_name), (in_json, saved and 0))
+            cost.fields |= dict.fromkeys(
+                (field.name, field.json_name), (in_json, saved * (field.name == field.json_name))
+            )
         return cost
 
 
-def _fields_of(descriptor: Any, cost: Cost) -> dict[int, tuple[Cost, int | None]] | None:
+def _fields_of(descriptor: Any, cost: Cost) -> dict[int, tuple[Cost, int]] | None:
     """Return the costs of a record's fields by number, or None if a message is not that record."""
     if cost.shape is None or len(descriptor.fields) < len(cost.shape.fields):
         return None
@@ -199,36 +206,31 @@ def _fields_of(descriptor: Any, cost: Cost) -> dict[int, tuple[Cost, int | None]
 def _prices(model: CostModel, root: Cost, descriptor: Any, data: bytes) -> Iterator[int]:
     """Yield the price of a message in parts. Raises ContainersError if it has too many messages or values."""
     messages = values = 0
-    level = {
-        (descriptor, root, 1, 0): [(1, data)]
-    }  # messages with the same cost and depth are priced together
+    level = {(descriptor, root, 1): [data]}  # messages with the same cost and depth are priced together
     for _ in range(_MAX_DEPTH):
-        below: dict[tuple[Any, Cost, int, int], list[tuple[int, bytes]]] = collections.defaultdict(list)
-        for (descriptor, cost, tries, steps), groups in level.items():
-            count, error, nested = (
-                sum(count for count, _ in groups),
-                model.error_at(steps),
-                _nested(descriptor),
-            )
-            values += count * bool(cost.shape)
-            yield count * tries * (cost.when_empty(error) if cost.shape else cost.size)
-            split = _splitter(descriptor).FromString(
-                b"".join(joined for _, joined in groups)
-            )  # this merges them
-            is_entry = error and descriptor.GetOptions().map_entry and split.f1 and type(split.f1[0]) is bytes
-            deeper = steps + 1 + (key_steps(max(map(len, split.f1))) if is_entry else 0)
-            for number, items in ((each.number, items) for each, items in split.ListFields()):
-                field, (part, saved) = descriptor.fields_by_number[number], cost.fields[number]
+        below: dict[tuple[Any, Cost, int], list[bytes]] = collections.defaultdict(list)
+        for (descriptor, cost, tries), group in level.items():
+            nested, split = _nested(descriptor), _splitter(descriptor).FromString
+            values += len(group) * bool(cost.shape)
+            yield len(group) * (tries * cost.size + (tries - 1) * RETRY_BYTES)
+            for each, items in split(b"".join(group)).ListFields():  # this merges them
+                field, (part, _) = descriptor.fields_by_number[each.number], cost.fields[each.number]
                 messages += len(items) * (field in nested)
                 values += len(items) * (field.message_type is None)
                 _check_messages(messages, len(data))
                 check_values(model, values)
                 if field.message_type:
                     yield len(items) * FIELD_BYTES
-                    joined = len(items), b"".join(items)
-                    below[field.message_type, part, tries * part.tries, deeper].append(joined)
-                else:  # the price of a record includes an error for each required field
-                    is_paid = saved is None and not field.is_repeated
-                    yield len(items) * tries * max(part.size, 0 if is_paid else error)
+                    below[field.message_type, part, tries * (1 if model.fails_fast else part.branches)] += (
+                        items
+                    )
+                else:
+                    yield len(items) * part.size
                     yield from part.unknown(items)
+            if len(group) * cost.defaults <= LIMITS.decoded_bytes // 8:
+                yield len(group) * cost.defaults
+                continue
+            for message in group:  # only the omitted fields get their defaults
+                present = split(message).ListFields()
+                yield cost.defaults - sum(cost.fields[each.number][1] for each, _ in present)
         level = below

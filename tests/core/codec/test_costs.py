@@ -2,7 +2,8 @@
 
 import dataclasses
 import decimal
-from typing import Any
+import enum
+from typing import Annotated, Any, Literal
 
 import msgspec
 import pydantic
@@ -12,8 +13,9 @@ import rpcfw
 from rpcfw._core.codec import GUARDED_BYTES, encode_value, fitting_items, plan_of, plan_of_items
 from rpcfw._core.codec.containers import LIMITS, unchecked_bytes
 from rpcfw._core.codec.costs import cost_model
+from rpcfw._core.codec.fail_fast import fails_fast, python_validator
 from rpcfw._core.codec.json_reader import json_decoder
-from tests.protocols.amplifiers import Small, Ten, WideStruct, record
+from tests.protocols.amplifiers import Product, Small, Sum, Ten, WideStruct, model, record, repeated
 
 TOO_LARGE = r"more than 268,435,456 bytes of memory.*set_message_limits\(max_decoded_bytes=\.\.\.\)"
 Wide = record("Wide", 600, int, default=0)
@@ -102,3 +104,87 @@ def test_stored_data_is_not_subject_to_the_limits():
     with pytest.raises(ValueError, match="max_containers"):
         plan.decode(data)
     assert len(plan.decode_stored(data)) == 300_000
+
+
+def test_small_stored_data_is_not_subject_to_the_limits():
+    rpcfw.set_message_limits(max_decoded_bytes=64 << 20)
+    plan, data = plan_of(list[WideStruct]), encode_value([{}] * 4_000)
+    with pytest.raises(ValueError, match="max_decoded_bytes"):
+        plan.decode_small(data)
+    assert len(plan.decode_stored(data)) == 4_000
+
+
+def test_a_flat_list_of_floats_is_limited():
+    with pytest.raises(ValueError, match=TOO_LARGE):
+        plan_of(list[float]).decode(b"\xdd" + (9_000_000).to_bytes(4, "big") + bytes(9_000_000))
+
+
+def test_flags_that_earlier_messages_created_count_towards_the_limit():
+    rpcfw.set_message_limits(max_decoded_bytes=64 << 20)
+    decode = plan_of(list[enum.IntFlag("Mode", ["READ"])]).decode
+    decode(first := encode_value([*range(40_000)]))
+    with pytest.raises(ValueError, match="max_decoded_bytes"):
+        decode(encode_value([*range(40_000, 80_000)]))
+    assert len(decode(first)) == 40_000
+
+
+def test_running_out_of_memory_is_reported_as_such():
+    assert "not enough memory" in str(plan_of(int).decoding_error(MemoryError(), b""))
+
+
+@pytest.mark.parametrize(
+    ("declared", "value"),
+    [
+        (list[int], ["a", "b"]),
+        (tuple[int, ...], ["a", "b"]),
+        (set[int], ["a", "b"]),
+        (dict[str, int], {"a": "a", "b": "b"}),
+        (pydantic.Json[list[int]], '["a", "b"]'),
+    ],
+    ids=str,
+)
+def test_validation_stops_at_the_first_invalid_item_without_modifying_the_class(declared, value):
+    outer = model("Outer", 1, (model("Inner", 1, (declared, ...)), ...))
+    for validate, count in (python_validator(outer.__pydantic_validator__), 1), (outer.model_validate, 2):
+        with pytest.raises(pydantic.ValidationError) as raised:
+            validate({"f0": {"f0": value}})
+        assert raised.value.error_count() == count
+
+
+def test_a_wrap_validator_sees_all_errors():
+    def drop_invalid(items, validate):
+        try:
+            return validate(items)
+        except pydantic.ValidationError as error:
+            invalid = {each["loc"][0] for each in error.errors()}
+            return validate([item for place, item in enumerate(items) if place not in invalid])
+
+    lenient = model("Lenient", 1, (Annotated[list[int], pydantic.WrapValidator(drop_invalid)], ...))
+    assert plan_of(lenient).decode(encode_value({"f0": ["a", 1, "b"]})).f0 == [1]
+
+
+def test_missing_fields_are_priced_if_a_model_calls_its_own_validator():
+    class Custom(pydantic.BaseModel):
+        rows: list[Ten]
+
+        def __init__(self, **fields):
+            super().__init__(**fields)
+
+    assert not fails_fast(Custom)
+    with pytest.raises(ValueError, match=TOO_LARGE):
+        plan_of(Custom).decode(encode_value({"rows": [{}] * 100_000}))
+
+
+def test_a_recursive_union_is_decoded_in_linear_time():
+    value, plan = repeated(lambda inner: Sum(left=Product(left=inner)), None, 20), plan_of(Sum)
+    assert plan.decode(plan.encode(value)) == json_decoder(plan)(value.model_dump_json().encode()) == value
+
+
+def test_a_recursive_union_accepts_values_without_a_tag():
+    assert json_decoder(plan_of(Sum))(b'{"left": {"left": {}}}') == Sum(left=Sum(left=Sum()))
+
+
+def test_a_large_invalid_json_document_has_a_detailed_error():
+    decode = json_decoder(plan_of(model("Large", 1, (list[Literal["a"]], ...))))
+    with pytest.raises(ValueError, match=r"f0\[9000\]: Input should be 'a', got 'b'"):
+        decode(msgspec.json.encode({"f0": ["a"] * 9000 + ["b"]}))

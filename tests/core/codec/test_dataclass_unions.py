@@ -236,11 +236,18 @@ def test_value_limit_allows_embeddings_and_can_be_changed(as_json, monkeypatch):
         rpcfw.set_message_limits(max_values=1)
 
 
-@pytest.mark.parametrize("declared", [Vectors, list[Vectors]])
+class CustomVectors(Vectors):
+    def __init__(self, **fields):  # it makes pydantic keep all errors
+        super().__init__(**fields)
+
+
+@pytest.mark.parametrize("declared", [CustomVectors, list[CustomVectors]])
 def test_many_invalid_values_are_summarized(declared):
     document = {"rows": [[None] * 20_000]}
     with pytest.raises(MessageError, match=r"rows\[0\]\[0\]: .*and 19,999 more values are invalid"):
-        json_decoder(plan_of(declared))(msgspec.json.encode(document if declared is Vectors else [document]))
+        json_decoder(plan_of(declared))(
+            msgspec.json.encode(document if declared is CustomVectors else [document])
+        )
 
 
 @dataclass

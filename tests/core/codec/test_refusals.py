@@ -303,7 +303,7 @@ def test_messages_within_the_limits_are_not_refused() -> None:
     assert models.decode(encode_value(rows)) == rows
 
 
-@pytest.mark.parametrize("declared", [list[int], list[str], dict[str, int], bytes, Row, list[float]], ids=str)
+@pytest.mark.parametrize("declared", [list[int], list[str], dict[str, int], bytes, Row], ids=str)
 def test_types_that_cannot_hold_many_containers_are_not_slowed_by_the_guard(declared: Any) -> None:
     assert getattr(plan_of(declared).decode, "__name__", "") == "decode"
 

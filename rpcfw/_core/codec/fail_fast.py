@@ -1,0 +1,170 @@
+"""Private copies of pydantic validators whose errors do not grow with the size of the input.
+
+pydantic normally keeps an error for every invalid item, and tries every member of a union at every level of a recursive
+value. The copies stop at the first invalid item of a collection, and select such members by their Literal field.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable
+from typing import Any
+
+from rpcfw._core.codec.model_inputs import nested_schemas
+
+_COLLECTIONS = ("list", "tuple", "set", "frozenset", "dict")
+_NOT_SCHEMAS = ("config", "metadata", "serialization", "default", "expected", "members")
+_WRAPPERS = ("definitions", "default", "function-after")
+_NOT_MAPS = ("none", "bool", "int", "float", "str", "bytes", "literal", "list", "tuple")
+_ANY_MEMBER = "any"
+_MAX_DETAILED_BYTES = 16 * 1024
+"""In JSON mode, every error has a copy of its input. Larger documents are validated without details first."""
+
+
+def fails_fast(model: Any) -> bool:
+    """Return whether the copy of a model's validator limits the errors of all parts of the model."""
+    try:
+        return _Copy(model.__pydantic_validator__).is_complete
+    except (RuntimeError, TypeError):  # pydantic cannot build the model yet
+        return False
+
+
+def python_validator(validator: Any) -> Callable[..., Any]:
+    """Return a replacement for the `validate_python` method of a pydantic validator."""
+    validate: Callable[..., Any] = _Copy(validator).build().validate_python
+    return validate
+
+
+def json_validator(validator: Any) -> Callable[[bytes], Any]:
+    """Return a replacement for the `validate_json` method of a pydantic validator."""
+    from pydantic_core import ValidationError, from_json
+
+    copy = _Copy(validator)
+    detailed, brief = copy.build(), functools.cache(lambda: copy.build(is_brief=True))
+    validate_small = detailed.validate_json
+
+    def validate(data: bytes) -> Any:
+        if len(data) <= _MAX_DETAILED_BYTES:
+            return validate_small(data)
+        try:
+            return brief().validate_json(data)
+        except ValidationError as error:
+            if error.error_count() > 1 or error.errors(include_input=False)[0]["type"] != "invalid":
+                raise
+        value = from_json(data)  # in Python mode, the errors share their input
+        detailed.validate_python(value, strict=False)
+        detailed.validate_python(value)
+        raise ValueError("the JSON document does not match its declared type")
+
+    return validate
+
+
+class _Copy:
+    """A copy of a validator's core schema. The original schema and its classes are not modified."""
+
+    def __init__(self, validator: Any) -> None:
+        from pydantic_core import SchemaValidator
+
+        self._validator, self._schema, self._is_changed = validator, None, False
+        self.is_complete = False
+        built = getattr(validator.validate_python, "__self__", None)  # a plugin wraps the method
+        if not isinstance(built, SchemaValidator):
+            return
+        schema, self._config, *_ = built.__reduce__()[1]
+        parts = list(nested_schemas(schema))
+        self._definitions = {part["ref"]: part for part in parts if "ref" in part}
+        # A definition without a config gets that of the outermost model, unless the nested validators are reused.
+        configs = [{**part["config"], "title": ""} for part in parts if "config" in part]
+        shared = [self._resolved(each) for each in schema.get("definitions", ())]
+        if all("config" in each for each in shared) or all(each == configs[0] for each in configs):
+            self.is_complete = _can_rebuild()
+            self._schema = self._copied(schema)
+
+    def build(self, *, is_brief: bool = False) -> Any:
+        """Return a validator for the copy. With `is_brief`, it reports one error of the type "invalid"."""
+        from pydantic_core import SchemaValidator, core_schema
+
+        if self._schema is None or not (self._is_changed or is_brief):
+            return self._validator
+        schema = self._schema
+        if is_brief:
+            schema = core_schema.custom_error_schema(schema, "invalid", custom_error_message="invalid")
+        options: dict[str, Any] = {"_use_prebuilt": False} if _can_rebuild() else {}
+        return SchemaValidator(schema, self._config, **options)
+
+    def _copied(self, schema: Any) -> Any:
+        if type(schema) in (list, tuple):
+            return type(schema)(map(self._copied, schema))
+        if not isinstance(schema, dict):
+            return schema
+        if not isinstance(kind := schema.get("type"), str):  # it maps names or tags to schemas
+            return {key: self._copied(part) for key, part in schema.items()}
+        if schema.get("custom_init") or (kind == "function-wrap" and not _is_pydantics(schema)):
+            self.is_complete = False  # the first calls its own validator, and the second may need all errors
+            return schema
+        copy = {key: part if key in _NOT_SCHEMAS else self._copied(part) for key, part in schema.items()}
+        if kind in _COLLECTIONS:
+            copy["fail_fast"] = self._is_changed = True
+        return self._tagged(copy) if kind == "union" else copy
+
+    def _tagged(self, union: dict[str, Any]) -> dict[str, Any]:
+        """Return a union that tries only one member if several may be recursive, and the value has a tag."""
+        choices = [each[0] if isinstance(each, tuple) else each for each in union["choices"]]
+        nested = [
+            each for each in choices if any(p["type"] == "definition-ref" for p in nested_schemas(each))
+        ]
+        if sum("cls" in self._resolved(each) or "function" in self._resolved(each) for each in nested) < 2:
+            return union
+        records = [each for each in choices if self._resolved(each)["type"] == "model"]
+        tags = [self._tags(each) for each in records]
+        others = [each for each in choices if not any(each is record for record in records)]
+        is_plain = all(self._resolved(each)["type"] in _NOT_MAPS for each in others)
+        for name in tags[0] if tags and is_plain else ():
+            owners = {tag: place for place, own in enumerate(tags) for tag in own.get(name, ())}
+            if all(name in own for own in tags) and len(owners) == sum(len(own[name]) for own in tags):
+                break
+        else:
+            self.is_complete = False
+            return union
+
+        def member_of(value: Any) -> Any:
+            with contextlib.suppress(KeyError, TypeError):
+                return labels[owners[value[name]]] if type(value) is dict else _ANY_MEMBER
+            return _ANY_MEMBER
+
+        self._is_changed = True
+        names = [self._resolved(each)["cls"].__name__ for each in records]
+        labels = names if len({*names, _ANY_MEMBER}) > len(names) else range(len(names))
+        outer = {key: union.pop(key) for key in ("ref",) if key in union}
+        members = {**dict(zip(labels, records, strict=True)), _ANY_MEMBER: union}
+        return {"type": "tagged-union", "choices": members, "discriminator": member_of, **outer}
+
+    def _tags(self, model: Any) -> dict[str, list[Any]]:
+        """Return the values of each Literal field that a model reads under its own name."""
+        fields = self._resolved(model)["schema"].get("fields", {})
+        schemas = {
+            name: self._resolved(field["schema"])
+            for name, field in fields.items()
+            if field.get("validation_alias", name) == name and not self._resolved(model).get("custom_init")
+        }
+        return {name: each["expected"] for name, each in schemas.items() if each["type"] == "literal"}
+
+    def _resolved(self, schema: Any) -> Any:
+        """Return a schema without the references and wrappers that pass their input on unchanged."""
+        while schema["type"] in (*_WRAPPERS, "definition-ref"):
+            schema = schema.get("schema") or self._definitions[schema["schema_ref"]]
+        return schema
+
+
+def _is_pydantics(schema: Any) -> bool:
+    function = schema["function"]["function"]
+    return str(getattr(getattr(function, "func", function), "__module__", "")).startswith("pydantic.")
+
+
+@functools.cache
+def _can_rebuild() -> bool:
+    """Return whether pydantic can ignore the validators that classes already have. Version 2.12 cannot."""
+    from pydantic_core import SchemaValidator
+
+    return "_use_prebuilt" in (getattr(SchemaValidator, "__text_signature__", None) or "")
