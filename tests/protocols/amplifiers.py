@@ -134,6 +134,9 @@ AMPLIFYING = {
         1,
         None,  # protobuf always says which member it is
     ),
+    "forbidden_keys": Shape(
+        functools.reduce(operator.or_, Closed), {"kind": 0, **{f"k{n}": 0 for n in range(200_000)}}, 1, None
+    ),
     "wide_model": Shape(model("WideModel", 300, (list[int], [])), {}, 240_000),
     "wide_dataclass": Shape(record("Wide", 600, int, default=0), {}, 240_000, in_model=False),
     "wide_small": Shape(record("Lists", 600, list[int], default_factory=list), {}, 20_000, in_model=False),
@@ -197,7 +200,7 @@ ORDINARY = {
 
 BORDERLINE = {
     "most_retries": dataclasses.replace(
-        AMPLIFYING["recursive_union"], item=repeated(lambda inner: {"left": inner}, {"kind": "x"}, 15)
+        AMPLIFYING["recursive_union"], item=repeated(lambda inner: {"left": inner}, {"kind": "x"}, 14)
     ),
     "most_floats": Shape(Annotated[float, pydantic.Field(ge=0)], 0, 6_500_000, None, in_model=False),
     "most_wide_model": dataclasses.replace(AMPLIFYING["wide_model"], count=1_450),

@@ -51,7 +51,10 @@ _UNKNOWN_MEMBER_BYTES = 1024
 _ERROR_BYTES = 480
 """The price of a forbidden field, and of a missing field if the validator cannot stop early."""
 RETRY_BYTES = 1536
-"""The price of validating a value against another member of a recursive union."""
+"""The price of validating a value against another member of a recursive union.
+
+It is higher for validators that select members by their tags, because ordinary values then need no retry.
+"""
 
 
 @dataclasses.dataclass(eq=False)
@@ -162,7 +165,7 @@ class CostModel:
                         below[member] += some
                         if cost.branches > 1 and member.is_recursive:
                             attempts += [*map(type, some)].count(list if member.items else dict)
-                    yield max(0, attempts - len(others)) * RETRY_BYTES
+                    yield max(0, attempts - len(others)) * RETRY_BYTES * (4 if self.fails_fast else 1)
                 elif cost.items:
                     for each in (each for each in values if type(each) is list):
                         below[cost.items] += each
@@ -213,6 +216,10 @@ class CostModel:
             kinds = [bool(each.items) for each in cost.members if each.is_recursive]
             cost.branches = max(1, kinds.count(True), kinds.count(False))
             self.branches = max(self.branches, cost.branches)
+            forbidden = [each.entries[1] for each in cost.members if each.shape and each.entries]
+            for each in forbidden:  # every member reports the field
+                each.size = max(each.size, len(forbidden) * _ERROR_BYTES)
+                self.per_value = max(self.per_value, each.size)
 
     def _describe(self, cost: Cost, part: Any, repeats: bool) -> None:
         target, arguments = get_origin(part) or part, get_args(part)

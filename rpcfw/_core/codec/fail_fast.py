@@ -18,8 +18,10 @@ _NOT_SCHEMAS = ("config", "metadata", "serialization", "default", "expected", "m
 _WRAPPERS = ("definitions", "default", "function-after")
 _NOT_MAPS = ("none", "bool", "int", "float", "str", "bytes", "literal", "list", "tuple")
 _ANY_MEMBER = "any"
-_MAX_DETAILED_BYTES = 16 * 1024
-"""In JSON mode, every error has a copy of its input. Larger documents are validated without details first."""
+_CHECKED = (*_COLLECTIONS, *_NOT_MAPS, "date", "time", "datetime", "timedelta", "uuid", "decimal", "enum")
+"""The types that reject `...` without running the user's code."""
+_SMALL_JSON_BYTES = 16 * 1024
+_MAX_RENAMED_ERRORS = 10_000
 
 
 def fails_fast(model: Any) -> bool:
@@ -38,40 +40,55 @@ def python_validator(validator: Any) -> Callable[..., Any]:
 
 def json_validator(validator: Any) -> Callable[[bytes], Any]:
     """Return a replacement for the `validate_json` method of a pydantic validator."""
-    from pydantic_core import ValidationError, from_json
+    # In JSON mode, the error for each missing field has a copy of the whole object. So in large documents, a required
+    # field gets the default `...`, which fails with a small error.
+    from pydantic_core import ValidationError
 
-    copy = _Copy(validator)
-    detailed, brief = copy.build(), functools.cache(lambda: copy.build(is_brief=True))
-    validate_small = detailed.validate_json
+    validate_small = _Copy(validator).build().validate_json
+    large = functools.cache(lambda: _Copy(validator, fills_required=True).build())
 
     def validate(data: bytes) -> Any:
-        if len(data) <= _MAX_DETAILED_BYTES:
+        if len(data) <= _SMALL_JSON_BYTES:
             return validate_small(data)
         try:
-            return brief().validate_json(data)
+            return large().validate_json(data)
         except ValidationError as error:
-            if error.error_count() > 1 or error.errors(include_input=False)[0]["type"] != "invalid":
+            problems = error.errors(include_url=False) if error.error_count() <= _MAX_RENAMED_ERRORS else []
+            if not any(each["input"] is ... for each in problems):
                 raise
-        value = from_json(data)  # in Python mode, the errors share their input
-        detailed.validate_python(value, strict=False)
-        detailed.validate_python(value)
-        raise ValueError("the JSON document does not match its declared type")
+            raise ValidationError.from_exception_data(error.title, [*map(_renamed, problems)]) from None
 
     return validate
+
+
+class _Nothing:
+    def __repr__(self) -> str:
+        return "nothing"
+
+
+def _renamed(problem: Any) -> Any:
+    """Return the details from which pydantic recreates an error. An error about `...` becomes "Field required"."""
+    from pydantic_core import PydanticCustomError
+
+    if problem["input"] is ...:
+        return {"type": "missing", "loc": problem["loc"], "input": _Nothing()}
+    kind = PydanticCustomError(problem["type"], problem["msg"])
+    return {"type": kind, "loc": problem["loc"], "input": problem["input"]}
 
 
 class _Copy:
     """A copy of a validator's core schema. The original schema and its classes are not modified."""
 
-    def __init__(self, validator: Any) -> None:
+    def __init__(self, validator: Any, *, fills_required: bool = False) -> None:
         from pydantic_core import SchemaValidator
 
-        self._validator, self._schema, self._is_changed = validator, None, False
-        self.is_complete = False
-        built = getattr(validator.validate_python, "__self__", None)  # a plugin wraps the method
+        self._validator, self._is_changed = validator, False
+        self._fills_required, self.is_complete = fills_required, False
+        built: Any = getattr(validator.validate_python, "__self__", None)  # a plugin wraps the method
         if not isinstance(built, SchemaValidator):
             return
-        schema, self._config, *_ = built.__reduce__()[1]
+        arguments: Any = built.__reduce__()[1]
+        schema, self._config = arguments[:2]
         parts = list(nested_schemas(schema))
         self._definitions = {part["ref"]: part for part in parts if "ref" in part}
         # A definition without a config gets that of the outermost model, unless the nested validators are reused.
@@ -81,17 +98,13 @@ class _Copy:
             self.is_complete = _can_rebuild()
             self._schema = self._copied(schema)
 
-    def build(self, *, is_brief: bool = False) -> Any:
-        """Return a validator for the copy. With `is_brief`, it reports one error of the type "invalid"."""
-        from pydantic_core import SchemaValidator, core_schema
+    def build(self) -> Any:
+        """Return a validator for the copy, or the original validator if they would be the same."""
+        from pydantic_core import SchemaValidator
 
-        if self._schema is None or not (self._is_changed or is_brief):
+        if not (self._is_changed and _can_rebuild()):
             return self._validator
-        schema = self._schema
-        if is_brief:
-            schema = core_schema.custom_error_schema(schema, "invalid", custom_error_message="invalid")
-        options: dict[str, Any] = {"_use_prebuilt": False} if _can_rebuild() else {}
-        return SchemaValidator(schema, self._config, **options)
+        return SchemaValidator(self._schema, self._config, _use_prebuilt=False)
 
     def _copied(self, schema: Any) -> Any:
         if type(schema) in (list, tuple):
@@ -106,7 +119,25 @@ class _Copy:
         copy = {key: part if key in _NOT_SCHEMAS else self._copied(part) for key, part in schema.items()}
         if kind in _COLLECTIONS:
             copy["fail_fast"] = self._is_changed = True
+        elif kind == "model-field" and self._fills_required and self._rejects_ellipsis(schema["schema"]):
+            copy["schema"] = {
+                "type": "default",
+                "schema": copy["schema"],
+                "default": ...,
+                "validate_default": True,
+            }
+            self._is_changed = True
         return self._tagged(copy) if kind == "union" else copy
+
+    def _rejects_ellipsis(self, schema: Any) -> bool:
+        if schema["type"] == "default":
+            return False
+        schema = self._resolved(schema)
+        if schema["type"] == "nullable":
+            return self._rejects_ellipsis(schema["schema"])
+        if schema["type"] == "model":
+            return schema["schema"]["type"] == "model-fields" and not schema.get("custom_init")
+        return schema["type"] in _CHECKED and "missing" not in schema
 
     def _tagged(self, union: dict[str, Any]) -> dict[str, Any]:
         """Return a union that tries only one member if several may be recursive, and the value has a tag."""

@@ -137,10 +137,9 @@ def _make_plan(declared: Any, reveal: bool, purpose: Purpose) -> Plan:
 
     encode = encoder_of(declared, encode_revealing if reveal else encode_value, purpose)
     if holds_arrays(declared):
-        encode = sending_arrays(encode)
-    elif declared is bytes:
-        encode = bytes_encoder(encode)
-    return Plan(declared, encode, decode, decode_small, decode_unlimited=unlimited)
+        return Plan(declared, sending_arrays(encode), decode, decode_small, decode_unlimited=unlimited)
+    write = bytes_encoder(encode) if declared is bytes else encode
+    return Plan(declared, write, decode, decode_small, decode_unlimited=unlimited)
 
 
 _known_plan = functools.lru_cache(maxsize=4096)(_make_plan)

@@ -188,3 +188,9 @@ def test_a_large_invalid_json_document_has_a_detailed_error():
     decode = json_decoder(plan_of(model("Large", 1, (list[Literal["a"]], ...))))
     with pytest.raises(ValueError, match=r"f0\[9000\]: Input should be 'a', got 'b'"):
         decode(msgspec.json.encode({"f0": ["a"] * 9000 + ["b"]}))
+
+
+def test_a_missing_field_in_a_large_json_document_is_reported_without_its_object():
+    decode = json_decoder(plan_of(Ten))
+    with pytest.raises(ValueError, match=r"^f0: .*valid integer.*; f1: Field required, got nothing"):
+        decode(msgspec.json.encode({"f0": "a", "junk": "a" * 20_000}))
