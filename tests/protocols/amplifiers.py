@@ -111,7 +111,6 @@ INVALID = {
     "missing": Shape(model("Required", 10, (Positive, ...)), {}, 240_000),
     "missing_tiny": Shape(model("Required600", 600, (Positive, ...)), {}, 2_500),
     "union": Shape(union(8), {}, 100_000, nested(nested(b"")), {"kind0_value": {}}),
-    "forbidden": Shape(functools.reduce(operator.or_, Closed), dict.fromkeys("abcdefghij", 0), 20_000, None),
     "long_key": Shape(
         dict[str, list[Positive]],
         {KEY: [0] * 30_000},
@@ -134,6 +133,7 @@ AMPLIFYING = {
         1,
         None,  # protobuf always says which member it is
     ),
+    "forbidden": Shape(functools.reduce(operator.or_, Closed), dict.fromkeys("abcdefghij", 0), 20_000, None),
     "forbidden_keys": Shape(
         functools.reduce(operator.or_, Closed), {"kind": 0, **{f"k{n}": 0 for n in range(200_000)}}, 1, None
     ),
