@@ -95,14 +95,14 @@ class _Copy:
         configs = [{**part["config"], "title": ""} for part in parts if "config" in part]
         shared = [self._resolved(each) for each in schema.get("definitions", ())]
         if all("config" in each for each in shared) or all(each == configs[0] for each in configs):
-            self.is_complete = _can_rebuild()
+            self.is_complete = True
             self._schema = self._copied(schema)
 
     def build(self) -> Any:
         """Return a validator for the copy, or the original validator if they would be the same."""
         from pydantic_core import SchemaValidator
 
-        if not (self._is_changed and _can_rebuild()):
+        if not self._is_changed:
             return self._validator
         return SchemaValidator(self._schema, self._config, _use_prebuilt=False)
 
@@ -191,11 +191,3 @@ class _Copy:
 def _is_pydantics(schema: Any) -> bool:
     function = schema["function"]["function"]
     return str(getattr(getattr(function, "func", function), "__module__", "")).startswith("pydantic.")
-
-
-@functools.cache
-def _can_rebuild() -> bool:
-    """Return whether pydantic can ignore the validators that classes already have. Version 2.12 cannot."""
-    from pydantic_core import SchemaValidator
-
-    return "_use_prebuilt" in (getattr(SchemaValidator, "__text_signature__", None) or "")

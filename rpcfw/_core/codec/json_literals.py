@@ -34,7 +34,7 @@ MAX_REWRITTEN_BYTES = 1 << 20
 """A larger document must write its integers without a fraction."""
 
 _ENDS, _STARTS = b"]} \t\r\n", b'"+- sS' + bytes(range(128, 256))
-COARSE = bytes.maketrans(b"123456789EaifAIFN_" + _STARTS, b"000000000ennnnnnnn" + b'"' * len(_STARTS))
+COARSE = bytes.maketrans(b"123456789{EaifAIFN_" + _STARTS, b"000000000[ennnnnnnn" + b'"' * len(_STARTS))
 """A translation after which a few searches for short strings show that most documents need no change."""
 _FINE = bytes.maketrans(b"23456789ENAIFTY" + _ENDS, b"11111111enaifty" + b"," * len(_ENDS))
 """Leaves only the digits 0 and 1, lowercase letters, and commas after numbers, for the following patterns."""

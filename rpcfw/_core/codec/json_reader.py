@@ -53,7 +53,7 @@ def json_decoder(plan: Plan) -> Callable[[bytes], Any]:
     literals = Literals(declared)
     rewrite = literals.before
     costs, has_secrets = cost_model(declared), any(map(holds_secrets, parts))
-    unchecked = min(MAX_DEPTH, unchecked_bytes(costs))
+    unchecked = unchecked_bytes(costs)
 
     def explain(error: Exception, data: bytes) -> MessageError:
         if isinstance(error, msgspec.DecodeError) and not isinstance(error, msgspec.ValidationError):
@@ -68,9 +68,9 @@ def json_decoder(plan: Plan) -> Callable[[bytes], Any]:
         return MessageError(problem.summary) if has_secrets else problem
 
     def decode(data: bytes, is_first: bool = True) -> Any:
-        if len(data) > unchecked:
-            check_json(data, costs)
         coarse = data.translate(COARSE)
+        if len(data) > unchecked or coarse.count(b"[") > MAX_DEPTH:
+            check_json(data, costs)
         has_digits = b"0000000" in coarse
         try:
             value = parse(data if rewrite is None else rewrite(data, coarse, has_digits))

@@ -223,9 +223,9 @@ def _is_default(value: Any, default: Any) -> bool:
 
 def _decimal(value: Any) -> Any:
     """Return a number in a `Decimal` field as a finite Decimal, which is written as text."""
-    if type(value) is not decimal.Decimal:
+    if type(value) in (int, float):
         value = instance_maker(decimal.Decimal)(value)
-    if not value.is_finite():
+    if isinstance(value, decimal.Decimal) and not value.is_finite():
         raise PlacedError(_NOT_FINITE)
     return value
 
