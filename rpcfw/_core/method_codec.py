@@ -24,13 +24,19 @@ from rpcfw._core.codec import (
     plan_of_items,
 )
 from rpcfw._core.codec.plan import in_one_buffer
-from rpcfw._core.codec.pydantic_types import holds_arrays, holds_references, nested_types
-from rpcfw._core.codec.structure import fields_of
+from rpcfw._core.codec.pydantic_types import (
+    holds_arrays,
+    holds_references,
+    holds_secrets,
+    nested_types,
+    serializers_of,
+)
+from rpcfw._core.codec.structure import fields_of, remembered
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._core.interface.spec import CallKind, MethodSpec
 from rpcfw._core.references import is_reference
-from rpcfw.errors import Code, InterfaceError, RpcError
+from rpcfw.errors import Code, InterfaceError, RpcError, ServiceError
 
 ERROR_ARGS: Any = list[str | int | float | bool | None]
 """The type of the `args` of a declared error that is not a dataclass."""
@@ -156,6 +162,12 @@ class ErrorCodec:
             )
         return tuple(getattr(error, name) for name in self.plan.names)
 
+    def text(self, error: Exception) -> str:
+        """Return the message to send for an error. It is empty if it would show values that a serializer replaces."""
+        if self.plan is None or type(error).__str__ not in (ServiceError.__str__, Exception.__str__):
+            return str(error)
+        return "" if _hides_values(self.plan.type) else str(error)
+
     def create(self, values: Sequence[Any]) -> Exception:
         """Return the error for received values."""
         if self.plan is None:
@@ -182,6 +194,16 @@ class ErrorCodec:
         except Exception as problem:  # from the decoder, or from the error's own __init__ or __post_init__
             explained = None if self.plan is None else self.plan.decoding_error(problem, data)
             raise explained or MessageError(str(problem)) from problem
+
+
+@remembered
+def _hides_values(declared: Any) -> bool:
+    """Return whether a type has a serializer, or a secret field in which plain text could be raised."""
+    for part in nested_types(declared):
+        hooks = getattr(part, "__pydantic_decorators__", None)
+        if serializers_of(part) or (hooks and (hooks.field_serializers or hooks.model_serializers)):
+            return True
+    return holds_secrets(declared)
 
 
 def _check_references(spec: MethodSpec) -> None:

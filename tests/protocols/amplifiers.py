@@ -160,7 +160,7 @@ AMPLIFYING = {
         list[Access],
         [*range(400_000)],
         1,
-        nested(nested(b"".join(map(_varint, range(400_000))))),
+        nested(nested(b"".join(map(varint, range(400_000))))),
         {"values": [*range(400_000)]},
         in_model=False,
     ),

@@ -276,6 +276,7 @@ class Name(NamedTuple):
         (Anything, Anything(account=StoredAccount(name="a")), True),
         (list[Found | Missing], [AccountRow("hunter2", "a")], True),
         (Name, AccountRow("hunter2", "a"), True),
+        (dict[str, str], StoredAccount(name="a"), False),
         (Team, Team({"a": StoredAccount(name="a")}), False),
         (Team, Team(StoredAccount(name="a")), False),
     ],
@@ -297,22 +298,32 @@ async def test_a_secret_in_an_argument_keeps_its_value_in_a_plain_field(declared
     assert [each.name for each in received] == ["hunter2"] * 2
 
 
-async def test_the_message_of_a_declared_error_has_only_declared_fields():
+@pytest.mark.parametrize(
+    ("declared", "sent", "message"),
+    [
+        (Account, StoredAccount(name="a"), "value=Account(name='a')"),
+        (pydantic.SecretStr, "hunter2", "Taken"),
+        (Annotated[str, pydantic.PlainSerializer(lambda _: "***")], "hunter2", "Taken"),
+    ],
+)
+async def test_a_declared_error_has_only_declared_and_serialized_values(declared, sent, message):
     class Taken(rpcfw.ServiceError):
-        account: Account
+        value: declared
 
     @rpcfw.service("Accounts")
     class Accounts:
         @rpcfw.method(raises=[Taken])
         async def add(self) -> None:
-            raise Taken(StoredAccount(name="a"))
+            raise Taken(sent)
 
     http = Http()
     async with (
         rpcfw.serve(Accounts(), protocols=[http]),
         httpx.AsyncClient(base_url=http.endpoints[0]) as web,
     ):
-        assert (await web.post("/Accounts/add")).json()["message"] == "account=Account(name='a')"
+        response = await web.post("/Accounts/add")
+    assert response.json()["message"] == message
+    assert "hunter2" not in response.text
 
 
 class Public(pydantic.BaseModel, from_attributes=True):

@@ -15,6 +15,7 @@ import rpcfw
 import rpcfw.raft
 from rpcfw import transactions as tx
 from rpcfw._core.codec import encode_value, plan_of, plan_of_arguments
+from rpcfw._core.codec.json_writer import json_encoder
 from rpcfw._core.idempotency_keys import KEY
 from rpcfw._core.interface import REQUIRED
 from rpcfw.middleware import IdempotencyCache
@@ -310,3 +311,27 @@ def test_a_value_that_was_encoded_without_its_serializer_is_still_decoded():
     ]
     days = [plan_of(declared).decode(encode_value(text)) for text in ("2026-01-02", "02/01/2026")]
     assert days == [datetime.date(2026, 1, 2)] * 2
+
+
+class Cached(pydantic.BaseModel):
+    cents: Annotated[float, pydantic.PlainSerializer(lambda cents: cents / 100)]
+    _seen: dict = pydantic.PrivateAttr(default_factory=dict)
+
+
+@pytest.mark.parametrize(
+    ("declared", "value"),
+    [
+        (Cached, Cached(cents=20_000)),
+        (list[pydantic.AwareDatetime], [datetime.datetime.fromisoformat("2020-01-01T00:30:00+02:00")]),
+        (
+            Annotated[
+                pydantic.SecretStr,
+                pydantic.PlainSerializer(pydantic.SecretStr.get_secret_value, when_used="json"),
+            ],
+            pydantic.SecretStr("token"),
+        ),
+    ],
+)
+def test_a_copy_is_written_as_the_same_json(declared, value):
+    plan, write = plan_of(declared, stored=True), json_encoder(declared)
+    assert write(plan.decode(plan.encode(value))) == write(value)

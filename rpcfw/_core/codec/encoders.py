@@ -13,9 +13,12 @@ from typing import Any
 
 from rpcfw._core.codec.instances import instance_maker, revealing
 from rpcfw._core.codec.models import encoder_with, pack_foreign, pack_revealing
+from rpcfw._core.codec.problems import mismatch
 from rpcfw._core.codec.projection import Projection, Purpose, projection_of, reduced
+from rpcfw._core.codec.pydantic_types import holds_messages
 from rpcfw._core.codec.structure import SCALARS
 from rpcfw._core.codec.walker import same
+from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.speedups.choice import records
 
 Buffer = bytes | bytearray | memoryview
@@ -38,11 +41,15 @@ def checked(declared: Any, purpose: Purpose = Purpose.SEND) -> Callable[[Any], A
     if projection.is_open or projection.is_encoded:
         return same
     classes = tuple(cls for cls in projection.predicates if cls not in SCALARS)  # a datetime is also a date
-    return lambda value: (
-        value
-        if type(value) in projection.predicates or isinstance(value, classes)
-        else instance_maker(declared)(value)
-    )
+
+    def check(value: Any) -> Any:
+        if type(value) in projection.predicates or isinstance(value, classes):
+            return value
+        if sort_of(type(value)) and not isinstance(value, tuple) and not holds_messages(declared):
+            raise mismatch("a dict" if dict in projection.predicates else "a built-in value", value)
+        return instance_maker(declared)(value)
+
+    return check
 
 
 def encoder_of(

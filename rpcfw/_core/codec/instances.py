@@ -32,6 +32,7 @@ from rpcfw._core.codec.pydantic_types import (
 from rpcfw._core.codec.structure import LISTS, bare, fields_of, is_union, parts_of, remembered, shape_of
 from rpcfw._core.codec.targets import blank, construct, converter_of, target_of
 from rpcfw._core.codec.unions import Selector
+from rpcfw._core.codec.unset import without_marks
 from rpcfw._core.codec.validators import BUILT_IN, validator_of
 from rpcfw._core.codec.walker import Convert, Walker, at, same
 from rpcfw._core.custom_types import custom_of
@@ -361,6 +362,9 @@ class _ModelData(Walker):
 
     def key(self, declared: Any) -> Convert:
         return self.of(declared)
+
+    def unfit(self, expected: str, value: Any) -> Any:
+        return without_marks(_as_data(value)) if sort_of(type(value)) and expected == "a dict" else value
 
     def record(self, declared: Any) -> Convert:
         from pydantic_core import PydanticUndefined

@@ -5,6 +5,7 @@ This includes parameters, return values, dataclass fields and collection items.
 
 from __future__ import annotations
 
+import datetime
 import functools
 import ipaddress
 import pathlib
@@ -48,6 +49,11 @@ def _pydantic_names(cls: Any) -> set[str]:
 def is_secret(cls: Any) -> bool:
     """Return whether a class is `SecretStr`, `SecretBytes` or a `Secret`."""
     return "_SecretBase" in _pydantic_names(cls)
+
+
+def is_datetime(cls: Any) -> bool:
+    """Return whether a class is `datetime`, or one of pydantic's names for it, such as `AwareDatetime`."""
+    return cls is datetime.datetime or any(name.endswith("Datetime") for name in _pydantic_names(cls))
 
 
 def mask_of(secret: Any) -> str:
@@ -178,10 +184,12 @@ def has_validators(cls: Any, name: str = "") -> bool:
     decorators = getattr(cls, "__pydantic_decorators__", None)
     if decorators is None:
         return hasattr(cls, "__post_init__")
-    hooks = ("__post_init__", "__pydantic_post_init__", "__pydantic_custom_init__")
+    hooks = ("__post_init__", "__pydantic_custom_init__")
+    post_init = getattr(cls, "model_post_init", None)  # pydantic defines one for private attributes
     of_fields = (*decorators.field_validators.values(), *decorators.validators.values())
     return (
         any(getattr(cls, hook, None) for hook in hooks)
+        or not getattr(post_init, "__module__", "pydantic.").startswith("pydantic.")
         or bool(decorators.model_validators or decorators.root_validators)
         or any(not name or {name, "*"} & {*each.info.fields} for each in of_fields)
     )

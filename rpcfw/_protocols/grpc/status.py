@@ -75,7 +75,11 @@ def status_of(error: Exception, method: ServedMethod | None, codec: ProtoMethod 
         info, name = error_info(type(error)), type(error).__name__
         try:
             reason = error_details_pb2.ErrorInfo(reason=info.reason, domain=method.spec.service)
-            return Status(info.code, f"{name}: {error}", [codec.encode_error(error), _packed(reason)])
+            return Status(
+                info.code,
+                f"{name}: {method.codec.errors[name].text(error)}",
+                [codec.encode_error(error), _packed(reason)],
+            )
         except MessageError as problem:
             error = unsendable(method.codec, error, problem)
         except Exception as problem:

@@ -9,7 +9,10 @@ from typing import Any, Final
 import msgspec
 
 from rpcfw._core.codec import MessageError
+from rpcfw._core.codec.instances import instance_maker
 from rpcfw._core.codec.json_writer import encode_json, json_encoder
+from rpcfw._core.codec.pydantic_types import holds_secrets
+from rpcfw._core.codec.structure import fields_of
 from rpcfw._core.method_codec import MethodCodec
 from rpcfw._protocols.dispatcher.outcomes import unreadable_exception, unsendable
 from rpcfw._protocols.http.exchange import Exchange, Headers
@@ -121,10 +124,16 @@ def _declared_body(error: Exception, codec: MethodCodec) -> bytes:
         fields: Any = {"args": values}
     else:
         try:
+            values = tuple(  # text in a secret field must be masked too
+                instance_maker(field.type)(value)
+                if type(value) is str and holds_secrets(field.type)
+                else value
+                for field, value in zip(fields_of(declared.plan.type), values, strict=True)
+            )
             fields = msgspec.Raw(json_encoder(declared.plan.type)(declared.plan.record(values)))
         except Exception as problem:
             raise declared.plan.encoding_error(problem, values) from problem
-    return _body(info.code, info.reason, str(error) or type(error).__name__, fields)
+    return _body(info.code, info.reason, declared.text(error) or type(error).__name__, fields)
 
 
 def _body(code: Code, reason: str, message: str, details: Any) -> bytes:

@@ -35,7 +35,12 @@ def pack_caller_error(codec: MethodCodec, error: Exception) -> bytes:
             return pack_error(error)
         fields = codec.errors[name].encode(error)
         code = error_info(type(error)).code
-        known = {"code": int(code), "message": f"{name}: {error}", _DECLARED: name, _FIELDS: fields}
+        known = {
+            "code": int(code),
+            "message": f"{name}: {codec.errors[name].text(error)}",
+            _DECLARED: name,
+            _FIELDS: fields,
+        }
         return bytes(msgpack.packb(known))
     except MessageError as problem:
         return pack_error(unsendable(codec, error, problem))

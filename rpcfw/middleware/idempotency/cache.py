@@ -138,7 +138,7 @@ class IdempotencyCache:
                 raise reused_key(call)
             if known.error is not None:
                 raise copy_of(known.error)
-            return plan_of(method.result, reveal=True, stored=True).decode(known.result)
+            return plan_of(method.result, stored=True).decode(known.result)
         try:
             result = await handler(call)
         except asyncio.CancelledError:
@@ -160,7 +160,7 @@ class IdempotencyCache:
                 await self._keep(identity, method, Outcome(error=error_to_keep(method, error)))
             raise
         try:
-            encoded = plan_of(method.result, reveal=True, stored=True).encode(result)
+            encoded = plan_of(method.result, stored=True).encode(result)
             outcome = Outcome(encoded if isinstance(encoded, bytes) else b"".join(encoded))
         except Exception as problem:  # the server reports this error to the first caller itself
             message = f"{method.path}: failed to serialize the result: {problem}"

@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
-import datetime
 import functools
 from collections.abc import Callable
 from typing import Any, Literal, get_args, get_origin
 
+import msgspec
+
 from rpcfw._core.codec.array_data import pack_array
 from rpcfw._core.codec.instances import serializer_of
-from rpcfw._core.codec.models import dump, mode_of_encoded
+from rpcfw._core.codec.models import dump, encoder_with, mode_of_encoded, pack_revealing
 from rpcfw._core.codec.problems import PlacedError
 from rpcfw._core.codec.projection.collections import Make, fill_array, fill_map, fill_tuple
 from rpcfw._core.codec.projection.projection import Everything, Projection, Purpose, always_false, reduced
 from rpcfw._core.codec.projection.records import fill_class
 from rpcfw._core.codec.projection.stored import fill_datetime, may_need_serializer, restorable
 from rpcfw._core.codec.projection.unions import fill_union
-from rpcfw._core.codec.pydantic_types import adapter_of, is_encoded, serializers_of, takes_input
+from rpcfw._core.codec.pydantic_types import (
+    adapter_of,
+    holds_secrets,
+    is_datetime,
+    is_encoded,
+    serializers_of,
+    takes_input,
+)
 from rpcfw._core.codec.structure import LISTS, SCALARS, bare, is_union, unqualified
 from rpcfw._core.custom_types import ArrayType, CustomType, custom_of
 from rpcfw._core.hints import MAPS
@@ -25,6 +33,7 @@ from rpcfw._core.references import is_reference
 
 _known: dict[Any, Projection] = {}
 _MAX_CACHED = 4096
+_encode_revealing = encoder_with(pack_revealing).encode
 
 
 def projection_of(declared: Any, purpose: Purpose = Purpose.SEND) -> Projection:
@@ -59,6 +68,9 @@ class _Maker:
                 return _encoded(serializer_of(declared, is_json=False))
             if may_need_serializer(declared):
                 return _encoded(restorable(declared, self.of(bare(declared), purpose)))
+        elif purpose is not Purpose.SEND and serializers_of(declared) and holds_secrets(declared):
+            plain = self.of(bare(declared), purpose)  # the serializer for JSON needs the real value
+            return _encoded(lambda value: msgspec.Raw(_encode_revealing(reduced(plain, value))))
         declared = bare(declared)
         try:
             known = _known.get((declared, purpose)) or self.made.get((declared, purpose))
@@ -97,7 +109,7 @@ def _fill(made: Projection, declared: Any, maker: _Maker, purpose: Purpose) -> P
     target, arguments = get_origin(declared) or declared, get_args(declared)
     if target in (Any, object):
         made.predicates = Everything()
-    elif target is datetime.datetime and purpose is Purpose.STORE:
+    elif is_datetime(target) and purpose is Purpose.STORE:
         fill_datetime(made)
     elif target in SCALARS:
         made.predicates.update(dict.fromkeys(SCALARS[target]))

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import datetime
 import enum
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from rpcfw._core.codec.problems import PlacedError
-from rpcfw._core.codec.pydantic_types import holds_messages, nested_types
+from rpcfw._core.codec.pydantic_types import holds_messages, is_datetime, nested_types
 from rpcfw._core.codec.structure import SCALARS
 
 Predicate = Callable[[Any], bool]
@@ -31,7 +30,7 @@ class Purpose(enum.Enum):
     def may_change(self, declared: Any) -> bool:
         """Return whether the values of a type need a projection."""
         return holds_messages(declared) or (
-            self is Purpose.STORE and datetime.datetime in nested_types(declared, ())
+            self is Purpose.STORE and any(map(is_datetime, nested_types(declared, ())))
         )
 
 
