@@ -242,6 +242,14 @@ class Anything(pydantic.BaseModel):
     account: pydantic.SerializeAsAny[Account]
 
 
+class Page(pydantic.BaseModel):
+    accounts: Annotated[list[Account], pydantic.PlainSerializer(lambda accounts: accounts[:10])]
+
+
+def hide_in_json(value, info):
+    return "***" if info.mode_is_json() else value[:1]
+
+
 @dataclasses.dataclass
 class Team:
     members: list[Account]
@@ -276,6 +284,7 @@ class Name(NamedTuple):
         (Anything, Anything(account=StoredAccount(name="a")), True),
         (list[Found | Missing], [AccountRow("hunter2", "a")], True),
         (Name, AccountRow("hunter2", "a"), True),
+        (Page, Page(accounts=[StoredAccount(name="a")]), True),
         (dict[str, str], StoredAccount(name="a"), False),
         (Team, Team({"a": StoredAccount(name="a")}), False),
         (Team, Team(StoredAccount(name="a")), False),
@@ -363,3 +372,19 @@ async def test_an_upload_over_http_runs_the_validators_of_its_chunks():
             200,
             400,
         ]
+
+
+@pytest.mark.parametrize(
+    ("declared", "sent", "expected"),
+    [
+        (Annotated[str, pydantic.PlainSerializer(hide_in_json)], "abcd", "***"),
+        (
+            Annotated[list[bytes], pydantic.PlainSerializer(sorted, when_used="json")],
+            [b"b", b"a"],
+            ["YQ==", "Yg=="],
+        ),
+    ],
+)
+async def test_a_serializer_outside_a_model_writes_json(declared, sent, expected):
+    async with serving(declared, sent) as (_, web, _):
+        assert (await web.post("/Values/give")).json() == expected

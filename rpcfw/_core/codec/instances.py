@@ -29,7 +29,16 @@ from rpcfw._core.codec.pydantic_types import (
     serializing_type,
     takes_input,
 )
-from rpcfw._core.codec.structure import LISTS, bare, fields_of, is_union, parts_of, remembered, shape_of
+from rpcfw._core.codec.structure import (
+    LISTS,
+    OUTSIDE_MODELS,
+    bare,
+    fields_of,
+    is_union,
+    parts_of,
+    remembered,
+    shape_of,
+)
 from rpcfw._core.codec.targets import blank, construct, converter_of, target_of
 from rpcfw._core.codec.unions import Selector
 from rpcfw._core.codec.unset import without_marks
@@ -69,11 +78,16 @@ def instance_maker(declared: Any) -> Convert:
 
 def serializer_of(declared: Any, *, is_json: bool) -> Convert:
     """Return a function that applies the serializers in a type's own metadata, and returns Python objects."""
-    inner, serializer = bare(declared), adapter_of(serializing_type(declared, is_json=is_json)).serializer
-    is_text = is_json and any(note.when_used.startswith("json") for note in serializers_of(declared))
-    write: Convert = functools.partial(dump, serializer, mode="python")
-    if is_json:
-        write = functools.partial(serializer.to_python, mode="json" if is_text else "python", by_alias=True)
+    inner, adapter = bare(declared), adapter_of(serializing_type(declared, is_json=is_json))
+    write: Convert = functools.partial(dump, adapter.serializer, mode="python")
+    if (
+        is_json
+    ):  # pydantic's JSON mode writes bytes as text instead of base64, so it is only used if necessary
+        is_for_json = any(note.when_used.startswith("json") for note in serializers_of(declared))
+        reads_mode = adapter.core_schema.get("serialization", {}).get("info_arg")
+        has_bytes = bytes in parts_of(declared, OUTSIDE_MODELS)
+        mode = "json" if reads_mode or (is_for_json and not has_bytes) else "python"
+        write = functools.partial(adapter.serializer.to_python, mode=mode, by_alias=True)
     prepare = _Instances().keeping.of(inner)
     if inner is decimal.Decimal:
         return lambda value: write(value if isinstance(value, inner) else instance_maker(inner)(value))

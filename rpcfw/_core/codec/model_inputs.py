@@ -6,6 +6,7 @@ Both steps follow pydantic's core schema, so they also apply to nested models.
 from __future__ import annotations
 
 import contextlib
+import datetime
 import functools
 import math
 from collections.abc import Callable, Iterator, Mapping
@@ -242,6 +243,10 @@ def _sent_defaults(model: Any, name: str, schema: Schema, is_empty: bool) -> tup
     declared, forms = model.model_fields[name].rebuild_annotation(), []
     with contextlib.suppress(Exception):  # a serializer may need other fields, so the value must be validated
         default = schema["default"] if factory is None else factory()
+        with contextlib.suppress(Exception):  # a stored value skips the serializer
+            forms.append(msgspec.msgpack.decode(expose_marks(raw := _encode(default)) or raw))
+        if isinstance(default, datetime.datetime):
+            forms.append(default.isoformat())
         if name in written_fields(model) and not model.__pydantic_decorators__.model_serializers:
             blank = object.__new__(model)
             blank.__setstate__({"__dict__": {name: default}, "__pydantic_fields_set__": set()})

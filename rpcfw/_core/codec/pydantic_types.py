@@ -5,6 +5,7 @@ This includes parameters, return values, dataclass fields and collection items.
 
 from __future__ import annotations
 
+import dataclasses
 import datetime
 import functools
 import ipaddress
@@ -299,6 +300,10 @@ def serializing_type(declared: Any, *, is_json: bool) -> Any:
         adapter_of(inner)
     except TypeError:
         inner = Any
+    always = {"json": "always", "json-unless-none": "unless-none"}  # the caller has selected the format
+    notes = [
+        dataclasses.replace(note, when_used=always.get(note.when_used, note.when_used)) for note in notes
+    ]
     return Annotated[(inner, *notes)]
 
 

@@ -40,7 +40,11 @@ def fill_class(made: Projection, declared: Any, of: Make, purpose: Purpose) -> N
         for field in shape.fields
     }
     # pydantic encodes these fields, and they must not be encoded twice
-    encoded = {field.name for field in shape.fields if field.name in written and holds_encoded(field.type)}
+    encoded = {
+        field.name
+        for field in shape.fields
+        if field.name in written and holds_encoded(field.type) and not _holds_classes(field.type)
+    }
     deep = [
         field
         for field in shape.fields
@@ -57,7 +61,7 @@ def fill_class(made: Projection, declared: Any, of: Make, purpose: Purpose) -> N
     made.reduce = record.reduce
     for field in deep:
         part = of(field.type, purposes[field.name])
-        if field.name in written and any(sort_of(get_origin(each) or each) for each in parts_of(field.type)):
+        if field.name in written and _holds_classes(field.type):
             record.needs_instances = True  # pydantic serializes the classes in this field
         else:
             record.parts[field.name] = part
@@ -66,6 +70,10 @@ def fill_class(made: Projection, declared: Any, of: Make, purpose: Purpose) -> N
     has_rows = len(parts) == 1 and shape.sort in ("dataclass", "struct", "model") and not skipped
     if has_rows and parts[0][1].items is not None:
         made.rows = parts[0][0], parts[0][1].items
+
+
+def _holds_classes(declared: Any) -> bool:
+    return any(sort_of(get_origin(each) or each) for each in parts_of(declared))
 
 
 def _is_input(model: Any, field: Field) -> bool:
