@@ -285,6 +285,7 @@ class Name(NamedTuple):
         (list[Found | Missing], [AccountRow("hunter2", "a")], True),
         (Name, AccountRow("hunter2", "a"), True),
         (Page, Page(accounts=[StoredAccount(name="a")]), True),
+        (pydantic.Json[Account], {"name": "a", "password": "hunter2"}, True),
         (dict[str, str], StoredAccount(name="a"), False),
         (Team, Team({"a": StoredAccount(name="a")}), False),
         (Team, Team(StoredAccount(name="a")), False),
@@ -388,3 +389,31 @@ async def test_an_upload_over_http_runs_the_validators_of_its_chunks():
 async def test_a_serializer_outside_a_model_writes_json(declared, sent, expected):
     async with serving(declared, sent) as (_, web, _):
         assert (await web.post("/Values/give")).json() == expected
+
+
+class Fee(pydantic.BaseModel):
+    cents: Annotated[float, pydantic.PlainSerializer(lambda cents: cents / 100)] = 500.0
+
+
+async def test_both_cores_restore_a_default_that_a_serializer_changed():
+    async with serving(Fee, Fee()) as (stubs, _, _):
+        assert [(await stub.give()).cents for stub in stubs.values()] == [500, 500]
+
+
+class Status(enum.Enum):
+    OTHER = "other"
+
+    @classmethod
+    def _missing_(cls, value):
+        return cls.OTHER
+
+
+class Ticket(pydantic.BaseModel):
+    text: str
+    status: Status
+
+
+@pytest.mark.parametrize("length", [1, 20_000])
+async def test_json_of_any_size_rejects_a_missing_enum_that_has_a_fallback(length):
+    async with serving(Ticket) as (_, web, _):
+        assert (await web.post("/Values/take", json={"value": {"text": "a" * length}})).status_code == 400

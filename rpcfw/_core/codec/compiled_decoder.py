@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, get_args, get_origin
 
 import msgspec
 
+from rpcfw._core.codec.models import custom_mode
 from rpcfw._core.codec.structure import fields_of, is_union
 from rpcfw._core.codec.validators import is_strict
 from rpcfw._core.hints.shape import sort_of
@@ -256,6 +257,7 @@ class _ModelReader:
             or cls.__new__ is not object.__new__
             or hasattr(cls, "__del__")
             or not isinstance(cls.__pydantic_validator__, SchemaValidator)  # a plugin observes validation
+            or _serializes_defaults(cls)
             or not 0 < len(fields) <= _MAX_FIELDS
             or not attributes.isdisjoint(fields)  # they may be descriptors
             or not all(inspect.ismemberdescriptor(getattr(cls, name, None)) for name in _empty_state())
@@ -267,6 +269,12 @@ class _ModelReader:
             for name, part in _empty_state().items()
         )
         return Shape(cls=cls, fields=shapes, state=state)
+
+
+def _serializes_defaults(model: Any) -> bool:
+    """Return whether an unset field may be sent as another value than its default, which must then be restored."""
+    optional = [name for name, info in model.model_fields.items() if not info.is_required()]
+    return any(custom_mode(model, name) for name in optional)
 
 
 def _checked(schema: Any) -> Any:

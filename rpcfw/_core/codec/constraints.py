@@ -13,7 +13,7 @@ from typing import Annotated, Any, NewType, get_origin
 
 import msgspec
 
-from rpcfw._core.codec.fail_fast import python_validator
+from rpcfw._core.codec.limits.fail_fast import python_validator
 from rpcfw._core.codec.model_inputs import Unmarked, forget_unset
 from rpcfw._core.codec.models import data_converter
 from rpcfw._core.codec.problems import PlacedError, explain_conversion

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from rpcfw._core.codec.costs import CostModel, cost_model
+from rpcfw._core.codec.limits.costs import CostModel, cost_model
 
 GUARDED_BYTES = 64 * 1024
 """Smaller messages are not counted, as they cannot hold more than 65,536 containers or values."""

@@ -44,7 +44,7 @@ from rpcfw._core.codec.unions import Selector
 from rpcfw._core.codec.unset import without_marks
 from rpcfw._core.codec.validators import BUILT_IN, validator_of
 from rpcfw._core.codec.walker import Convert, Walker, at, same
-from rpcfw._core.custom_types import custom_of
+from rpcfw._core.custom_types import custom_of, described_of
 from rpcfw._core.hints import MAPS
 from rpcfw._core.hints.shape import REQUIRED, Field, sort_of
 from rpcfw._core.references import is_reference
@@ -76,6 +76,12 @@ def instance_maker(declared: Any) -> Convert:
     return _Instances().of(declared)
 
 
+def narrowing(declared: Any, serialize: Convert) -> Convert:
+    """Wrap a pydantic serializer so that it only receives instances of exactly the declared classes."""
+    narrow = _Instances().keeping.of(declared)
+    return serialize if narrow is same else lambda value: serialize(narrow(value))
+
+
 def serializer_of(declared: Any, *, is_json: bool) -> Convert:
     """Return a function that applies the serializers in a type's own metadata, and returns Python objects."""
     inner, adapter = bare(declared), adapter_of(serializing_type(declared, is_json=is_json))
@@ -88,10 +94,9 @@ def serializer_of(declared: Any, *, is_json: bool) -> Convert:
         has_bytes = bytes in parts_of(declared, OUTSIDE_MODELS)
         mode = "json" if reads_mode or (is_for_json and not has_bytes) else "python"
         write = functools.partial(adapter.serializer.to_python, mode=mode, by_alias=True)
-    prepare = _Instances().keeping.of(inner)
     if inner is decimal.Decimal:
         return lambda value: write(value if isinstance(value, inner) else instance_maker(inner)(value))
-    return lambda value: write(prepare(value))
+    return narrowing(inner, write)
 
 
 def given_fields(declared: Any, value: Any) -> dict[str, Any]:
@@ -147,6 +152,10 @@ def _reject_unrelated(declared: Any, value: Any, *, is_validated: bool = False) 
         )
 
 
+def _is_class(declared: Any) -> bool:
+    return bool(sort_of(get_origin(declared) or declared))
+
+
 def _is_opaque(declared: Any) -> bool:
     """Return whether the values of a type are passed on unchanged, because each format converts them itself."""
     inner = bare(declared)
@@ -181,9 +190,11 @@ class _Instances(Walker):
         self.keeping: _Instances = _Instances(self) if validating is None else self
 
     def of(self, declared: Any) -> Convert:
+        inner = bare(declared)
+        if is_encoded(declared) and not described_of(declared) and any(map(_is_class, parts_of(inner))):
+            return self.keeping.inside(inner)  # such as `Json[User]`, whose value is an instance
         if _is_opaque(declared):
             return same
-        inner = bare(declared)
         target = get_origin(inner) or inner
         has_parts = is_union(inner) or sort_of(target) or target in MAPS or target in LISTS or target is tuple
         is_mixed = self._validates and (any(map(_is_opaque, parts_of(declared))) or holds_secrets(declared))

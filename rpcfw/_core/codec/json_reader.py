@@ -12,11 +12,11 @@ from typing import Any
 import msgspec
 
 from rpcfw._core.codec.containers import unchecked_bytes
-from rpcfw._core.codec.costs import cost_model
-from rpcfw._core.codec.fail_fast import json_validator
-from rpcfw._core.codec.json_limits import MAX_DEPTH, check_json
 from rpcfw._core.codec.json_literals import COARSE, Literals
 from rpcfw._core.codec.json_writer import check_representable, encode_json
+from rpcfw._core.codec.limits.costs import cost_model
+from rpcfw._core.codec.limits.fail_fast import json_validator
+from rpcfw._core.codec.limits.json_limits import MAX_DEPTH, check_json
 from rpcfw._core.codec.plan import ArgumentsPlan, Plan
 from rpcfw._core.codec.problems import MessageError, abridged, explain_decoding
 from rpcfw._core.codec.pydantic_types import holds_secrets, holds_unknown

@@ -15,7 +15,7 @@ from typing import Any, get_args, get_origin
 import msgspec
 
 from rpcfw._core.codec.encoders import checked
-from rpcfw._core.codec.instances import given_fields, instance_maker, serializer_of
+from rpcfw._core.codec.instances import given_fields, instance_maker, narrowing, serializer_of
 from rpcfw._core.codec.models import pack_foreign
 from rpcfw._core.codec.problems import PlacedError
 from rpcfw._core.codec.projection import projection_of
@@ -161,7 +161,7 @@ class _Writer(Walker):
 
     def of(self, declared: Any) -> Convert:
         if is_encoded(declared):
-            write = functools.partial(adapter_of(declared).dump_json, by_alias=True)
+            write = narrowing(declared, functools.partial(adapter_of(declared).dump_json, by_alias=True))
             return lambda value: msgspec.Raw(write(value))
         if serializers_of(declared):
             return serializer_of(declared, is_json=True)

@@ -20,6 +20,7 @@ from rpcfw._core.codec.pydantic_types import (
     holds_encoded,
     holds_messages,
     holds_secrets,
+    nested_schemas,
     nested_types,
 )
 from rpcfw._core.codec.structure import bare, fields_of, shape_of
@@ -28,7 +29,6 @@ from rpcfw._core.codec.walker import Walker, same
 from rpcfw._core.hints.shape import sort_of
 
 Schema = Mapping[str, Any]
-_NO_SCHEMA = ("config", "metadata", "serialization", "default", "strict_schema")
 _SEQUENCES = ("list", "set", "frozenset", "tuple")
 _RECORDS = ("model-fields", "typed-dict", "dataclass-args")
 _EMPTY_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
@@ -38,20 +38,6 @@ _ANY: Schema = {"type": "any"}
 _encode = msgspec.msgpack.Encoder(enc_hook=pack_revealing).encode
 """Makes values comparable with received data."""
 _encode_masked = msgspec.msgpack.Encoder(enc_hook=pack_foreign).encode
-
-
-def nested_schemas(schema: Any) -> Iterator[Schema]:
-    """Yield a pydantic core schema and every schema nested in it."""
-    if isinstance(schema, Mapping):
-        is_schema = isinstance(schema.get("type"), str)  # otherwise it maps names of fields to schemas
-        if is_schema:
-            yield schema
-        for key, part in schema.items():
-            if not is_schema or key not in _NO_SCHEMA:
-                yield from nested_schemas(part)
-    elif isinstance(schema, list | tuple):
-        for part in schema:
-            yield from nested_schemas(part)
 
 
 class _Walker:

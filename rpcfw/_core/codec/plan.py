@@ -19,7 +19,6 @@ from rpcfw._core.codec.array_data import receiving_arrays, sending_arrays
 from rpcfw._core.codec.choices import types_at
 from rpcfw._core.codec.compiled_decoder import quick_decoder
 from rpcfw._core.codec.containers import GUARDED_BYTES, check_msgpack, guarded
-from rpcfw._core.codec.costs import cost_model, holds_models
 from rpcfw._core.codec.encoders import (
     Buffer,
     Encoded,
@@ -32,6 +31,7 @@ from rpcfw._core.codec.encoders import (
     vectored,
 )
 from rpcfw._core.codec.instances import revealing
+from rpcfw._core.codec.limits.costs import cost_model, holds_models
 from rpcfw._core.codec.problems import MessageError, explain_decoding, explain_encoding
 from rpcfw._core.codec.projection import Purpose, projection_of, reduced
 from rpcfw._core.codec.pydantic_types import holds_arrays, holds_secrets

@@ -18,7 +18,7 @@ import msgspec
 from rpcfw._core.codec.built_ins import converter_of
 from rpcfw._core.codec.choices import choices_at, class_at
 from rpcfw._core.codec.containers import LIMITS, ContainersError, decode_untyped
-from rpcfw._core.codec.costs import cost_model
+from rpcfw._core.codec.limits.costs import cost_model
 from rpcfw._core.codec.pydantic_types import is_secret, writer_of
 
 _STEP = re.compile(r"\.([^.\[\]]+)|\[([^\]]*)\]")

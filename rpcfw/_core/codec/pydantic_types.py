@@ -11,7 +11,7 @@ import functools
 import ipaddress
 import pathlib
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Annotated, Any, NewType, get_args, get_origin
 
 from rpcfw._core.codec.structure import (
@@ -30,6 +30,7 @@ from rpcfw._core.hints.shape import Sort, sort_of
 from rpcfw._core.references import is_reference
 
 _ALL_SORTS: tuple[Sort, ...] = (*OUTSIDE_MODELS, "model")
+_NO_SCHEMA = ("config", "metadata", "serialization", "default", "strict_schema")
 _ENCODINGS = frozenset({"EncodedBytes", "EncodedStr", "Json", "ImportString"})
 _WRITTEN_AS_TEXT = frozenset({"_BaseUrl", "_BaseMultiHostUrl", "NameEmail"})
 _TEXT_LIKE = (
@@ -88,6 +89,20 @@ def nested_types(declared: Any, inside: tuple[Sort, ...] = _ALL_SORTS) -> Iterat
             pending += [field.type for field in fields_of(part)]
         else:
             pending += parts_of(part)
+
+
+def nested_schemas(schema: Any) -> Iterator[Mapping[str, Any]]:
+    """Yield a pydantic core schema and every schema nested in it."""
+    if isinstance(schema, Mapping):
+        is_schema = isinstance(schema.get("type"), str)  # otherwise it maps names of fields to schemas
+        if is_schema:
+            yield schema
+        for key, part in schema.items():
+            if not is_schema or key not in _NO_SCHEMA:
+                yield from nested_schemas(part)
+    elif isinstance(schema, list | tuple):
+        for part in schema:
+            yield from nested_schemas(part)
 
 
 def _key_of(part: Any) -> Any:

@@ -13,11 +13,18 @@ import msgspec
 
 from rpcfw._core.codec.array_data import unpack_array
 from rpcfw._core.codec.constraints import has_constraints
-from rpcfw._core.codec.fail_fast import json_validator, python_validator
-from rpcfw._core.codec.model_inputs import Aliases, UnsetFields, needs_aliases, nested_schemas
+from rpcfw._core.codec.limits.fail_fast import json_validator, python_validator
+from rpcfw._core.codec.model_inputs import Aliases, UnsetFields, needs_aliases
 from rpcfw._core.codec.models import custom_mode
 from rpcfw._core.codec.problems import PlacedError, abridged, explain_conversion
-from rpcfw._core.codec.pydantic_types import adapter_of, holds_unknown, is_encoded, is_foreign, nested_types
+from rpcfw._core.codec.pydantic_types import (
+    adapter_of,
+    holds_unknown,
+    is_encoded,
+    is_foreign,
+    nested_schemas,
+    nested_types,
+)
 from rpcfw._core.codec.structure import LISTS, SCALARS, AnyInstance, bare, is_union, remembered
 from rpcfw._core.codec.targets import Deferred, Dialect, converter_of, read_deferred
 from rpcfw._core.codec.unions import members_of

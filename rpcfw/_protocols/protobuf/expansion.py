@@ -17,8 +17,14 @@ from google.protobuf import descriptor_pool
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto
 from google.protobuf.message_factory import GetMessageClass
 
-from rpcfw._core.codec.containers import LIMITS, ContainersError, check_prices, check_values, unchecked_bytes
-from rpcfw._core.codec.costs import FIELD_BYTES, RETRY_BYTES, Cost, CostModel, cost_model
+from rpcfw._core.codec.containers import (
+    LIMITS,
+    ContainersError,
+    check_prices,
+    check_values,
+    unchecked_bytes,
+)
+from rpcfw._core.codec.limits.costs import FIELD_BYTES, RETRY_BYTES, Cost, CostModel, cost_model
 from rpcfw._core.codec.problems import MessageTooLarge
 from rpcfw._core.codec.structure import remembered
 

@@ -12,7 +12,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.budget import LARGE_BYTES
 from rpcfw._core.codec import MessageError, Plan, plan_of
-from rpcfw._core.codec.json_limits import check_json
+from rpcfw._core.codec.limits.json_limits import check_json
 from rpcfw._core.codec.problems import MessageTooLarge
 from rpcfw._core.interface import Marker, MethodSpec
 from rpcfw._core.method_codec import ERROR_ARGS, ErrorCodec, codec_of

@@ -3,6 +3,7 @@
 import dataclasses
 import decimal
 import enum
+import functools
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -12,9 +13,9 @@ import pytest
 import rpcfw
 from rpcfw._core.codec import GUARDED_BYTES, encode_value, fitting_items, plan_of, plan_of_items
 from rpcfw._core.codec.containers import LIMITS, unchecked_bytes
-from rpcfw._core.codec.costs import cost_model
-from rpcfw._core.codec.fail_fast import fails_fast, python_validator
 from rpcfw._core.codec.json_reader import json_decoder
+from rpcfw._core.codec.limits.costs import cost_model
+from rpcfw._core.codec.limits.fail_fast import fails_fast, python_validator
 from tests.protocols.amplifiers import Product, Small, Sum, Ten, WideStruct, model, record, repeated
 
 TOO_LARGE = r"more than 268,435,456 bytes of memory.*set_message_limits\(max_decoded_bytes=\.\.\.\)"
@@ -194,3 +195,37 @@ def test_a_missing_field_in_a_large_json_document_is_reported_without_its_object
     decode = json_decoder(plan_of(Ten))
     with pytest.raises(ValueError, match=r"^f0: .*valid integer.*; f1: Field required, got nothing"):
         decode(msgspec.json.encode({"f0": "a", "junk": "a" * 20_000}))
+
+
+class Ancestor(pydantic.create_model("Wide", **{f"field_{n}": (int, ...) for n in range(12)})):
+    mother: "Ancestor | None" = None
+    father: "Ancestor | None" = None
+
+
+def test_the_missing_fields_of_a_tree_without_lists_are_priced():
+    tree = functools.reduce(lambda node, _: {"mother": node, "father": node}, range(16), {})
+    with pytest.raises(ValueError, match="max_decoded_bytes"):
+        plan_of(Ancestor).decode(msgspec.msgpack.encode(tree))
+
+
+class Filter(pydantic.BaseModel, alias_generator=str.upper, populate_by_name=True):
+    parts: "list[AllOf | AnyOf | NoneOf]"
+
+
+class AllOf(Filter):
+    kind: Literal["all"]
+
+
+class AnyOf(Filter):
+    kind: Literal["any"]
+
+
+class NoneOf(Filter):
+    kind: Literal["none"]
+
+
+def test_a_tree_whose_tags_have_an_alias_is_accepted():
+    tree = functools.reduce(
+        lambda node, _: {"kind": "any", "parts": [node] * 2}, range(9), {"kind": "all", "parts": []}
+    )
+    assert len(plan_of(AnyOf).decode(msgspec.msgpack.encode(tree)).parts) == 2

@@ -9,7 +9,7 @@ from typing import Any, Literal, get_args, get_origin
 import msgspec
 
 from rpcfw._core.codec.array_data import pack_array
-from rpcfw._core.codec.instances import serializer_of
+from rpcfw._core.codec.instances import narrowing, serializer_of
 from rpcfw._core.codec.models import dump, encoder_with, mode_of_encoded, pack_revealing
 from rpcfw._core.codec.problems import PlacedError
 from rpcfw._core.codec.projection.collections import Make, fill_array, fill_map, fill_tuple
@@ -60,7 +60,8 @@ class _Maker:
         declared = unqualified(declared)
         if is_encoded(declared):
             serializer = adapter_of(declared).serializer
-            return _encoded(functools.partial(dump, serializer, mode=mode_of_encoded(declared)))
+            write = functools.partial(dump, serializer, mode=mode_of_encoded(declared))
+            return _encoded(narrowing(declared, write))
         if takes_input(declared):
             purpose = purpose.as_input()
         if serializers_of(declared, is_json=False):

@@ -11,14 +11,14 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-from rpcfw._core.codec.model_inputs import nested_schemas
+from rpcfw._core.codec.pydantic_types import nested_schemas
 
 _COLLECTIONS = ("list", "tuple", "set", "frozenset", "dict")
 _NOT_SCHEMAS = ("config", "metadata", "serialization", "default", "expected", "members")
 _WRAPPERS = ("definitions", "default", "function-after")
 _NOT_MAPS = ("none", "bool", "int", "float", "str", "bytes", "literal", "list", "tuple")
 _ANY_MEMBER = "any"
-_CHECKED = (*_COLLECTIONS, *_NOT_MAPS, "date", "time", "datetime", "timedelta", "uuid", "decimal", "enum")
+_CHECKED = (*_COLLECTIONS, *_NOT_MAPS, "date", "time", "datetime", "timedelta", "uuid", "decimal")
 """The types that reject `...` without running the user's code."""
 _SMALL_JSON_BYTES = 16 * 1024
 _MAX_RENAMED_ERRORS = 10_000
@@ -137,7 +137,9 @@ class _Copy:
             return self._rejects_ellipsis(schema["schema"])
         if schema["type"] == "model":
             return schema["schema"]["type"] == "model-fields" and not schema.get("custom_init")
-        return schema["type"] in _CHECKED and "missing" not in schema
+        if schema["type"] == "enum":  # its `_missing_` method may accept any value
+            return bool(schema["cls"]._missing_.__qualname__ == "Enum._missing_")
+        return schema["type"] in _CHECKED
 
     def _tagged(self, union: dict[str, Any]) -> dict[str, Any]:
         """Return a union that tries only one member if several may be recursive, and the value has a tag."""
@@ -151,33 +153,37 @@ class _Copy:
         tags = [self._tags(each) for each in records]
         others = [each for each in choices if not any(each is record for record in records)]
         is_plain = all(self._resolved(each)["type"] in _NOT_MAPS for each in others)
-        for name in tags[0] if tags and is_plain else ():
-            owners = {tag: place for place, own in enumerate(tags) for tag in own.get(name, ())}
-            if all(name in own for own in tags) and len(owners) == sum(len(own[name]) for own in tags):
+        for names in tags[0] if tags and is_plain else ():
+            owners = {tag: place for place, own in enumerate(tags) for tag in own.get(names, ())}
+            if all(names in own for own in tags) and len(owners) == sum(len(own[names]) for own in tags):
                 break
         else:
             self.is_complete = False
             return union
 
+        name, alias = names
+
         def member_of(value: Any) -> Any:
             with contextlib.suppress(KeyError, TypeError):
-                return labels[owners[value[name]]] if type(value) is dict else _ANY_MEMBER
+                if type(value) is dict:
+                    return labels[owners[value[alias if alias in value else name]]]
             return _ANY_MEMBER
 
         self._is_changed = True
-        names = [self._resolved(each)["cls"].__name__ for each in records]
-        labels = names if len({*names, _ANY_MEMBER}) > len(names) else range(len(names))
+        titles = [self._resolved(each)["cls"].__name__ for each in records]
+        labels = titles if len({*titles, _ANY_MEMBER}) > len(titles) else range(len(titles))
         outer = {key: union.pop(key) for key in ("ref",) if key in union}
         members = {**dict(zip(labels, records, strict=True)), _ANY_MEMBER: union}
         return {"type": "tagged-union", "choices": members, "discriminator": member_of, **outer}
 
-    def _tags(self, model: Any) -> dict[str, list[Any]]:
-        """Return the values of each Literal field that a model reads under its own name."""
+    def _tags(self, model: Any) -> dict[tuple[str, str], list[Any]]:
+        """Return the values of each Literal field of a model, by its name and alias."""
         fields = self._resolved(model)["schema"].get("fields", {})
         schemas = {
-            name: self._resolved(field["schema"])
+            (name, alias): self._resolved(field["schema"])
             for name, field in fields.items()
-            if field.get("validation_alias", name) == name and not self._resolved(model).get("custom_init")
+            if isinstance(alias := field.get("validation_alias", name), str)
+            and not self._resolved(model).get("custom_init")
         }
         return {name: each["expected"] for name, each in schemas.items() if each["type"] == "literal"}
 

@@ -17,7 +17,7 @@ from rpcfw._core.codec.containers import (
     check_price,
     check_values,
 )
-from rpcfw._core.codec.costs import CostModel
+from rpcfw._core.codec.limits.costs import CostModel
 from rpcfw._core.codec.problems import MessageError, MessageTooLarge
 
 MAX_DEPTH = 128

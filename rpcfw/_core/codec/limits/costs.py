@@ -17,6 +17,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, Literal, get_args, get_origin
 
 from rpcfw._core.codec.choices import choices_of
+from rpcfw._core.codec.limits.fail_fast import fails_fast
 from rpcfw._core.codec.pydantic_types import is_foreign, nested_types, sees_input
 from rpcfw._core.codec.structure import (
     LISTS,
@@ -120,14 +121,12 @@ class CostModel:
     """
 
     def __init__(self, declared: Any) -> None:
-        from rpcfw._core.codec.fail_fast import fails_fast  # it indirectly imports this module
-
         # Many methods share the types of their parameters, so the record for their arguments reuses those models.
-        is_arguments = sort_of(declared) == "struct" and declared.__module__.startswith(__package__)
+        is_arguments = sort_of(declared) == "struct" and declared.__module__.startswith("rpcfw._core.codec")
         types = [field.type for field in shape_of(declared).fields] if is_arguments else [declared]
         shared = [cost_model(each) for each in types if is_arguments]
         self.has_models: bool = any(map(holds_models, types))
-        self.fails_fast: bool = all(fails_fast(model) for each in types for model in _models(each))
+        self.fails_fast: bool = all(map(_all_fail_fast, types))
         is_untyped = self.has_models or any(map(_has_hooks, types))
         self.per_container: int = max(
             [_CONTAINER_BYTES * is_untyped, *(each.per_container for each in shared)]
@@ -248,13 +247,15 @@ class CostModel:
         cost.shape = None if shape.is_wrapper else shape
         price = FIELD_BYTES if shape.sort in ("dataclass", "model") else _STRUCT_FIELD_BYTES
         cost.size = _CONTAINER_BYTES + (len(shape.fields) + max(0, len(shape.fields) - _FAST_FIELDS)) * price
+        # Validation does not stop between fields, so the nodes of a tree all keep their errors.
+        keeps_errors = not self.fails_fast or (shape.sort == "model" and _contains_itself(shape))
         for field in shape.fields:
             inner = self._cost(field.type, repeats, bool(infos and infos[field.name].discriminator))
             if shape.is_wrapper:
                 cost.size, cost.members = _OBJECT_BYTES // 2, (inner,)
                 return
             default = _default_bytes(field.default if shape.sort == "model" else None, field.factory, inner)
-            if field.default is REQUIRED and not self.fails_fast:
+            if field.default is REQUIRED and keeps_errors:
                 default = _ERROR_BYTES
             cost.defaults += default
             # A format accepts either the name or the aliases, so neither proves that the default is unused.
@@ -274,6 +275,11 @@ def holds_models(declared: Any) -> bool:
     return any(_models(declared))
 
 
+@remembered
+def _all_fail_fast(declared: Any) -> bool:
+    return all(map(fails_fast, _models(declared)))
+
+
 def _models(declared: Any) -> Iterable[Any]:
     classes = (get_origin(part) or part for part in parts_of(declared, OUTSIDE_MODELS))
     return (cls for cls in classes if sort_of(cls) == "model")
@@ -285,6 +291,11 @@ def _has_hooks(declared: Any) -> bool:
     return any(is_foreign(part) or sees_input(part) for part in nested_types(declared, OUTSIDE_MODELS))
 
 
+def _contains_itself(shape: Shape) -> bool:
+    models = (part for field in shape.fields for part in nested_types(field.type) if sort_of(part) == "model")
+    return any(shape_of(model) is shape for model in models)
+
+
 def _default_bytes(default: Any, factory: Any, cost: Cost) -> int:
     """Return the price of calling a field's default factory, or else of copying its default."""
     if factory is None:
@@ -294,7 +305,7 @@ def _default_bytes(default: Any, factory: Any, cost: Cost) -> int:
         return max(empty, sys.getsizeof(factory()) if factory in (list, dict, set) else 0)
     # Calling a function to measure its result could have side effects, so the price depends on the declared type.
     is_nested = any(part.items or part.entries or part.shape for part in cost.parts()) and not cost.members
-    return max(empty, _OBJECT_BYTES * (16 if is_nested else 1))
+    return max(empty, _OBJECT_BYTES * (8 if is_nested else 1))
 
 
 def _copy_bytes(value: Any, depth: int = 0) -> int:
@@ -303,7 +314,8 @@ def _copy_bytes(value: Any, depth: int = 0) -> int:
         parts = getattr(value, "__dict__", {}).values()
     elif not isinstance(value, dict | list | set | tuple):
         return max(_CONTAINER_BYTES, sys.getsizeof(value) * (type(value).__hash__ is None))
-    return _OBJECT_BYTES + sum(_copy_bytes(part, depth + 1) for part in parts if depth < _MAX_DEFAULT_DEPTH)
+    own = _OBJECT_BYTES if parts else _OBJECT_BYTES // 2
+    return own + sum(_copy_bytes(part, depth + 1) for part in parts if depth < _MAX_DEFAULT_DEPTH)
 
 
 def _hashable(declared: Any) -> Any:
