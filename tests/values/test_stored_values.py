@@ -5,6 +5,7 @@ import dataclasses
 import datetime
 from typing import Annotated, Any
 
+import httpx
 import msgspec
 import pydantic
 import pytest
@@ -18,6 +19,7 @@ from rpcfw._core.codec import encode_value, plan_of, plan_of_arguments
 from rpcfw._core.codec.json_writer import json_encoder
 from rpcfw._core.idempotency_keys import KEY
 from rpcfw._core.interface import REQUIRED
+from rpcfw.http import Http
 from rpcfw.middleware import IdempotencyCache
 from rpcfw.raft.services.state_machine import ServiceMachine
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
@@ -230,6 +232,21 @@ class Links(Price):
     visits: dict[pydantic.HttpUrl, pydantic.RootModel[int]]
 
 
+class CheckedPrice(Price):
+    scaled: Annotated[Cents, AfterValidator(lambda euros: euros * 100)]
+    site: Annotated[pydantic.HttpUrl, PlainSerializer(lambda url: "https://hidden.example/")]
+
+    @pydantic.model_validator(mode="after")
+    def check(self):
+        assert self.cents > 0
+        return self
+
+
+class CheckedWhole(Whole):
+    def model_post_init(self, context):
+        assert self.cents > 0
+
+
 class Event(BaseModel):
     at: datetime.datetime
     others: dict[str, datetime.datetime | None]
@@ -266,6 +283,8 @@ def copies(declared, value):
         (Pairs, Pairs(cents=200, words="a,b", scaled=2, secret="key")),
         (Links, Links(cents=200, visits={"https://example.org/": 1})),
         (Shape, Shape(point="1")),
+        (list[CheckedPrice], [CheckedPrice(cents=200, scaled=2, site="https://example.org/")]),
+        (CheckedWhole, CheckedWhole(cents=200)),
     ],
 )
 def test_stored_value_is_restored(declared, value):
@@ -335,3 +354,23 @@ class Cached(pydantic.BaseModel):
 def test_a_copy_is_written_as_the_same_json(declared, value):
     plan, write = plan_of(declared, stored=True), json_encoder(declared)
     assert write(plan.decode(plan.encode(value))) == write(value)
+
+
+def test_a_validator_may_reverse_a_serializer_with_a_rounding_error():
+    assert copies(Annotated[Cents, BeforeValidator(lambda euros: euros * 100)], 7.0) == pytest.approx((7, 7))
+
+
+async def test_a_secret_whose_mask_is_invalid_can_be_replayed():
+    class Key(BaseModel):
+        secret: SecretStr = pydantic.Field(min_length=12)
+
+    service, received = service_for(Key)
+    http = Http()
+    async with (
+        rpcfw.serve(service(), protocols=[http], middleware=[IdempotencyCache()]),
+        httpx.AsyncClient(base_url=http.endpoints[0], headers={"Idempotency-Key": "k"}) as web,
+    ):
+        for _ in range(2):
+            reply = await web.post("/Echo/echo", json={"value": {"secret": "x" * 12}})
+            assert reply.json() == {"secret": "**********"}
+    assert len(received) == 1

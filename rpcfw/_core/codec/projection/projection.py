@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from rpcfw._core.codec.problems import PlacedError
-from rpcfw._core.codec.pydantic_types import holds_messages, is_datetime, nested_types
+from rpcfw._core.codec.pydantic_types import holds_messages, holds_secrets, is_datetime, nested_types
 from rpcfw._core.codec.structure import SCALARS
 
 Predicate = Callable[[Any], bool]
@@ -27,10 +27,12 @@ class Purpose(enum.Enum):
         """Return the purpose for a nested value whose data is inspected before it is converted."""
         return Purpose.STORE_AS_INPUT if self is Purpose.STORE else self
 
-    def may_change(self, declared: Any) -> bool:
+    def may_change(self, declared: Any, *, in_model: bool = False) -> bool:
         """Return whether the values of a type need a projection."""
-        return holds_messages(declared) or (
-            self is Purpose.STORE and any(map(is_datetime, nested_types(declared, ())))
+        return (
+            holds_messages(declared)
+            or (not in_model and holds_secrets(declared))  # pydantic masks those of a model
+            or (self is Purpose.STORE and any(map(is_datetime, nested_types(declared, ()))))
         )
 
 

@@ -21,7 +21,7 @@ from rpcfw._core.codec.projection.projection import (
     fields_predicate,
     reduced,
 )
-from rpcfw._core.codec.projection.stored import skipped_serializers
+from rpcfw._core.codec.projection.stored import restorable_model, serialized_fields, skipped_serializers
 from rpcfw._core.codec.pydantic_types import holds_encoded, is_input_validator, reads_input
 from rpcfw._core.codec.structure import parts_of, shape_of
 from rpcfw._core.codec.unset import with_marks
@@ -30,10 +30,23 @@ from rpcfw._core.hints.shape import Field, sort_of
 
 def fill_class(made: Projection, declared: Any, of: Make, purpose: Purpose) -> None:
     """Set up a `Projection` to send only the fields that a dataclass, pydantic model or similar class declares."""
+    if purpose is not Purpose.STORE or sort_of(declared) != "model":
+        _fill_fields(made, declared, of, purpose, frozenset())
+    elif (skipped := skipped_serializers(declared)) == serialized_fields(declared):
+        _fill_fields(made, declared, of, purpose, skipped)
+    else:
+        made.predicates[declared] = always_false
+        made.reduce = restorable_model(
+            declared, lambda names: _fill_fields(Projection(), declared, of, purpose, names).reduce
+        )
+
+
+def _fill_fields(
+    made: Projection, declared: Any, of: Make, purpose: Purpose, skipped: frozenset[str]
+) -> Projection:
     # The type checks are registered before the fields are processed, because a field may refer to the class itself.
     cls, shape = get_origin(declared) or declared, shape_of(declared)
     is_model = shape.sort == "model"
-    skipped = skipped_serializers(cls) if is_model and purpose is Purpose.STORE else frozenset[str]()
     written = frozenset(written_fields(cls) if is_model else ()) - skipped
     purposes = {
         field.name: purpose.as_input() if is_model and _is_input(cls, field) else purpose
@@ -48,7 +61,7 @@ def fill_class(made: Projection, declared: Any, of: Make, purpose: Purpose) -> N
     deep = [
         field
         for field in shape.fields
-        if purposes[field.name].may_change(field.type) and field.name not in encoded
+        if purposes[field.name].may_change(field.type, in_model=is_model) and field.name not in encoded
     ]
     parts: list[Part] = []
     if shape.sort == "typed dict":
@@ -70,6 +83,7 @@ def fill_class(made: Projection, declared: Any, of: Make, purpose: Purpose) -> N
     has_rows = len(parts) == 1 and shape.sort in ("dataclass", "struct", "model") and not skipped
     if has_rows and parts[0][1].items is not None:
         made.rows = parts[0][0], parts[0][1].items
+    return made
 
 
 def _holds_classes(declared: Any) -> bool:

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import datetime
 import functools
+import math
+from collections.abc import Callable
 from typing import Any
 
-from rpcfw._core.codec.instances import serializer_of
+from rpcfw._core.codec.instances import instance_maker, serializer_of
 from rpcfw._core.codec.models import custom_mode, encoder_with, is_plain_field, pack_foreign
 from rpcfw._core.codec.projection.projection import Projection, reduced
 from rpcfw._core.codec.pydantic_types import has_validators, holds_secrets, holds_validators
@@ -47,6 +49,38 @@ def skipped_serializers(model: Any) -> frozenset[str]:
     return frozenset(name for name in free if custom_mode(model, name))
 
 
+def serialized_fields(model: Any) -> frozenset[str]:
+    """Return the fields of a pydantic model that a user's serializer writes."""
+    has_own = bool(model.__pydantic_decorators__.model_serializers)
+    return frozenset(name for name in model.model_fields if has_own or custom_mode(model, name))
+
+
+def restorable_model(model: Any, skipping: Callable[[frozenset[str]], Convert]) -> Convert:
+    """Return a function that skips the serializer of each field that decoding restores without it.
+
+    Args:
+        model: A pydantic model whose validators may depend on its serializers.
+        skipping: Returns the function that reduces an instance without the serializers of some fields.
+    """
+    safe, every = skipped_serializers(model), serialized_fields(model)
+    decoder = functools.cache(lambda: decoder_of(model, BUILT_IN))  # the type may be recursive
+    skipping = functools.lru_cache(maxsize=64)(skipping)
+
+    def reduce(value: Any) -> Any:
+        value = value if isinstance(value, model) else instance_maker(model)(value)
+        try:
+            data = skipping(every)(value)
+            copy = decoder()(_encode(data))
+            changed = {name for name in every - safe if getattr(copy, name) != getattr(value, name)}
+        except Exception:  # a validator may raise anything for input that it does not expect
+            return skipping(safe)(value)
+        if not changed:
+            return data
+        return skipping(safe if model.__pydantic_decorators__.model_serializers else every - changed)(value)
+
+    return reduce
+
+
 def may_need_serializer(declared: Any) -> bool:
     """Return whether a value may be lost without its serializer, because a validator reverses it or it is masked."""
     return holds_validators(declared) or holds_secrets(declared)
@@ -64,7 +98,8 @@ def restorable(declared: Any, plain: Projection) -> Convert:
 
     def restores(data: Any, value: Any) -> bool:
         try:
-            return bool(decoder()(_encode(data)) == value)
+            copy = decoder()(_encode(data))
+            return math.isclose(copy, value) if type(value) is float else bool(copy == value)
         except Exception:  # a validator may raise anything for input that it does not expect
             return False
 
