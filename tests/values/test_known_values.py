@@ -5,6 +5,7 @@ import contextlib
 import dataclasses
 import datetime
 import enum
+import uuid
 from collections.abc import AsyncIterator
 from decimal import Decimal
 from typing import Annotated, Any, NamedTuple
@@ -13,8 +14,11 @@ import httpx
 import msgspec
 import pydantic
 import pytest
+from typing_extensions import TypedDict
 
 import rpcfw
+from rpcfw._core.codec import encode_revealing, encode_value, plan_of
+from rpcfw._core.codec.unset import marked_name
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 
@@ -417,3 +421,86 @@ class Ticket(pydantic.BaseModel):
 async def test_json_of_any_size_rejects_a_missing_enum_that_has_a_fallback(length):
     async with serving(Ticket) as (_, web, _):
         assert (await web.post("/Values/take", json={"value": {"text": "a" * length}})).status_code == 400
+
+
+class KeyRow(TypedDict):
+    key: pydantic.SecretStr
+
+
+@dataclasses.dataclass
+class KeyRecord:
+    key: pydantic.SecretStr | None
+
+
+@pytest.mark.parametrize(
+    ("declared", "sent"),
+    [
+        (KeyRow, {"key": "sk-live"}),
+        (KeyRecord, KeyRecord("sk-live")),
+        (list[pydantic.SecretStr], ["sk-live"]),
+    ],
+)
+async def test_text_in_place_of_a_secret_is_masked_only_in_a_result(declared, sent):
+    async with serving(declared, sent) as (stubs, web, received):
+        assert "**********" in (await web.post("/Values/give")).text
+        for stub in stubs.values():
+            assert b"sk-live" not in encode_revealing(await stub.give())
+            await stub.take(sent)
+            assert b"sk-live" in encode_revealing(received.pop())
+
+
+@dataclasses.dataclass
+class Card:
+    amount: Decimal
+    number: Annotated[str, pydantic.PlainSerializer(lambda number: number[-4:])]
+
+
+@dataclasses.dataclass
+class Cash:
+    notes: int
+
+
+class Payment(pydantic.BaseModel):
+    how: Card | Cash
+
+
+async def test_a_number_for_a_decimal_does_not_disable_the_serializers_of_a_union():
+    async with serving(Payment, Payment(how=Card(0, "4111111111111111"))) as (_, web, _):
+        assert (await web.post("/Values/give")).json() == {"how": {"amount": "0", "number": "1111"}}
+
+
+def test_an_unset_set_is_not_validated_in_any_order():
+    seen = []
+
+    class Tags(pydantic.BaseModel):
+        names: Annotated[set[str], pydantic.AfterValidator(seen.append)] = {"a", "b"}
+
+    for names in (["a", "b"], ["b", "a"]):
+        assert plan_of(Tags).decode(encode_value({marked_name("names"): names})).names == {"a", "b"}
+    assert seen == []
+
+
+class Edit(pydantic.BaseModel):
+    line: int
+    id: uuid.UUID = pydantic.Field(default_factory=uuid.uuid4)
+
+
+class Edits(pydantic.BaseModel):
+    edits: Annotated[
+        list[Edit],
+        pydantic.AfterValidator(lambda edits: sorted((e for e in edits if e.line), key=lambda e: e.line)),
+    ]
+
+
+@pytest.mark.parametrize("removed", [[], [Edit(line=0)]])
+async def test_unset_fields_follow_the_models_that_a_validator_moves(removed):
+    sent = Edits.model_construct(edits=[Edit(line=2, id=uuid.uuid4()), *removed, Edit(line=1)])
+    async with serving(Edits, sent) as (stubs, _, _):
+        for stub in stubs.values():
+            assert [edit.model_fields_set for edit in (await stub.give()).edits] == [{"line"}, {"line", "id"}]
+
+
+async def test_a_json_parameter_is_read_from_the_text_of_a_query():
+    async with serving(pydantic.Json[list[int]]) as (_, web, received):
+        await web.get("/take", params={"value": "[1, 2]"})
+    assert received == [[1, 2]]

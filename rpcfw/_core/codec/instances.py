@@ -19,6 +19,7 @@ from rpcfw._core.codec.models import data_converter, dump, mode_of_encoded
 from rpcfw._core.codec.problems import PlacedError, explain_conversion, mismatch
 from rpcfw._core.codec.pydantic_types import (
     adapter_of,
+    holds_encoded,
     holds_messages,
     holds_secrets,
     is_encoded,
@@ -40,7 +41,7 @@ from rpcfw._core.codec.structure import (
     shape_of,
 )
 from rpcfw._core.codec.targets import blank, construct, converter_of, target_of
-from rpcfw._core.codec.unions import Selector
+from rpcfw._core.codec.unions import Selector, members_of
 from rpcfw._core.codec.unset import without_marks
 from rpcfw._core.codec.validators import BUILT_IN, validator_of
 from rpcfw._core.codec.walker import Convert, Walker, at, same
@@ -80,6 +81,11 @@ def narrowing(declared: Any, serialize: Convert) -> Convert:
     """Wrap a pydantic serializer so that it only receives instances of exactly the declared classes."""
     narrow = _Instances().keeping.of(declared)
     return serialize if narrow is same else lambda value: serialize(narrow(value))
+
+
+def secret_maker(cls: Any) -> Convert:
+    """Return a function that wraps a plain value in a secret class, so that it is masked like a secret."""
+    return lambda value: value if value is None or is_secret(type(value)) else cls(value)
 
 
 def serializer_of(declared: Any, *, is_json: bool) -> Convert:
@@ -216,7 +222,9 @@ class _Instances(Walker):
         return self.of(declared)
 
     def union(self, declared: Any) -> Convert:
-        convert, is_nullable = super().union(declared), Selector(declared).is_nullable
+        is_fragile = type(self) is _Instances and not self._validates and is_fragile_union(declared)
+        convert = _ExactNumbers(self._validating).union(declared) if is_fragile else super().union(declared)
+        is_nullable = Selector(declared).is_nullable
         return lambda value: None if value is None and is_nullable else convert(value)
 
     def unfit(self, expected: str, value: Any) -> Any:
@@ -266,6 +274,27 @@ class _Instances(Walker):
             return construct(cls, shape, values)
 
         return create
+
+
+class _ExactNumbers(_Instances):
+    """Also converts the numbers in `Decimal` fields."""
+
+    def of(self, declared: Any) -> Convert:
+        if bare(declared) is decimal.Decimal:
+            return as_decimal
+        has_numbers = decimal.Decimal in parts_of(declared, OUTSIDE_MODELS) and not _is_opaque(declared)
+        return self.inside(declared) if has_numbers else super().of(declared)
+
+
+def as_decimal(value: Any) -> Any:
+    """Return a number as a Decimal, and any other value unchanged."""
+    return instance_maker(decimal.Decimal)(value) if type(value) in (int, float) else value
+
+
+def is_fragile_union(declared: Any) -> bool:
+    """Return whether pydantic would skip the serializers in a union because of a number in a `Decimal` field."""
+    is_choice = is_union(declared) and len(members_of(declared)) > 1
+    return is_choice and holds_encoded(declared) and decimal.Decimal in parts_of(declared, OUTSIDE_MODELS)
 
 
 def _with(converters: Mapping[str, Convert], values: dict[str, Any]) -> dict[str, Any]:

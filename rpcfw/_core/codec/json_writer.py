@@ -15,18 +15,26 @@ from typing import Any, get_args, get_origin
 import msgspec
 
 from rpcfw._core.codec.encoders import checked
-from rpcfw._core.codec.instances import given_fields, instance_maker, narrowing, serializer_of
+from rpcfw._core.codec.instances import (
+    as_decimal,
+    given_fields,
+    instance_maker,
+    is_fragile_union,
+    narrowing,
+    secret_maker,
+    serializer_of,
+)
 from rpcfw._core.codec.models import pack_foreign
 from rpcfw._core.codec.problems import PlacedError
-from rpcfw._core.codec.projection import projection_of
+from rpcfw._core.codec.projection import Purpose, projection_of
 from rpcfw._core.codec.projection.projection import always_false
 from rpcfw._core.codec.pydantic_types import (
     adapter_of,
     holds_custom,
     holds_encoded,
-    holds_messages,
     holds_unknown,
     is_encoded,
+    is_secret,
     nested_types,
     serializers_of,
     wire_types,
@@ -117,7 +125,7 @@ def _readiness(declared: Any, around: tuple[Any, ...] = ()) -> Callable[[Any], b
         return always_false
     fields = shape_of(inner).fields
     stored = {field.name for field in fields} if _omits_defaults(inner) else None
-    deep = [each for each in fields if _needs_conversion(each.type) or holds_messages(each.type)]
+    deep = [each for each in fields if _needs_conversion(each.type) or Purpose.SEND.may_change(each.type)]
     steps = [(each.name, _readiness(each.type, (*around, inner))) for each in deep]
 
     def is_ready(value: Any) -> bool:
@@ -148,7 +156,8 @@ def _omits_defaults(declared: Any) -> bool:
 
 
 def _model_writer(model: Any) -> Callable[[Any], bytes]:
-    passes = always_false if _holds_rows(model) else projection_of(model).passes
+    is_converted = _holds_rows(model) or any(map(is_fragile_union, nested_types(model)))
+    passes = always_false if is_converted else projection_of(model).passes
     options = {"fallback": _in_model} if holds_unknown(model) else {}
     write = functools.partial(model.__pydantic_serializer__.to_json, by_alias=True, **options)
     return lambda value: write(value if passes(value) else instance_maker(model)(value))
@@ -169,7 +178,13 @@ class _Writer(Walker):
             return lambda value: msgspec.Raw(_custom_json(custom, value))
         if bare(declared) is decimal.Decimal:
             return _decimal
-        return self.inside(declared) if _needs_conversion(declared) or holds_messages(declared) else same
+        if is_secret(cls := get_origin(bare(declared)) or bare(declared)):
+            return secret_maker(cls)
+        return (
+            self.inside(declared)
+            if _needs_conversion(declared) or Purpose.SEND.may_change(declared)
+            else same
+        )
 
     def key(self, declared: Any) -> Convert:
         if serializers_of(declared):
@@ -223,8 +238,7 @@ def _is_default(value: Any, default: Any) -> bool:
 
 def _decimal(value: Any) -> Any:
     """Return a number in a `Decimal` field as a finite Decimal, which is written as text."""
-    if type(value) in (int, float):
-        value = instance_maker(decimal.Decimal)(value)
+    value = as_decimal(value)
     if isinstance(value, decimal.Decimal) and not value.is_finite():
         raise PlacedError(_NOT_FINITE)
     return value

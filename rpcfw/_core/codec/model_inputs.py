@@ -10,7 +10,7 @@ import datetime
 import functools
 import math
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Any, get_origin
 
 import msgspec
 
@@ -26,6 +26,7 @@ from rpcfw._core.codec.pydantic_types import (
 from rpcfw._core.codec.structure import bare, fields_of, shape_of
 from rpcfw._core.codec.unset import PREFIX, expose_marks, is_marked, without_marks
 from rpcfw._core.codec.walker import Walker, same
+from rpcfw._core.hints import SETS
 from rpcfw._core.hints.shape import sort_of
 
 Schema = Mapping[str, Any]
@@ -37,6 +38,7 @@ _NESTED = (dict, list)
 _ANY: Schema = {"type": "any"}
 _encode = msgspec.msgpack.Encoder(enc_hook=pack_revealing).encode
 """Makes values comparable with received data."""
+_encode_plain = msgspec.msgpack.encode
 _encode_masked = msgspec.msgpack.Encoder(enc_hook=pack_foreign).encode
 
 
@@ -205,15 +207,25 @@ class UnsetFields(_Walker):
             is_tag = model in self._members and _tags_of(field)  # a union needs it to select the model
             self._defaults[key] = () if is_tag else _sent_defaults(model, name, field["schema"], is_empty)
         forms = self._defaults[key]
-        return bool(forms) and (value in forms or _comparable(value) in forms)
+        return bool(forms) and (value in forms or _comparable(value, _holds_sets(model, name)) in forms)
 
 
-def _comparable(data: Any) -> Any:
-    """Return a copy of data in which NaN equals NaN, and `Base64Bytes` are the same as text and as bytes."""
+@functools.lru_cache(maxsize=4096)
+def _holds_sets(model: Any, name: str) -> bool:
+    parts = nested_types(model.model_fields[name].annotation)
+    return any((get_origin(part) or part) in SETS for part in parts)
+
+
+def _comparable(data: Any, ignores_order: bool) -> Any:
+    """Return a copy of data in which NaN equals NaN, and `Base64Bytes` are the same as text and as bytes.
+
+    Set `ignores_order` if the lists may be sets, whose order differs between processes.
+    """
     if isinstance(data, dict):
-        return {key: _comparable(part) for key, part in data.items()}
+        return {key: _comparable(part, ignores_order) for key, part in data.items()}
     if isinstance(data, list):
-        return [*map(_comparable, data)]
+        items = [_comparable(item, ignores_order) for item in data]
+        return sorted(items, key=repr) if ignores_order else items
     if isinstance(data, float) and math.isnan(data):
         return math.nan  # containers compare by identity first
     return data.decode("latin-1") if isinstance(data, bytes) else data
@@ -242,7 +254,7 @@ def _sent_defaults(model: Any, name: str, schema: Schema, is_empty: bool) -> tup
         for encode in (_encode, _encode_masked) if holds_secrets(declared) else (_encode,):
             encoded = encode(default)
             forms.append(msgspec.msgpack.decode(expose_marks(encoded) or encoded))
-    return tuple(map(_comparable, forms))
+    return tuple(_comparable(form, _holds_sets(model, name)) for form in forms)
 
 
 def forget_unset(result: Any, value: Any, names: set[str]) -> None:
@@ -261,8 +273,10 @@ def forget_unset(result: Any, value: Any, names: set[str]) -> None:
         if isinstance(result, set | frozenset):
             by_content = {_content(item): item for item in value}
             pairs = [(item, by_content.get(_content(item))) for item in result]
-        elif isinstance(result, list | tuple) and len(result) == len(value):
-            pairs = zip(result, value, strict=True)
+        elif isinstance(result, list | tuple):
+            pairs = _moved(result, value) or (
+                zip(result, value, strict=True) if len(result) == len(value) else ()
+            )
         elif isinstance(result, msgspec.Struct):  # its tag is first, and defaults at its end may be omitted
             items = value[bool(shape_of(type(result)).tag) :]
             pairs = zip(msgspec.structs.astuple(result), items, strict=False)
@@ -275,6 +289,19 @@ def forget_unset(result: Any, value: Any, names: set[str]) -> None:
         pairs = _forget_fields(result, value, names)
     for inner, part in pairs:
         forget_unset(inner, part, names)
+
+
+def _moved(models: Any, data: list[Any]) -> list[tuple[Any, Any]]:
+    """Pair models with their data by their scalar fields, if a validator has reordered or removed some of them."""
+    if len(data) < 2 or not all(type(item) is dict for item in data):
+        return []
+    with contextlib.suppress(KeyError, AttributeError, TypeError):  # a validator has changed the values too
+        names = [key.removeprefix(PREFIX) for key, part in data[0].items() if not isinstance(part, _NESTED)]
+        sent = [_encode_plain([item.get(name, item.get(PREFIX + name)) for name in names]) for item in data]
+        held = [_encode_plain([getattr(model, name) for name in names]) for model in models]
+        if sent != held:
+            return [*zip(models, map(dict(zip(sent, data, strict=True)).__getitem__, held), strict=True)]
+    return []
 
 
 def _forget_fields(result: Any, value: dict[Any, Any], names: set[str]) -> Iterator[tuple[Any, Any]]:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, Literal, get_args, get_origin
 from urllib.parse import unquote
 
+from rpcfw._core.codec.pydantic_types import is_encoded
 from rpcfw._core.codec.structure import LISTS, bare, fields_of, is_union
 from rpcfw._core.custom_types import custom_of, described_of
 from rpcfw._core.hints import MAPS
@@ -210,7 +211,7 @@ def members_of(declared: Any) -> list[Any]:
 def form_of(declared: Any) -> Form:
     """Return how a value of a type is written in a URL."""
     members = members_of(declared)
-    if all(map(_is_single, members)):
+    if all(map(_is_single, members)) or is_encoded(declared):  # such as `Json[...]`, which parses text
         return "value"
     item = item_type(declared)
     return "list" if item is not None and all(map(_is_single, members_of(item))) else "json"

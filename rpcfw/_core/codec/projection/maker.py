@@ -9,7 +9,7 @@ from typing import Any, Literal, get_args, get_origin
 import msgspec
 
 from rpcfw._core.codec.array_data import pack_array
-from rpcfw._core.codec.instances import narrowing, serializer_of
+from rpcfw._core.codec.instances import narrowing, secret_maker, serializer_of
 from rpcfw._core.codec.models import dump, encoder_with, mode_of_encoded, pack_revealing
 from rpcfw._core.codec.problems import PlacedError
 from rpcfw._core.codec.projection.collections import Make, fill_array, fill_map, fill_tuple
@@ -22,6 +22,7 @@ from rpcfw._core.codec.pydantic_types import (
     holds_secrets,
     is_datetime,
     is_encoded,
+    is_secret,
     serializers_of,
     takes_input,
 )
@@ -118,6 +119,8 @@ def _fill(made: Projection, declared: Any, maker: _Maker, purpose: Purpose) -> P
         made.predicates.update(dict.fromkeys(map(type, arguments)))
     elif custom := custom_of(declared):
         _fill_custom(made, custom, maker.of, purpose)
+    elif is_secret(target):
+        made.is_encoded, made.predicates[target], made.reduce = True, None, secret_maker(target)
     elif is_union(declared):
         fill_union(made, declared, maker.of, purpose)
     elif target is tuple and arguments and Ellipsis not in arguments:
