@@ -162,6 +162,32 @@ def _is_class(declared: Any) -> bool:
     return bool(sort_of(get_origin(declared) or declared))
 
 
+def _is_flat(declared: Any) -> bool:
+    """Return whether msgspec can create a dataclass from a dict on its own, without running any of the user's code."""
+    if sort_of(declared) != "dataclass" or hasattr(declared, "__post_init__"):
+        return False
+    fields = fields_of(declared)
+    return (
+        not any(holds_messages(field.type) for field in fields)
+        and any(field.default is REQUIRED for field in fields)
+        and target_of(declared)[0] is declared
+    )
+
+
+def rows_maker(declared: Any) -> Convert | None:
+    """Return a function that tries to convert a list of dicts in one step, or None unless the items are flat."""
+    if get_origin(declared) is not list or not any(map(_is_flat, get_args(declared))):
+        return None
+
+    def create(value: Any) -> Any:
+        if type(value) is list and {*map(type, value)} == {dict}:
+            with contextlib.suppress(msgspec.ValidationError):  # the values may need conversion
+                return msgspec.convert(value, declared, builtin_types=(bytes, bytearray))
+        return value
+
+    return create
+
+
 def _is_opaque(declared: Any) -> bool:
     """Return whether the values of a type are passed on unchanged, because each format converts them itself."""
     inner = bare(declared)
@@ -238,13 +264,7 @@ class _Instances(Walker):
         nested = {name: convert for name, convert in nested.items() if convert is not same}
         if shape.sort == "model":
             return _model_maker(cls, nested, self._validating)
-
-        is_flat = (
-            shape.sort == "dataclass"
-            and not (nested or hasattr(cls, "__post_init__"))
-            and any(field.default is REQUIRED for field in shape.fields)
-            and target_of(declared)[0] is cls
-        )
+        is_flat = _is_flat(declared)
 
         @functools.cache
         def steps() -> list[tuple[Field, Convert]]:

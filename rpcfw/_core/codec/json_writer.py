@@ -21,6 +21,7 @@ from rpcfw._core.codec.instances import (
     instance_maker,
     is_fragile_union,
     narrowing,
+    rows_maker,
     secret_maker,
     serializer_of,
 )
@@ -77,12 +78,13 @@ def json_encoder(declared: Any) -> Callable[[Any], bytes]:
         return _model_writer(declared)
     projection, check, convert = projection_of(declared), checked(declared), _Writer().of(declared)
     passes = _readiness(declared) if _needs_conversion(declared) else projection.passes
+    make_rows = rows_maker(declared)
     has_floats = any(
         bare(part) in (float, Any, object) or serializers_of(part) for part in nested_types(declared)
     )
 
     def encode(value: Any) -> bytes:
-        if not passes(value):
+        if not passes(value) and not (make_rows and passes(value := make_rows(value))):
             value = convert(check(value))
         data = encode_json(value)
         if has_floats and b"null" in data:  # msgspec writes NaN and infinity as null
