@@ -15,7 +15,7 @@ from concurrent.futures import BrokenExecutor
 from typing import Any, NamedTuple
 
 from rpcfw._core.call import Call, Handler
-from rpcfw._core.codec import MessageError, plan_of
+from rpcfw._core.codec import MessageError, encode_copy
 from rpcfw._core.codec.containers import LIMITS
 from rpcfw._core.interface import MethodSpec, specs_of
 from rpcfw._core.method_codec import MethodCodec, codec_of
@@ -265,10 +265,9 @@ async def _awaited(result: Awaitable[Any]) -> Any:
 
 def _encoded(codec: MethodCodec, result: Any) -> bytes:
     try:
-        encoded = plan_of(codec.spec.result, reveal=True, stored=True).encode(result)  # masked in the reply
+        return encode_copy(codec.spec.result, result)
     except Exception as error:
         raise _misfit(codec, codec.result.encoding_error(error, result)) from error
-    return encoded if isinstance(encoded, bytes) else b"".join(encoded)
 
 
 def _decoded(codec: MethodCodec, data: bytes) -> Any:

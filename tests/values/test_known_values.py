@@ -8,7 +8,7 @@ import enum
 import uuid
 from collections.abc import AsyncIterator
 from decimal import Decimal
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 import httpx
 import msgspec
@@ -504,3 +504,22 @@ async def test_a_json_parameter_is_read_from_the_text_of_a_query():
     async with serving(pydantic.Json[list[int]]) as (_, web, received):
         await web.get("/take", params={"value": "[1, 2]"})
     assert received == [[1, 2]]
+
+
+class Lease(pydantic.BaseModel):
+    term: tuple[pydantic.HttpUrl, datetime.timedelta]
+
+
+@pytest.mark.parametrize("days", [365, 400, -400])
+async def test_a_duration_of_years_arrives_if_pydantic_writes_it(days):
+    sent = Lease(term=("https://example.org/", datetime.timedelta(days, 5)))
+    async with serving(Lease, sent) as (stubs, _, _):
+        assert [await stub.give() for stub in stubs.values()] == [sent] * 2
+
+
+async def test_a_literal_is_parsed_from_a_query_after_a_before_validator():
+    declared = Annotated[Literal[10, 20] | None, pydantic.BeforeValidator(lambda text: text or None)]
+    async with serving(declared) as (_, web, received):
+        for text in ("20", ""):
+            await web.get("/take", params={"value": text})
+    assert received == [20, None]

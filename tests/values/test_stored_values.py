@@ -84,6 +84,10 @@ class Pool:
         return line, price
 
     @rpcfw.in_process
+    def report(self) -> dict[str, Any]:
+        return {"password": SecretStr("hunter2")}
+
+    @rpcfw.in_process
     @rpcfw.method(raises=[TooMuch])
     def fail(self, line: Line, price: Price) -> None:
         raise TooMuch(line, price)
@@ -97,6 +101,7 @@ async def test_in_process_does_not_serialize_arguments_results_or_errors():
         rpcfw.connect(server.endpoint) as client,
     ):
         assert await client.stub(Pool).echo(*sent) == expected
+        assert await client.stub(Pool).report() == {"password": "**********"}
         with pytest.raises(TooMuch) as raised:
             await client.stub(Pool).fail(*sent)
     assert (raised.value.line, raised.value.price) == expected

@@ -5,6 +5,7 @@ from rpcfw._core.codec.encoders import Buffer, Encoded, encode_revealing, encode
 from rpcfw._core.codec.plan import (
     ArgumentsPlan,
     Plan,
+    encode_copy,
     fitting_items,
     plan_of,
     plan_of_arguments,
@@ -20,6 +21,7 @@ __all__ = [
     "Encoded",
     "MessageError",
     "Plan",
+    "encode_copy",
     "encode_revealing",
     "encode_value",
     "fitting_items",

@@ -9,7 +9,7 @@ import contextlib
 import datetime
 import functools
 from collections.abc import Callable
-from typing import Annotated, Any, NewType, get_origin
+from typing import Annotated, Any, Literal, NewType, get_origin
 
 import msgspec
 
@@ -81,7 +81,8 @@ def input_validator(declared: Any, converter: Callable[..., Convert], *, is_json
         is_lax
         and is_plain
         and not any(map(_has_limits, nested_types(plain, ())))
-        and not any(part in (bytes, bytearray) for part in parts)
+        # pydantic does not parse the text of a URL for a Literal
+        and not any(part in (bytes, bytearray) or (is_json and get_origin(part) is Literal) for part in parts)
     )
 
     def convert_output(value: Any) -> Any:

@@ -6,9 +6,11 @@ Validators run once, when the instance is created. An object that is already an 
 from __future__ import annotations
 
 import contextlib
+import datetime
 import decimal
 import enum
 import functools
+import uuid
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from typing import Any, get_args, get_origin
@@ -51,6 +53,14 @@ from rpcfw._core.hints.shape import REQUIRED, Field, sort_of
 from rpcfw._core.references import is_reference
 
 _ABSENT: Any = object()
+_WRITTEN_AS_TEXT = (
+    decimal.Decimal,
+    datetime.datetime,
+    datetime.date,
+    datetime.time,
+    datetime.timedelta,
+    uuid.UUID,
+)
 _revealing = ContextVar("rpcfw_revealing", default=False)
 
 
@@ -100,7 +110,7 @@ def serializer_of(declared: Any, *, is_json: bool) -> Convert:
         has_bytes = bytes in parts_of(declared, OUTSIDE_MODELS)
         mode = "json" if reads_mode or (is_for_json and not has_bytes) else "python"
         write = functools.partial(adapter.serializer.to_python, mode=mode, by_alias=True)
-    if inner is decimal.Decimal:
+    if inner in _WRITTEN_AS_TEXT or isinstance(inner, enum.EnumType):
         return lambda value: write(value if isinstance(value, inner) else instance_maker(inner)(value))
     return narrowing(inner, write)
 

@@ -156,6 +156,18 @@ def plan_of_items(item: Any, *, reveal: bool = False) -> Plan:
     )
 
 
+def encode_copy(declared: Any, result: Any) -> bytes:
+    """Encode a result that rpcfw will decode again and then send. Secrets are masked, unless the masks are invalid."""
+    plan = plan_of(declared, stored=True)
+    encoded = in_one_buffer(plan.encode)(result)
+    if holds_secrets(declared):
+        try:
+            plan.decode_stored(encoded)
+        except ValueError:  # a mask violates a constraint, or the secret is not text
+            return in_one_buffer(plan_of(declared, reveal=True, stored=True).encode)(result)
+    return encoded
+
+
 def in_one_buffer(encode: Callable[[Any], Encoded]) -> Callable[[Any], bytes]:
     """Wrap an encoder so that its result is a copy, which later changes to an array do not affect."""
 

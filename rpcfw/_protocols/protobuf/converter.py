@@ -199,7 +199,7 @@ class Converter:
         if form.kind == "datetime":
             return _lax(form, well_known.write_timestamp), well_known.read_timestamp
         if form.kind == "timedelta":
-            return _lax(form, well_known.write_duration), well_known.read_duration
+            return functools.partial(well_known.write_duration, is_lax=form.is_lax), well_known.read_duration
         if form.kind == "null":
             return _write_none, lambda _: None
         if form.kind == "union":

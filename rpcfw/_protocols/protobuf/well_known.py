@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import math
+import re
 from typing import Any, Final
 
 import msgspec
@@ -11,6 +12,8 @@ import msgspec
 _EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _MICROSECOND: Final = datetime.timedelta(microseconds=1)
 _MAX_DURATION_S: Final = 315_576_000_000
+_YEARS: Final = re.compile(r"P(\d+)Y(?:(\d+)D)?")
+"""pydantic writes 365 days as a year, which msgspec does not accept."""
 _MAX_EXACT_INTEGER: Final = 2**53
 
 
@@ -32,16 +35,21 @@ def read_timestamp(message: Any) -> datetime.datetime:
     return _EPOCH + datetime.timedelta(0, message.seconds, message.nanos // 1000)
 
 
-def write_duration(value: Any) -> dict[str, int]:
-    """Return the fields of the Duration for a timedelta or its ISO 8601 text."""
-    if type(value) is str:
-        value = msgspec.convert(value, datetime.timedelta)
+def write_duration(value: Any, *, is_lax: bool = False) -> dict[str, int]:
+    """Return the fields of the Duration for a timedelta or its ISO 8601 text, or if `is_lax` for seconds too."""
+    if not isinstance(value, datetime.timedelta):
+        text = _YEARS.sub(_as_days, value) if type(value) is str else value
+        value = msgspec.convert(text, datetime.timedelta, strict=not is_lax)
     total = value // _MICROSECOND
     seconds, microseconds = divmod(abs(total), 1_000_000)
     if seconds > _MAX_DURATION_S:
         raise ValueError("protobuf cannot represent a duration of more than 10,000 years")
     sign = -1 if total < 0 else 1
     return {"seconds": sign * seconds, "nanos": sign * microseconds * 1000}
+
+
+def _as_days(found: re.Match[str]) -> str:
+    return f"P{int(found[1]) * 365 + int(found[2] or 0)}D"
 
 
 def read_duration(message: Any) -> datetime.timedelta:

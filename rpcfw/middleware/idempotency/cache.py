@@ -15,9 +15,7 @@ from typing import Any
 import msgspec
 
 from rpcfw._core.call import Call, Handler
-from rpcfw._core.codec import plan_of
-from rpcfw._core.codec.plan import in_one_buffer
-from rpcfw._core.codec.pydantic_types import holds_secrets
+from rpcfw._core.codec import encode_copy, plan_of
 from rpcfw._core.idempotency_keys import KEY, MEMORY, SPAN
 from rpcfw._core.interface import CallKind, MethodSpec
 from rpcfw._core.text.logs import get_logger
@@ -162,7 +160,7 @@ class IdempotencyCache:
                 await self._keep(identity, method, Outcome(error=error_to_keep(method, error)))
             raise
         try:
-            outcome = Outcome(_encoded(method.result, result))
+            outcome = Outcome(encode_copy(method.result, result))
         except Exception as problem:  # the server reports this error to the first caller itself
             message = f"{method.path}: failed to serialize the result: {problem}"
             outcome = Outcome(error=RpcError(Code.INTERNAL, message, executed=True))
@@ -178,18 +176,6 @@ class IdempotencyCache:
             await self._store.finish(key, method, msgspec.structs.replace(outcome, digest=digest))
         except Exception as problem:
             logger.warning("failed to store the outcome of a call to %s: %s", method.path, problem)
-
-
-def _encoded(declared: Any, result: Any) -> bytes:
-    """Encode a result for the store. Its secrets are masked, unless a retry could not read the masks."""
-    plan = plan_of(declared, stored=True)
-    encoded = in_one_buffer(plan.encode)(result)
-    if holds_secrets(declared):
-        try:
-            plan.decode_stored(encoded)
-        except ValueError:  # a mask violates a constraint, or the secret is not text
-            return in_one_buffer(plan_of(declared, reveal=True, stored=True).encode)(result)
-    return encoded
 
 
 class _Run:
