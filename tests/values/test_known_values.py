@@ -523,3 +523,21 @@ async def test_a_literal_is_parsed_from_a_query_after_a_before_validator():
         for text in ("20", ""):
             await web.get("/take", params={"value": text})
     assert received == [20, None]
+
+
+class Taken(rpcfw.ServiceError):
+    by: Ticket
+
+
+async def test_an_invalid_error_field_is_not_quoted_to_the_caller(caplog):
+    @rpcfw.service
+    class Users:
+        @rpcfw.method(raises=[Taken])
+        async def register(self) -> None:
+            raise Taken({"text": "a", "password": "HASH"})
+
+    async with rpcfw.serve(Users()) as server, rpcfw.connect(server.endpoint) as client:
+        with pytest.raises(rpcfw.RpcError, match="status") as raised:
+            await client.stub(Users).register()
+    assert "HASH" not in str(raised.value)
+    assert "HASH" in caplog.text

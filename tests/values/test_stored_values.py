@@ -379,3 +379,18 @@ async def test_a_secret_whose_mask_is_invalid_can_be_replayed():
             reply = await web.post("/Echo/echo", json={"value": {"secret": "x" * 12}})
             assert reply.json() == {"secret": "**********"}
     assert len(received) == 1
+
+
+class Profile(Price):
+    email: str
+    _is_hidden: bool = False
+
+    @pydantic.field_serializer("email")
+    def hide(self, email):
+        return "***" if self._is_hidden else email
+
+
+def test_a_copy_keeps_the_output_of_a_serializer_that_reads_private_state():
+    profile = Profile(cents=20000, email="ada@example.org")
+    profile._is_hidden = True
+    assert [copy.model_dump() for copy in copies(Profile, profile)] == [{"cents": 200, "email": "***"}] * 2

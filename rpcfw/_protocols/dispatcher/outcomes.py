@@ -105,8 +105,12 @@ def outward(path: str, answer: RpcError, error: RpcError, *, dev: bool = False) 
 
 
 def unsendable(codec: MethodCodec, error: BaseException, problem: MessageError) -> RpcError:
-    """Return the error to send when a handler's exception has a field that cannot be serialized."""
-    return RpcError(Code.INTERNAL, f"{codec.path} raised {type(error).__name__}: {problem}")
+    """Return the error to send when a handler's exception has a field that cannot be serialized.
+
+    The value is only logged, because it may have fields that the error does not declare.
+    """
+    logger.error("%s raised %s with an invalid field: %s", codec.path, type(error).__name__, problem)
+    return RpcError(Code.INTERNAL, f"{codec.path} raised {type(error).__name__}: {problem.summary}")
 
 
 def declared_as(codec: MethodCodec, error: BaseException) -> ErrorCodec | None:

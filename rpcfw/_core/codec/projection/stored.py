@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from rpcfw._core.codec.instances import instance_maker, serializer_of
-from rpcfw._core.codec.models import custom_mode, encoder_with, is_plain_field, pack_foreign
+from rpcfw._core.codec.models import custom_mode, encoder_with, is_plain_field, pack_foreign, packer_of
 from rpcfw._core.codec.projection.projection import Projection, reduced
 from rpcfw._core.codec.pydantic_types import has_validators, holds_secrets, holds_validators
 from rpcfw._core.codec.targets import decoder_of
@@ -37,7 +37,9 @@ def _has_offset(value: Any) -> bool:
 
 
 def skipped_serializers(model: Any) -> frozenset[str]:
-    """Return the fields of a pydantic model that have a serializer, and can be stored without it."""
+    """Return the fields of a pydantic model that have a serializer, and can always be stored without it."""
+    if model.__private_attributes__:  # a serializer may read them, and they are not stored
+        return frozenset()
     free = {
         name
         for name, info in model.model_fields.items()
@@ -72,6 +74,8 @@ def restorable_model(model: Any, skipping: Callable[[frozenset[str]], Convert]) 
             data = skipping(every)(value)
             copy = decoder()(_encode(data))
             changed = {name for name in every - safe if getattr(copy, name) != getattr(value, name)}
+            if copy.__pydantic_private__ != value.__pydantic_private__:
+                changed |= _written_differently(model, value, copy)
         except Exception:  # a validator may raise anything for input that it does not expect
             return skipping(safe)(value)
         if not changed:
@@ -79,6 +83,14 @@ def restorable_model(model: Any, skipping: Callable[[frozenset[str]], Convert]) 
         return skipping(safe if model.__pydantic_decorators__.model_serializers else every - changed)(value)
 
     return reduce
+
+
+def _written_differently(model: Any, first: Any, second: Any) -> set[str]:
+    """Return the fields for which the serializers of two instances have different output."""
+    one, other = packer_of(model)(first), packer_of(model)(second)
+    if model.__pydantic_decorators__.model_serializers or model.__pydantic_root_model__:
+        return set() if one == other else set(model.model_fields)
+    return {name for name in model.model_fields if one.get(name) != other.get(name)}
 
 
 def may_need_serializer(declared: Any) -> bool:
