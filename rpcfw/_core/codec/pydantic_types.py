@@ -70,7 +70,7 @@ def nested_types(declared: Any, inside: tuple[Sort, ...] = _ALL_SORTS) -> Iterat
     pending = [declared]
     while pending:
         part = pending.pop()
-        key = _key_of(part)
+        key = hashable(part)
         if key in seen:
             continue
         seen.add(key)
@@ -105,7 +105,8 @@ def nested_schemas(schema: Any) -> Iterator[Mapping[str, Any]]:
             yield from nested_schemas(part)
 
 
-def _key_of(part: Any) -> Any:
+def hashable(part: Any) -> Any:
+    """Return a key that identifies a type in a set or dict."""
     try:
         hash(part)
     except TypeError:  # not hashable, because the metadata of an Annotated may be any object

@@ -18,7 +18,7 @@ from typing import Any, Literal, get_args, get_origin
 
 from rpcfw._core.codec.choices import choices_of
 from rpcfw._core.codec.limits.fail_fast import fails_fast
-from rpcfw._core.codec.pydantic_types import is_foreign, nested_types, sees_input
+from rpcfw._core.codec.pydantic_types import hashable, is_foreign, nested_types, sees_input
 from rpcfw._core.codec.structure import (
     LISTS,
     OUTSIDE_MODELS,
@@ -134,7 +134,7 @@ class CostModel:
         self.per_value: int = max([0, *(each.per_value for each in shared)])
         self.enums: set[Any] = {cls for each in shared for cls in each.enums}
         self.branches: int = max([1, *(each.branches for each in shared)])
-        self._shared = {_hashable(part): each.root for part, each in zip(types, shared, strict=False)}
+        self._shared = {hashable(part): each.root for part, each in zip(types, shared, strict=False)}
         self._known: dict[Any, Cost] = {}
         self._open: list[Any] = []
         self.root: Cost = self._cost(declared, repeats=False)
@@ -174,14 +174,14 @@ class CostModel:
 
     def _cost(self, declared: Any, repeats: bool, is_tagged: bool = False) -> Cost:
         """Return the cost of a type. `repeats` is whether a message can contain any number of its values."""
-        if self._shared and _hashable(declared) in self._shared:
-            return self._shared[_hashable(declared)]
+        if self._shared and hashable(declared) in self._shared:
+            return self._shared[hashable(declared)]
         part, notes = bare(declared), unwrapped(unqualified(declared))[1]
         if isinstance(part, AnyInstance):
             return self._cost(part.declared, repeats)
         custom = described_of(unqualified(declared)) or custom_of(part)
         is_tagged = is_union(part) and (is_tagged or any(getattr(n, "discriminator", None) for n in notes))
-        name = (_hashable(part), custom and _hashable(custom.wire_type), is_tagged)
+        name = (hashable(part), custom and hashable(custom.wire_type), is_tagged)
         repeats |= name in self._open
         if (name, repeats) not in self._known:
             cost = self._known[name, repeats] = Cost()
@@ -316,14 +316,6 @@ def _copy_bytes(value: Any, depth: int = 0) -> int:
         return max(_CONTAINER_BYTES, sys.getsizeof(value) * (type(value).__hash__ is None))
     own = _OBJECT_BYTES if parts else _OBJECT_BYTES // 2
     return own + sum(_copy_bytes(part, depth + 1) for part in parts if depth < _MAX_DEFAULT_DEPTH)
-
-
-def _hashable(declared: Any) -> Any:
-    try:
-        hash(declared)
-    except TypeError:  # not hashable, because the metadata of an Annotated may be any object
-        return repr(declared)
-    return declared
 
 
 def _as_dict(shape: Shape | None, value: Any) -> dict[Any, Any] | None:
