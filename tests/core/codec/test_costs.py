@@ -4,18 +4,21 @@ import dataclasses
 import decimal
 import enum
 import functools
-from typing import Annotated, Any, Literal
+import pathlib
+import tracemalloc
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 import pydantic
 import pytest
+from typing_extensions import TypedDict
 
 import rpcfw
 from rpcfw._core.codec import GUARDED_BYTES, encode_value, fitting_items, plan_of, plan_of_items
 from rpcfw._core.codec.containers import LIMITS, unchecked_bytes
 from rpcfw._core.codec.json_reader import json_decoder
 from rpcfw._core.codec.limits.costs import cost_model
-from rpcfw._core.codec.limits.fail_fast import fails_fast, python_validator
+from rpcfw._core.codec.limits.fail_fast import fails_fast, json_validator, python_validator
 from tests.protocols.amplifiers import Product, Small, Sum, Ten, WideStruct, model, record, repeated
 
 TOO_LARGE = r"more than 268,435,456 bytes of memory.*set_message_limits\(max_decoded_bytes=\.\.\.\)"
@@ -229,3 +232,82 @@ def test_a_tree_whose_tags_have_an_alias_is_accepted():
         lambda node, _: {"kind": "any", "parts": [node] * 2}, range(9), {"kind": "all", "parts": []}
     )
     assert len(plan_of(AnyOf).decode(msgspec.msgpack.encode(tree)).parts) == 2
+
+
+class Lenient(enum.Enum):
+    OTHER = 0
+
+    @classmethod
+    def _missing_(cls, value):
+        return cls.OTHER
+
+
+def missing_errors(declared, document):
+    with pytest.raises(pydantic.ValidationError) as raised:
+        json_validator(declared.__pydantic_validator__)(msgspec.json.encode(document))
+    return [(each["loc"], each["type"], repr(each["input"])[:20]) for each in raised.value.errors()]
+
+
+@pytest.mark.parametrize(
+    "declared",
+    [
+        int | str,
+        Annotated[str, pydantic.BeforeValidator(str.strip)],
+        Any,
+        Lenient,
+        pydantic.AnyUrl,
+        pydantic.RootModel[Any],
+        model("Row", 1, (int, 0), __config__={"from_attributes": True}),
+    ],
+    ids=str,
+)
+@pytest.mark.parametrize("sort", ["model", "dataclass", "typed dict", "named tuple"])
+def test_no_missing_field_copies_a_large_json_object(sort, declared):
+    inner = {
+        "model": lambda: model("Inner", 1, (declared, ...)),
+        "dataclass": lambda: record("Inner", 1, declared),
+        "typed dict": lambda: TypedDict("Inner", {"f0": declared}),
+        "named tuple": lambda: NamedTuple("Inner", [("f0", declared)]),
+    }[sort]()
+    errors = missing_errors(model("Outer", 1, (inner, ...)), {"f0": {"junk": "a" * 20_000}})
+    assert errors[0] == (("f0", "f0"), "missing", "nothing")
+    assert all(loc[-1] == "junk" for loc, _, _ in errors[1:])  # a named tuple may reject the unknown key
+
+
+def test_a_large_json_document_is_validated_in_json_mode():
+    fields = {"path": pathlib.Path, "kind": Lenient, "anything": Any}
+    declared = pydantic.create_model("Strict", __config__={"strict": True}, **fields)
+    document = {"path": "a", "kind": 0, "anything": "a" * 20_000}
+    data = msgspec.json.encode(document)
+    assert json_validator(declared.__pydantic_validator__)(data) == declared.model_validate_json(data)
+    assert {loc for loc, _, _ in missing_errors(declared, {**document, "path": 1})} == {("path",)}
+
+
+@pytest.mark.parametrize(
+    "alias", ["userName", pydantic.AliasPath("user", 0), pydantic.AliasChoices("a", "b")], ids=str
+)
+@pytest.mark.parametrize("config", [{}, {"loc_by_alias": False}, {"validate_by_alias": False}], ids=str)
+def test_a_missing_field_has_the_same_location_in_small_and_large_json(alias, config):
+    user = model("User", 1, (str, pydantic.Field(validation_alias=alias)), __config__=config)
+    assert missing_errors(user, {"junk": "a" * 20_000})[0][:2] == missing_errors(user, {})[0][:2]
+
+
+def test_the_missing_fields_of_a_small_deep_json_document_do_not_copy_it():
+    chain = repeated(lambda inner: {"mother": inner}, {"junk": [[]] * 1_000}, 100)
+    assert {shown for _, _, shown in missing_errors(Ancestor, chain)} == {"nothing"}
+
+
+def test_a_large_json_tree_is_not_converted_at_every_level():
+    chain = repeated(
+        lambda inner: {"KIND": "any", "PARTS": [inner]},
+        {"KIND": "all", "PARTS": [], "junk": [[]] * 50_000},
+        3,
+    )
+    validate, data = json_validator(AnyOf.__pydantic_validator__), msgspec.json.encode(chain)
+    validate(data)
+    tracemalloc.start()
+    try:
+        assert validate(data).parts[0].kind == "any"
+        assert tracemalloc.get_traced_memory()[1] < 100_000
+    finally:
+        tracemalloc.stop()

@@ -7,6 +7,7 @@ value. The copies stop at the first invalid item of a collection, and select suc
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -18,9 +19,16 @@ _NOT_SCHEMAS = ("config", "metadata", "serialization", "default", "expected", "m
 _WRAPPERS = ("definitions", "default", "function-after")
 _NOT_MAPS = ("none", "bool", "int", "float", "str", "bytes", "literal", "list", "tuple")
 _ANY_MEMBER = "any"
-_CHECKED = (*_COLLECTIONS, *_NOT_MAPS, "date", "time", "datetime", "timedelta", "uuid", "decimal")
-"""The types that reject `...` without running the user's code."""
+_RECORDS = ("model-fields", "dataclass-args", "typed-dict", "named-tuple", "arguments")
+"""The types that have fields. Before pydantic 2.14, a named tuple is "arguments"."""
+_CHECKED = (*_COLLECTIONS, *_NOT_MAPS, *_RECORDS, "date", "time", "datetime", "timedelta", "uuid", "decimal")
+"""The types that reject a `_Missing` without running the user's code."""
+_PRESENT = "<present>"
 _SMALL_JSON_BYTES = 16 * 1024
+_MAX_COPIED_BYTES = 1 << 20
+"""The amount of JSON text that the errors for missing fields may copy."""
+_MAX_NESTED_RECORDS = 128
+_MAX_WRAPPERS = 8
 _MAX_RENAMED_ERRORS = 10_000
 
 
@@ -41,49 +49,80 @@ def python_validator(validator: Any) -> Callable[..., Any]:
 def json_validator(validator: Any) -> Callable[[bytes], Any]:
     """Return a replacement for the `validate_json` method of a pydantic validator."""
     # In JSON mode, the error for each missing field has a copy of the whole object. So in large documents, a required
-    # field gets the default `...`, which fails with a small error.
+    # field gets a `_Missing` as its default, which fails with a small error.
     from pydantic_core import ValidationError
 
-    validate_small = _Copy(validator).build().validate_json
-    large = functools.cache(lambda: _Copy(validator, fills_required=True).build())
+    small = _Copy(validator)
+    validate_small = small.build().validate_json
+    small_bytes = min(_SMALL_JSON_BYTES, _MAX_COPIED_BYTES // max(1, small.most_missing))
+    large = functools.cache(lambda: _Copy(validator, is_large_json=True).build())
 
     def validate(data: bytes) -> Any:
-        if len(data) <= _SMALL_JSON_BYTES:
+        if len(data) <= small_bytes:
             return validate_small(data)
         try:
             return large().validate_json(data)
         except ValidationError as error:
             problems = error.errors(include_url=False) if error.error_count() <= _MAX_RENAMED_ERRORS else []
-            if not any(each["input"] is ... for each in problems):
+            if not any(type(each["input"]) is _Missing or _PRESENT in each["loc"] for each in problems):
                 raise
-            raise ValidationError.from_exception_data(error.title, [*map(_renamed, problems)]) from None
+            # Each member of a union reports the same missing field.
+            renamed = {(each["loc"], str(each["type"])): each for each in map(_renamed, problems)}
+            raise ValidationError.from_exception_data(error.title, [*renamed.values()]) from None
 
     return validate
 
 
-class _Nothing:
+@dataclasses.dataclass(eq=False)
+class _Missing:
+    """The default of a required field. `path` is the location at which pydantic would report the field."""
+
+    name: str
+    path: tuple[str | int, ...]
+
     def __repr__(self) -> str:
         return "nothing"
 
 
+_Missing.__module__ = "builtins"  # otherwise, a model with `from_attributes` would accept an instance
+
+
+def _presence(value: Any) -> str | None:
+    return None if type(value) is _Missing else _PRESENT
+
+
 def _renamed(problem: Any) -> Any:
-    """Return the details from which pydantic recreates an error. An error about `...` becomes "Field required"."""
+    """Return the details from which pydantic recreates an error. A `_Missing` is reported as "Field required"."""
     from pydantic_core import PydanticCustomError
 
-    if problem["input"] is ...:
-        return {"type": "missing", "loc": problem["loc"], "input": _Nothing()}
-    kind = PydanticCustomError(problem["type"], problem["msg"])
-    return {"type": kind, "loc": problem["loc"], "input": problem["input"]}
+    value, loc = problem["input"], tuple(step for step in problem["loc"] if step != _PRESENT)
+    if type(value) is _Missing:
+        place = max((place for place, step in enumerate(loc) if step == value.name), default=len(loc))
+        return {"type": "missing", "loc": (*loc[:place], *value.path), "input": value}
+    return {"type": PydanticCustomError(problem["type"], problem["msg"]), "loc": loc, "input": value}
+
+
+def _reported_path(name: str, field: Any, config: Any) -> tuple[str | int, ...]:
+    """Return the location of a missing field within its record."""
+    path = field.get("validation_alias", field.get("alias"))
+    if not (path and config.get("loc_by_alias", True) and config.get("validate_by_alias", True)):
+        return (name,)
+    return (path,) if isinstance(path, str) else tuple(path[0] if isinstance(path[0], list) else path)
 
 
 class _Copy:
-    """A copy of a validator's core schema. The original schema and its classes are not modified."""
+    """A copy of a validator's core schema. The original schema and its classes are not modified.
 
-    def __init__(self, validator: Any, *, fills_required: bool = False) -> None:
+    Attributes:
+        is_complete: Whether the copy limits the errors of all parts of the schema.
+        most_missing: The highest number of missing fields whose errors can have a copy of the same JSON value.
+    """
+
+    def __init__(self, validator: Any, *, is_large_json: bool = False) -> None:
         from pydantic_core import SchemaValidator
 
         self._validator, self._is_changed = validator, False
-        self._fills_required, self.is_complete = fills_required, False
+        self._is_large_json, self.is_complete, self.most_missing = is_large_json, False, 0
         built: Any = getattr(validator.validate_python, "__self__", None)  # a plugin wraps the method
         if not isinstance(built, SchemaValidator):
             return
@@ -96,7 +135,11 @@ class _Copy:
         shared = [self._resolved(each) for each in schema.get("definitions", ())]
         if all("config" in each for each in shared) or all(each == configs[0] for each in configs):
             self.is_complete = True
-            self._schema = self._copied(schema)
+            self._schema = self._copied(schema, self._config or {})
+            if any(
+                part["type"] == "definition-ref" for part in nested_schemas(shared)
+            ):  # it may be recursive
+                self.most_missing *= _MAX_NESTED_RECORDS
 
     def build(self) -> Any:
         """Return a validator for the copy, or the original validator if they would be the same."""
@@ -106,40 +149,58 @@ class _Copy:
             return self._validator
         return SchemaValidator(self._schema, self._config, _use_prebuilt=False)
 
-    def _copied(self, schema: Any) -> Any:
+    def _copied(self, schema: Any, config: Any) -> Any:
         if type(schema) in (list, tuple):
-            return type(schema)(map(self._copied, schema))
+            return type(schema)(self._copied(part, config) for part in schema)
         if not isinstance(schema, dict):
             return schema
         if not isinstance(kind := schema.get("type"), str):  # it maps names or tags to schemas
-            return {key: self._copied(part) for key, part in schema.items()}
+            return {key: self._copied(part, config) for key, part in schema.items()}
         if schema.get("custom_init") or (kind == "function-wrap" and not _is_pydantics(schema)):
             self.is_complete = False  # the first calls its own validator, and the second may need all errors
             return schema
-        copy = {key: part if key in _NOT_SCHEMAS else self._copied(part) for key, part in schema.items()}
+        config = schema.get("config", config)
+        copy = {
+            key: part if key in _NOT_SCHEMAS else self._copied(part, config) for key, part in schema.items()
+        }
         if kind in _COLLECTIONS:
             copy["fail_fast"] = self._is_changed = True
-        elif kind == "model-field" and self._fills_required and self._rejects_ellipsis(schema["schema"]):
-            copy["schema"] = {
-                "type": "default",
-                "schema": copy["schema"],
-                "default": ...,
-                "validate_default": True,
-            }
-            self._is_changed = True
+        elif kind in _RECORDS:
+            fields = copy.get("fields", copy.get("arguments_schema", ()))
+            for name, field in (
+                fields.items() if isinstance(fields, dict) else ((f["name"], f) for f in fields)
+            ):
+                is_required = field.get("required", schema.get("total", True)) and field.get("init", True)
+                if is_required and field["schema"]["type"] != "default":
+                    self.most_missing += 1
+                    if self._is_large_json:
+                        self._fill(field, _Missing(name, _reported_path(name, field, config)))
         return self._tagged(copy) if kind == "union" else copy
 
-    def _rejects_ellipsis(self, schema: Any) -> bool:
-        if schema["type"] == "default":
-            return False
+    def _fill(self, field: dict[str, Any], missing: _Missing) -> None:
+        """Give a required field a default that fails validation."""
+        schema, self._is_changed = field["schema"], True
+        if not self._rejects_missing(schema):
+            # Unlike a validator function, a discriminator passes the input on as JSON. It is slower than no check.
+            schema = {"type": "tagged-union", "choices": {_PRESENT: schema}, "discriminator": _presence}
+        field["schema"] = {"type": "default", "schema": schema, "default": missing, "validate_default": True}
+        if field.get("type") == "typed-dict-field":
+            field["required"] = False
+
+    def _rejects_missing(self, schema: Any, depth: int = 0) -> bool:
         schema = self._resolved(schema)
-        if schema["type"] == "nullable":
-            return self._rejects_ellipsis(schema["schema"])
-        if schema["type"] == "model":
-            return schema["schema"]["type"] == "model-fields" and not schema.get("custom_init")
-        if schema["type"] == "enum":  # its `_missing_` method may accept any value
+        kind = schema["type"]
+        if kind in ("nullable", "model", "dataclass") and not schema.get("custom_init"):
+            parts = [schema["schema"]]
+        elif kind == "union":
+            parts = [each[0] if isinstance(each, tuple) else each for each in schema["choices"]]
+        elif kind == "tagged-union":
+            return not callable(schema["discriminator"])
+        elif kind == "enum":  # its `_missing_` method may accept any value
             return bool(schema["cls"]._missing_.__qualname__ == "Enum._missing_")
-        return schema["type"] in _CHECKED
+        else:
+            return kind in _CHECKED
+        return depth < _MAX_WRAPPERS and all(self._rejects_missing(part, depth + 1) for part in parts)
 
     def _tagged(self, union: dict[str, Any]) -> dict[str, Any]:
         """Return a union that tries only one member if several may be recursive, and the value has a tag."""
@@ -173,8 +234,18 @@ class _Copy:
         titles = [self._resolved(each)["cls"].__name__ for each in records]
         labels = titles if len({*titles, _ANY_MEMBER}) > len(titles) else range(len(titles))
         outer = {key: union.pop(key) for key in ("ref",) if key in union}
+        if self._is_large_json and not others and all(self._requires_text(each, name) for each in records):
+            # A function would receive the rest of the document as Python objects, again at every level.
+            by_tag = {tag: records[place] for tag, place in owners.items()}
+            return {"type": "tagged-union", "choices": by_tag, "discriminator": [[alias], [name]], **outer}
         members = {**dict(zip(labels, records, strict=True)), _ANY_MEMBER: union}
         return {"type": "tagged-union", "choices": members, "discriminator": member_of, **outer}
+
+    def _requires_text(self, model: Any, name: str) -> bool:
+        """Return whether a Literal field of a model has only strings, and no default of its own."""
+        schema = self._resolved(model)["schema"]["fields"][name]["schema"]
+        is_required = schema["type"] != "default" or type(schema.get("default")) is _Missing
+        return is_required and all(type(tag) is str for tag in self._resolved(schema)["expected"])
 
     def _tags(self, model: Any) -> dict[tuple[str, str], list[Any]]:
         """Return the values of each Literal field of a model, by its name and alias."""
