@@ -16,7 +16,7 @@ from rpcfw._core.codec.json_literals import COARSE, Literals
 from rpcfw._core.codec.json_writer import check_representable, encode_json
 from rpcfw._core.codec.limits.costs import cost_model
 from rpcfw._core.codec.limits.fail_fast import json_validator
-from rpcfw._core.codec.limits.json_limits import MAX_DEPTH, check_json
+from rpcfw._core.codec.limits.json_limits import MAX_DEPTH, check_json, checking_copies
 from rpcfw._core.codec.plan import ArgumentsPlan, Plan
 from rpcfw._core.codec.problems import MessageError, abridged, explain_decoding
 from rpcfw._core.codec.pydantic_types import holds_secrets, holds_unknown
@@ -50,7 +50,7 @@ def json_decoder(plan: Plan) -> Callable[[bytes], Any]:
     parse = decoder_of(declared, JSON)
     if sort_of(declared) == "model" and not holds_unknown(declared):
         parse = json_validator(declared.__pydantic_validator__)
-    literals = Literals(declared)
+    parse, literals = checking_copies(declared, parse), Literals(declared)
     rewrite = literals.before
     costs, has_secrets = cost_model(declared), any(map(holds_secrets, parts))
     unchecked = unchecked_bytes(costs)

@@ -311,3 +311,17 @@ def test_a_large_json_tree_is_not_converted_at_every_level():
         assert tracemalloc.get_traced_memory()[1] < 100_000
     finally:
         tracemalloc.stop()
+
+
+@pytest.mark.parametrize("alias", [None, str.upper])
+def test_the_copies_of_missing_fields_are_priced_if_the_validator_cannot_be_copied(alias):
+    rpcfw.set_message_limits(max_decoded_bytes=64 << 20)
+    row = model("Row", 30, (int, ...), __config__={"strict": True, "alias_generator": alias})
+    outer = pydantic.create_model("Outer", rows=list[row], free=(pydantic.JsonValue, None))
+    decode, names = json_decoder(plan_of(outer)), [f"f{n}" for n in range(30)]
+    assert not fails_fast(outer)
+    wrong = {**dict.fromkeys(names if alias else (), 1), "junk": [{"a": 1}] * 20_000}
+    with pytest.raises(ValueError, match="max_decoded_bytes"):
+        decode(msgspec.json.encode({"rows": [wrong]}))
+    valid = dict.fromkeys(map(alias or str, names), 1)
+    assert len(decode(msgspec.json.encode({"rows": [valid] * 10_000})).rows) == 10_000

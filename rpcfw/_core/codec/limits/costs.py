@@ -13,11 +13,11 @@ import dataclasses
 import decimal
 import enum
 import sys
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, Literal, get_args, get_origin
 
 from rpcfw._core.codec.choices import choices_of
-from rpcfw._core.codec.limits.fail_fast import fails_fast
+from rpcfw._core.codec.limits.fail_fast import copies_json, fails_fast
 from rpcfw._core.codec.pydantic_types import hashable, is_foreign, nested_types, sees_input
 from rpcfw._core.codec.structure import (
     LISTS,
@@ -70,6 +70,7 @@ class Cost:
         shape: The fields of a record.
         fields: The cost of each field by name and by alias, and the price of omitting it.
         defaults: The price of omitting all fields.
+        required: For each required field, the keys that provide it in JSON.
         members: The members of a union.
         plain: The classes of values that a union accepts as they are.
         branches: How many members of a recursive union pydantic may try on the same value.
@@ -82,6 +83,7 @@ class Cost:
     shape: Shape | None = None
     fields: dict[Any, tuple[Cost, int]] = dataclasses.field(default_factory=dict)
     defaults: int = 0
+    required: list[tuple[str, ...]] = dataclasses.field(default_factory=list)
     members: tuple[Cost, ...] = ()
     plain: tuple[type, ...] = ()
     branches: int = 1
@@ -149,8 +151,11 @@ class CostModel:
             price = (price + RETRY_BYTES) * self.branches ** min(containers, 64)
         return price
 
-    def prices(self, message: Any) -> Iterator[int]:
-        """Yield the price of a message that was decoded without a type. It comes in parts, so you can stop early."""
+    def prices(self, message: Any, copy_price: Callable[[Any], int] | None = None) -> Iterator[int]:
+        """Yield the price of a message that was decoded without a type. It comes in parts, so you can stop early.
+
+        With `copy_price`, each missing field also costs the price that this function returns for its object.
+        """
         level = {self.root: [message]}  # values with the same cost and depth are priced together
         while level:
             below: dict[Cost, list[Any]] = collections.defaultdict(list)
@@ -170,6 +175,8 @@ class CostModel:
                         below[cost.items] += each
                 elif cost.fields or cost.entries:
                     yield _absent_fields(cost, values, below)
+                    if copy_price:
+                        yield from _copies(cost, values, copy_price)
             level = {cost: values for cost, values in below.items() if values}
 
     def _cost(self, declared: Any, repeats: bool, is_tagged: bool = False) -> Cost:
@@ -230,6 +237,12 @@ class CostModel:
                 cost.enum = cls
         elif sort_of(cls):
             self._record(cost, shape_of(part), getattr(cls, "model_fields", {}), repeats)
+            by_name = getattr(cls, "model_config", {}).get("validate_by_name")
+            cost.required = [
+                (*field.aliases, field.name) if by_name or not field.aliases else field.aliases
+                for field in (cost.shape.fields if cost.shape else ())
+                if field.default is REQUIRED and not field.may_be_absent
+            ]
             for each in getattr(cls, "__private_attributes__", {}).values():
                 cost.size += _default_bytes(each.default, each.default_factory, Cost())
         elif cls is tuple and arguments and Ellipsis not in arguments:
@@ -278,6 +291,17 @@ def holds_models(declared: Any) -> bool:
 @remembered
 def _all_fail_fast(declared: Any) -> bool:
     return all(map(fails_fast, _models(declared)))
+
+
+def most_json_copies(declared: Any) -> int:
+    """Return how often pydantic may copy a JSON value for missing fields at each level of a document of some type."""
+    if not any(map(_copies_json, _models(declared))):
+        return 0
+    records = (part for part in nested_types(declared) if sort_of(get_origin(part) or part))
+    return sum(field.default is REQUIRED for part in records for field in shape_of(part).fields)
+
+
+_copies_json = remembered(copies_json)
 
 
 def _models(declared: Any) -> Iterable[Any]:
@@ -346,6 +370,13 @@ def _absent_fields(cost: Cost, values: list[Any], below: Any) -> int:
         price -= len(column) * saved
         below[inner] += column
     return price
+
+
+def _copies(cost: Cost, values: list[Any], copy_price: Callable[[Any], int]) -> Iterator[int]:
+    """Yield the price of copying each JSON object once for every required field that it lacks."""
+    for row in (each for each in values if type(each) is dict):
+        if missing := sum(map(row.keys().isdisjoint, cost.required)):
+            yield missing * copy_price(row)
 
 
 def _by_member(union: Cost, values: list[Any], reads_tags: bool) -> Iterator[tuple[Cost, list[Any]]]:

@@ -40,6 +40,14 @@ def fails_fast(model: Any) -> bool:
         return False
 
 
+def copies_json(model: Any) -> bool:
+    """Return whether `json_validator` cannot prevent that each missing field's error has a copy of the JSON object."""
+    try:
+        return not _Copy(model.__pydantic_validator__).is_possible
+    except (RuntimeError, TypeError):  # pydantic cannot build the model yet
+        return True
+
+
 def python_validator(validator: Any) -> Callable[..., Any]:
     """Return a replacement for the `validate_python` method of a pydantic validator."""
     validate: Callable[..., Any] = _Copy(validator).build().validate_python
@@ -114,6 +122,7 @@ class _Copy:
     """A copy of a validator's core schema. The original schema and its classes are not modified.
 
     Attributes:
+        is_possible: Whether the schema can be copied at all.
         is_complete: Whether the copy limits the errors of all parts of the schema.
         most_missing: The highest number of missing fields whose errors can have a copy of the same JSON value.
     """
@@ -121,7 +130,7 @@ class _Copy:
     def __init__(self, validator: Any, *, is_large_json: bool = False) -> None:
         from pydantic_core import SchemaValidator
 
-        self._validator, self._is_changed = validator, False
+        self._validator, self._is_changed, self.is_possible = validator, False, False
         self._is_large_json, self.is_complete, self.most_missing = is_large_json, False, 0
         built: Any = getattr(validator.validate_python, "__self__", None)  # a plugin wraps the method
         if not isinstance(built, SchemaValidator):
@@ -134,7 +143,7 @@ class _Copy:
         configs = [{**part["config"], "title": ""} for part in parts if "config" in part]
         shared = [self._resolved(each) for each in schema.get("definitions", ())]
         if all("config" in each for each in shared) or all(each == configs[0] for each in configs):
-            self.is_complete = True
+            self.is_possible = self.is_complete = True
             self._schema = self._copied(schema, self._config or {})
             if any(
                 part["type"] == "definition-ref" for part in nested_schemas(shared)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import array
 import itertools
 import json
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -12,17 +13,21 @@ import msgspec
 from rpcfw._core.codec.containers import (
     GUARDED_BYTES,
     LIMITS,
+    MIN_DECODED_BYTES,
     ContainersError,
     Counts,
     check_price,
+    check_prices,
     check_values,
 )
-from rpcfw._core.codec.limits.costs import CostModel
+from rpcfw._core.codec.limits.costs import CostModel, cost_model, most_json_copies
 from rpcfw._core.codec.problems import MessageError, MessageTooLarge
 
 MAX_DEPTH = 128
 """The maximum nesting depth of arrays and objects."""
 
+_COPIED_VALUE_BYTES, _COPIED_CONTAINER_BYTES = 48, 128
+"""The prices of a value and of an array or object in pydantic's copy of a JSON object."""
 _SLICE_BYTES = 256 * 1024
 _NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{},'))
 _STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
@@ -58,6 +63,35 @@ def check_json(data: bytes, model: CostModel | None = None) -> None:
             raise MessageTooLarge(str(error)) from None
         except ValueError as error:
             raise MessageError(f"invalid JSON ({error})") from None
+
+
+def checking_copies(declared: Any, parse: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
+    """Wrap a parser so that it raises MessageTooLarge if the errors for missing fields would copy too much JSON.
+
+    Most models need no such check, because `json_validator` prevents the copies.
+    """
+    model = cost_model(declared)
+    copies = most_json_copies(declared) * (MAX_DEPTH if model.root.is_recursive else 1)
+    unchecked = MIN_DECODED_BYTES // max(1, copies * _copy_price(b"["))
+
+    def parse_checked(data: bytes) -> Any:
+        if len(data) > unchecked and copies * _copy_price(data) > MIN_DECODED_BYTES:
+            try:
+                check_prices(
+                    model.prices(json.loads(data), lambda row: _copy_price(json.dumps(row).encode()))
+                )
+            except ContainersError as error:
+                raise MessageTooLarge(str(error)) from None
+            except ValueError as error:
+                raise MessageError(f"invalid JSON ({error})") from None
+        return parse(data)
+
+    return parse_checked if copies else parse
+
+
+def _copy_price(data: bytes) -> int:
+    containers, values = _counts(_structure(data))
+    return len(data) + containers * _COPIED_CONTAINER_BYTES + values * _COPIED_VALUE_BYTES
 
 
 def _counts(structure: bytes) -> Counts:
