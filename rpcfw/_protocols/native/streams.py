@@ -213,9 +213,8 @@ class ItemReceiver:
         start: on a client, set when the server announces the start of the stream.
     """
 
-    # Items are validated when they are consumed, except that large batches are validated on arrival. The window bounds
-    # memory use, and large batches count against the budget until they are consumed. This class is designed for a
-    # single consumer.
+    # Items are validated when they are consumed, unless they can contain references. The window bounds memory use, and
+    # large batches count against the budget until they are consumed. This class is designed for a single consumer.
 
     __slots__ = ("_abandon", "_batches", "_budget", "_ended", "_error", "_grant", "_path", "_plan", "_taken",
                  "_waiters", "_window", "arrived", "start", "traffic")  # fmt: skip
@@ -255,8 +254,8 @@ class ItemReceiver:
         Raises:
             ProtocolError: the batch was sent without credit, or does not contain `count` items.
         """
-        # Small batches are decoded when they are consumed. Decoding a whole window here would trigger the garbage
-        # collector repeatedly, and the objects would leave the CPU cache before they are used.
+        # Batches are decoded when they are consumed, because the window and the budget count only encoded bytes.
+        # Decoding a whole window here would also trigger the garbage collector repeatedly.
         size = len(body)
         cost = cost_of(size, count)
         self._window.arrive(cost)
@@ -271,7 +270,7 @@ class ItemReceiver:
             )
             return RpcError(Code.RESOURCE_EXHAUSTED, message)
         batch: Batch | bytes | memoryview = body
-        if held or self._plan.open_stream is not None:  # references must be claimed on arrival
+        if self._plan.open_stream is not None:  # references must be claimed on arrival
             try:
                 batch = self._plan.decode(body)
             except Exception as error:

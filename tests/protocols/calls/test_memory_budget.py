@@ -311,12 +311,12 @@ async def test_the_memory_of_items_never_taken_is_free_when_their_call_is_over(
 
 async def test_large_items_that_do_not_fit_their_type_give_their_memory_back(opened: Open) -> None:
     yard = await opened(MB)
-    peer = await unread_items(yard, "take_later", 10, "text" * 50_000)
-    assert await yard.is_free()
+    peer = await unread_items(yard, "take_later", 3, "text" * 50_000)
     yard.service.gate.set()
-    _, errors = await outcomes(peer, range(1, 11))
-    assert [error.code for error in errors] == [Code.INVALID_ARGUMENT] * 10
+    _, errors = await outcomes(peer, range(1, 4))
+    assert [error.code for error in errors] == [Code.INVALID_ARGUMENT] * 3
     assert "an item does not fit" in errors[0].message
+    assert await yard.is_free()
 
 
 async def test_a_large_batch_that_lies_about_its_count_gives_its_memory_back(opened: Open) -> None:

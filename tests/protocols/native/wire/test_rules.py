@@ -300,6 +300,26 @@ async def test_what_waits_behind_an_item_that_does_not_fit_is_let_go_and_no_more
     assert [error and error.code for error in told] == [Code.INVALID_ARGUMENT]
 
 
+async def test_large_items_are_not_decoded_while_they_wait() -> None:
+    created: list[int] = []
+
+    @dataclasses.dataclass
+    class Page:
+        text: str
+
+        def __post_init__(self) -> None:
+            created.append(len(self.text))
+
+    budget = Budget(1 << 20)
+    receiver = ItemReceiver(plan_of_items(Page), "a.B/c", 1 << 20, budget, lambda _: None, lambda _: None)
+    for size in (100_000, 100_001):
+        assert receiver.take(msgpack.packb([{"text": "x" * size}]), 1, kept=True) is None
+    assert created == []
+    await receiver.next_batch()
+    assert created == [100_000]
+    assert 100_000 < budget.used < 200_000
+
+
 async def test_items_without_credit_end_the_connection() -> None:
     guest = Guest(SMALL)
     item = frame(ITEMS, 0, 0, 1, 1, msgpack.packb([{"id": 1, "item": "x" * 200}]))
