@@ -91,6 +91,7 @@ class Shape:
     proto: bytes | None = nested(b"")
     connect: Any = None
     in_model: bool = True
+    is_held: bool = False
 
 
 def repeated(wrap, value, times):
@@ -213,7 +214,10 @@ BORDERLINE = {
 }
 """The most expensive requests within the limits. They are only measured."""
 
-SHAPES = INVALID | AMPLIFYING | ORDINARY | BORDERLINE
+HELD = Shape(record("Sets", 14, set[str], default_factory=set), {}, 60_000, in_model=False, is_held=True)
+"""A request within the limits, whose objects stay in memory like those of a call that is still running."""
+
+SHAPES = INVALID | AMPLIFYING | ORDINARY | BORDERLINE | {"held": HELD}
 PROTOCOLS = ("native", "json", "gzip", "msgpack", "query", "ndjson", "grpc", "connect")
 
 
@@ -224,7 +228,10 @@ def methods_of(name, shape):
     else:
         batch = dataclasses.make_dataclass(f"Batch_{name}", fields.items())
 
+    held = []
+
     async def put(self, batch: batch) -> int:
+        held.extend([batch] * shape.is_held)
         return len(batch.rows)
 
     async def get(self, batch: batch) -> int:
@@ -349,4 +356,8 @@ async def measure(names):
 
 if __name__ == "__main__":
     given = tuple(sys.argv[1:])
-    asyncio.run(serve(given[1:]) if "--serve" in given else measure(given or SHAPES))
+    asyncio.run(
+        serve(given[1:])
+        if "--serve" in given
+        else measure(given or [name for name in SHAPES if not SHAPES[name].is_held])
+    )

@@ -39,3 +39,11 @@ async def test_an_ordinary_large_request_succeeds(protocol):
     async with capped_server(*ORDINARY) as server:
         for name in ORDINARY:
             assert await server.send(protocol, name) == ("OK", ""), name
+
+
+@pytest.mark.parametrize("protocol", ["native", "json", "grpc"])
+async def test_requests_within_the_limit_are_rejected_before_they_together_exhaust_the_memory(protocol):
+    async with capped_server("held") as server:
+        replies = [await server.send(protocol, "held") for _ in range(5)]
+        assert replies[:2] == [("OK", "")] * 2
+        assert "more than the free memory" in replies[-1][1]

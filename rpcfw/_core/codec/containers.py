@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from rpcfw._core.codec.limits.costs import CostModel, cost_model
+from rpcfw._core.codec.limits.free_memory import free_bytes
 
 GUARDED_BYTES = 64 * 1024
 """Smaller messages are not counted, as they cannot hold more than 65,536 containers or values."""
@@ -94,13 +95,24 @@ def unchecked_bytes(model: CostModel) -> int:
     return size
 
 
+def is_too_expensive(price: int) -> bool:
+    """Return whether a price exceeds the limit or the free memory."""
+    return price > MIN_DECODED_BYTES and (price > LIMITS.decoded_bytes or price > free_bytes())
+
+
 def check_prices(prices: Iterable[int]) -> None:
-    """Raise ContainersError as soon as the sum of some prices exceeds the limit."""
-    limit = LIMITS.decoded_bytes
-    if any(total > limit for total in itertools.accumulate(prices)):
+    """Raise ContainersError as soon as the sum of some prices exceeds the limit, or if it exceeds the free memory."""
+    limit, total = LIMITS.decoded_bytes, 0
+    for total in itertools.accumulate(prices):
+        if total > limit:
+            raise ContainersError(
+                f"decoding the message could use more than {limit:,} bytes of memory; send the data as a stream, or "
+                "call rpcfw.set_message_limits(max_decoded_bytes=...)"
+            )
+    if is_too_expensive(total):  # other calls may still hold their messages
         raise ContainersError(
-            f"decoding the message could use more than {limit:,} bytes of memory; send the data as a stream, or call "
-            "rpcfw.set_message_limits(max_decoded_bytes=...)"
+            f"the message is within max_decoded_bytes, but decoding it could use {total:,} bytes, which is more than "
+            "the free memory; try again later, or send the data as a stream"
         )
 
 
@@ -129,7 +141,7 @@ def check_price(
         decode: Decodes the message without a type.
         recount: Returns the same counts for the result of `decode`.
     """
-    if model.at_most(*counts) > LIMITS.decoded_bytes:
+    if is_too_expensive(model.at_most(*counts)):
         check_prices([counts[1] * _UNTYPED_VALUE_BYTES])
         message = decode(data)
 
@@ -170,11 +182,11 @@ def check_msgpack(model: CostModel, data: bytes) -> None:
     if (
         (model.per_container and suspects > LIMITS.max_containers)
         or (model.has_models and size > LIMITS.max_values)
-        or model.at_most(suspects, size, unknown) > LIMITS.decoded_bytes
+        or is_too_expensive(model.at_most(suspects, size, unknown))
     ):
         counts = check_containers(data)
         check_values(model, counts[1])
-        if model.at_most(*counts, unknown) > LIMITS.decoded_bytes:
+        if is_too_expensive(model.at_most(*counts, unknown)):
             check_price(model, data, counts, decode_untyped, _recount)
 
 

@@ -22,6 +22,7 @@ from rpcfw._core.codec.containers import (
     ContainersError,
     check_prices,
     check_values,
+    is_too_expensive,
     unchecked_bytes,
 )
 from rpcfw._core.codec.limits.costs import FIELD_BYTES, RETRY_BYTES, Cost, CostModel, cost_model
@@ -68,7 +69,7 @@ def parser_of(descriptor: Any, declared: Any = Any) -> Callable[[bytes], Any]:
         if (size := len(data)) > unchecked and (
             (has_lists and size > LIMITS.max_containers * _MIN_MESSAGE_BYTES)
             or (model.has_models and size > LIMITS.max_values)
-            or model.at_most(size // _MIN_MESSAGE_BYTES, size) > LIMITS.decoded_bytes
+            or is_too_expensive(model.at_most(size // _MIN_MESSAGE_BYTES, size))
         ):
             suspects = size - len(bytes(data).translate(None, tags)) if has_groups else 0
             try:

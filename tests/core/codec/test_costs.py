@@ -5,6 +5,7 @@ import decimal
 import enum
 import functools
 import pathlib
+import sys
 import tracemalloc
 from typing import Annotated, Any, Literal, NamedTuple
 
@@ -19,6 +20,7 @@ from rpcfw._core.codec.containers import LIMITS, unchecked_bytes
 from rpcfw._core.codec.json_reader import json_decoder
 from rpcfw._core.codec.limits.costs import cost_model
 from rpcfw._core.codec.limits.fail_fast import fails_fast, json_validator, python_validator
+from rpcfw._core.codec.limits.free_memory import free_bytes
 from tests.protocols.amplifiers import Product, Small, Sum, Ten, WideStruct, model, record, repeated
 
 TOO_LARGE = r"more than 268,435,456 bytes of memory.*set_message_limits\(max_decoded_bytes=\.\.\.\)"
@@ -130,6 +132,38 @@ def test_flags_that_earlier_messages_created_count_towards_the_limit():
     with pytest.raises(ValueError, match="max_decoded_bytes"):
         decode(encode_value([*range(40_000, 80_000)]))
     assert len(decode(first)) == 40_000
+
+
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        ({}, sys.maxsize),
+        ({"proc/meminfo": "MemFree:  1 kB\nMemAvailable:  3 kB\nSwapFree:  1 kB\n"}, 4096),
+        ({"proc/self/limits": "Max data size  unlimited  unlimited  bytes\n"}, sys.maxsize),
+        (
+            {
+                "proc/self/limits": "Max address space  5024  9000  bytes",
+                "proc/self/status": "VmSize:\t 1 kB",
+            },
+            4000,
+        ),
+        ({"sys/fs/cgroup/memory.max": "max\n", "sys/fs/cgroup/memory.stat": "anon 100\n"}, sys.maxsize),
+        ({"sys/fs/cgroup/memory.max": "900\n", "sys/fs/cgroup/memory.stat": "anon 100\nfile 700\n"}, 800),
+        (
+            {
+                "sys/fs/cgroup/memory/memory.limit_in_bytes": "900\n",
+                "sys/fs/cgroup/memory/memory.stat": "rss 1\ntotal_rss 200\n",
+                "proc/meminfo": "MemAvailable:  3 kB\n",
+            },
+            700,
+        ),
+    ],
+)
+def test_the_free_memory_is_what_the_tightest_limit_leaves(tmp_path, files, expected):
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert free_bytes(tmp_path) == expected
 
 
 def test_running_out_of_memory_is_reported_as_such():

@@ -19,6 +19,7 @@ from rpcfw._core.codec.containers import (
     check_price,
     check_prices,
     check_values,
+    is_too_expensive,
 )
 from rpcfw._core.codec.limits.costs import CostModel, cost_model, most_json_copies
 from rpcfw._core.codec.problems import MessageError, MessageTooLarge
@@ -43,7 +44,7 @@ def check_json(data: bytes, model: CostModel | None = None) -> None:
     size = len(data)
     if size <= GUARDED_BYTES:
         suspects = data.count(b"[") + data.count(b"{")
-        if suspects <= MAX_DEPTH and not (model and model.at_most(suspects, size) > LIMITS.decoded_bytes):
+        if suspects <= MAX_DEPTH and not (model and is_too_expensive(model.at_most(suspects, size))):
             return
     structure = _structure(data)
     steps = structure.translate(_STEPS, b",")
