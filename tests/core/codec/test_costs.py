@@ -21,7 +21,18 @@ from rpcfw._core.codec.json_reader import json_decoder
 from rpcfw._core.codec.limits.costs import cost_model
 from rpcfw._core.codec.limits.fail_fast import fails_fast, json_validator, python_validator
 from rpcfw._core.codec.limits.free_memory import free_bytes
-from tests.protocols.amplifiers import Product, Small, Sum, Ten, WideStruct, model, record, repeated
+from tests.protocols.amplifiers import (
+    TEN,
+    Product,
+    Small,
+    Sum,
+    Ten,
+    WideStruct,
+    model,
+    record,
+    repeated,
+    union,
+)
 
 TOO_LARGE = r"more than 268,435,456 bytes of memory.*set_message_limits\(max_decoded_bytes=\.\.\.\)"
 Wide = record("Wide", 600, int, default=0)
@@ -359,3 +370,11 @@ def test_the_copies_of_missing_fields_are_priced_if_the_validator_cannot_be_copi
         decode(msgspec.json.encode({"rows": [wrong]}))
     valid = dict.fromkeys(map(alias or str, names), 1)
     assert len(decode(msgspec.json.encode({"rows": [valid] * 10_000})).rows) == 10_000
+
+
+def test_the_members_of_a_wide_union_do_not_each_keep_a_copy_of_large_json():
+    outer = model("Outer", 1, (union(30), ...))
+    assert [loc for loc, _, _ in missing_errors(outer, {"f0": ["a" * 100_000]})] == [("f0",)]
+    assert len(missing_errors(outer, {"f0": ["a" * 20_000]})) == 30
+    data = msgspec.json.encode({"f0": {**TEN, "kind": "k7", "junk": "a" * 100_000}})
+    assert json_validator(outer.__pydantic_validator__)(data).f0.kind == "k7"

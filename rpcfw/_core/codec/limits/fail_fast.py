@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -26,9 +27,14 @@ _CHECKED = (*_COLLECTIONS, *_NOT_MAPS, *_RECORDS, "date", "time", "datetime", "t
 _PRESENT = "<present>"
 _SMALL_JSON_BYTES = 16 * 1024
 _MAX_COPIED_BYTES = 1 << 20
-"""The amount of JSON text that the errors for missing fields may copy."""
+"""The amount of JSON text that errors may copy."""
 _MAX_NESTED_RECORDS = 128
 _MAX_WRAPPERS = 8
+_MAX_NARROW_MEMBERS = 3
+_NO_MEMBER = {
+    "custom_error_type": "union",
+    "custom_error_message": "Input should match a member of the union",
+}
 _MAX_RENAMED_ERRORS = 10_000
 
 
@@ -63,13 +69,16 @@ def json_validator(validator: Any) -> Callable[[bytes], Any]:
     small = _Copy(validator)
     validate_small = small.build().validate_json
     small_bytes = min(_SMALL_JSON_BYTES, _MAX_COPIED_BYTES // max(1, small.most_missing))
-    large = functools.cache(lambda: _Copy(validator, is_large_json=True).build())
+    # The error of each member of a union can have a copy too, so in still larger documents they become one error.
+    detailed_bytes = _MAX_COPIED_BYTES // small.most_members if small.most_members else sys.maxsize
+    small_bytes = min(small_bytes, detailed_bytes)
+    large = functools.cache(lambda merges: _Copy(validator, is_large_json=True, merges_errors=merges).build())
 
     def validate(data: bytes) -> Any:
         if len(data) <= small_bytes:
             return validate_small(data)
         try:
-            return large().validate_json(data)
+            return large(len(data) > detailed_bytes).validate_json(data)
         except ValidationError as error:
             problems = error.errors(include_url=False) if error.error_count() <= _MAX_RENAMED_ERRORS else []
             if not any(type(each["input"]) is _Missing or _PRESENT in each["loc"] for each in problems):
@@ -125,13 +134,15 @@ class _Copy:
         is_possible: Whether the schema can be copied at all.
         is_complete: Whether the copy limits the errors of all parts of the schema.
         most_missing: The highest number of missing fields whose errors can have a copy of the same JSON value.
+        most_members: The number of members of the widest union, or 0 if all unions are narrow.
     """
 
-    def __init__(self, validator: Any, *, is_large_json: bool = False) -> None:
+    def __init__(self, validator: Any, *, is_large_json: bool = False, merges_errors: bool = False) -> None:
         from pydantic_core import SchemaValidator
 
         self._validator, self._is_changed, self.is_possible = validator, False, False
         self._is_large_json, self.is_complete, self.most_missing = is_large_json, False, 0
+        self._merges_errors, self.most_members = merges_errors, 0
         built: Any = getattr(validator.validate_python, "__self__", None)  # a plugin wraps the method
         if not isinstance(built, SchemaValidator):
             return
@@ -184,6 +195,10 @@ class _Copy:
                     self.most_missing += 1
                     if self._is_large_json:
                         self._fill(field, _Missing(name, _reported_path(name, field, config)))
+        elif kind == "union" and len(copy["choices"]) > _MAX_NARROW_MEMBERS:
+            self.most_members = max(self.most_members, len(copy["choices"]))
+            if self._merges_errors and "custom_error_type" not in copy:
+                copy, self._is_changed = copy | _NO_MEMBER, True
         return self._tagged(copy) if kind == "union" else copy
 
     def _fill(self, field: dict[str, Any], missing: _Missing) -> None:
