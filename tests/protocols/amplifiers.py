@@ -81,6 +81,10 @@ class Product(pydantic.BaseModel):
     left: "Sum | Product | None" = None
 
 
+class TypedExtras(pydantic.BaseModel, extra="allow"):
+    __pydantic_extra__: dict[str, Literal[tuple(f"country_{n}" for n in range(250))]]
+
+
 @dataclasses.dataclass
 class Shape:
     """A list of `count` equal items. `proto` is one item as field 1 of a message, if protobuf has that form."""
@@ -155,6 +159,8 @@ AMPLIFYING = {
         record("Grid", 1, list[list[int]], default_factory=lambda: [[0] * 1000]), {}, 240_000, in_model=False
     ),
     "decimal": Shape(decimal.Decimal, "1", 4_000_000, nested(b"1"), in_model=False),
+    "hooks": Shape(Annotated[int, pydantic.BeforeValidator(abs)], 1, 4_000_000, b"\x08\x01", in_model=False),
+    "typed_extras": Shape(TypedExtras, {f"k{n}": "x" for n in range(240_000)}, 1, None),
     "url": Shape(pydantic.AnyUrl, "a:b", 2_700_000, nested(b"a:b"), in_model=False),
     "enum": Shape(State, 2, 4_000_000, b"\x08\x02", in_model=False),
     "flag": Shape(

@@ -438,6 +438,7 @@ class KeyRecord:
         (KeyRow, {"key": "sk-live"}),
         (KeyRecord, KeyRecord("sk-live")),
         (list[pydantic.SecretStr], ["sk-live"]),
+        (Annotated[list[pydantic.SecretStr], pydantic.PlainSerializer(lambda keys: keys[:9])], ["sk-live"]),
     ],
 )
 async def test_text_in_place_of_a_secret_is_masked_only_in_a_result(declared, sent):
@@ -517,12 +518,17 @@ async def test_a_duration_of_years_arrives_if_pydantic_writes_it(days):
         assert [await stub.give() for stub in stubs.values()] == [sent] * 2
 
 
-async def test_a_literal_is_parsed_from_a_query_after_a_before_validator():
-    declared = Annotated[Literal[10, 20] | None, pydantic.BeforeValidator(lambda text: text or None)]
+class Page(enum.Enum):
+    SMALL = 20
+
+
+@pytest.mark.parametrize(("choice", "expected"), [(Literal[10, 20], 20), (Page, Page.SMALL)])
+async def test_a_choice_is_parsed_from_a_query_after_a_before_validator(choice, expected):
+    declared = Annotated[choice | None, pydantic.BeforeValidator(lambda text: text or None)]
     async with serving(declared) as (_, web, received):
         for text in ("20", ""):
             await web.get("/take", params={"value": text})
-    assert received == [20, None]
+    assert received == [expected, None]
 
 
 class Taken(rpcfw.ServiceError):
@@ -541,3 +547,71 @@ async def test_an_invalid_error_field_is_not_quoted_to_the_caller(caplog):
             await client.stub(Users).register()
     assert "HASH" not in str(raised.value)
     assert "HASH" in caplog.text
+
+
+@dataclasses.dataclass
+class Patch:
+    id: Annotated[int, pydantic.Field(gt=0)]
+    name: str | msgspec.UnsetType = msgspec.UNSET
+
+
+async def test_an_omitted_field_of_a_constrained_dataclass_stays_unset():
+    async with serving(Patch, Patch(1)) as (stubs, _, _):
+        assert [await stub.give() for stub in stubs.values()] == [Patch(1)] * 2
+
+
+class Author(msgspec.Struct):
+    name: str
+
+
+class AuthorRow(Author):
+    password: str = "HASH"
+
+
+class Post(msgspec.Struct, frozen=True):
+    author: Author
+
+
+@pytest.mark.parametrize("when_used", ["always", "json"])
+async def test_a_serializer_receives_only_the_declared_fields_of_structs(when_used):
+    declared = Annotated[list[Post], pydantic.PlainSerializer(lambda posts: posts[:9], when_used=when_used)]
+    async with serving(declared, [Post(AuthorRow("ada"))]) as (_, web, _):
+        assert (await web.post("/Values/give")).json() == [{"author": {"name": "ada"}}]
+
+
+class Login(pydantic.BaseModel):
+    user: str
+    password: pydantic.SecretStr | None = None
+    note: str = ""
+
+
+class Logins(pydantic.BaseModel):
+    logins: list[Login]
+
+    @pydantic.field_serializer("logins", when_used="json")
+    def by_user(self, logins):
+        return sorted((each for each in logins if each.user), key=lambda each: each.user)
+
+
+@pytest.mark.parametrize("removed", [[], [Login(user="")]])
+async def test_secrets_and_unset_fields_follow_the_models_that_a_serializer_moves(removed):
+    ada, zed = Login(user="ada", password="a"), Login(user="zed", password="z", note="")
+    async with serving(Logins) as (stubs, _, received):
+        for stub in stubs.values():
+            await stub.take(Logins(logins=[zed, *removed, ada]))
+            got = received.pop().logins
+            assert [(each, each.model_fields_set) for each in got] == [
+                (x, x.model_fields_set) for x in (ada, zed)
+            ]
+
+
+async def test_a_serializer_on_a_model_keeps_its_unset_fields():
+    declared = Annotated[Login, pydantic.WrapSerializer(lambda value, write: write(value))]
+    async with serving(declared, Login(user="ada")) as (stubs, _, _):
+        assert [(await stub.give()).model_fields_set for stub in stubs.values()] == [{"user"}] * 2
+
+
+async def test_an_optional_root_model_keeps_the_digits_of_a_json_number():
+    async with serving(pydantic.RootModel[Decimal] | None) as (_, web, received):
+        await web.post("/Values/take", content=b'{"value": 1.000000000000000001}')
+    assert received[0].root == Decimal("1.000000000000000001")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import enum
 import functools
 from collections.abc import Callable
 from typing import Annotated, Any, Literal, NewType, get_origin
@@ -81,8 +82,7 @@ def input_validator(declared: Any, converter: Callable[..., Convert], *, is_json
         is_lax
         and is_plain
         and not any(map(_has_limits, nested_types(plain, ())))
-        # pydantic does not parse the text of a URL for a Literal
-        and not any(part in (bytes, bytearray) or (is_json and get_origin(part) is Literal) for part in parts)
+        and not any(part in (bytes, bytearray) or (is_json and _is_choice(part)) for part in parts)
     )
 
     def convert_output(value: Any) -> Any:
@@ -110,7 +110,11 @@ def input_validator(declared: Any, converter: Callable[..., Convert], *, is_json
             return convert()(data) if has_typed_form else data
         return data
 
+    is_unchecked = plain in (int, str, bool) and len(rules) == 1  # it only has a serializer
+
     def validate_input(data: Any) -> Any:
+        if is_unchecked and type(data) is plain:
+            return data
         given = without_marks(unmark(data))
         try:
             value = validate(given if is_serialized else typed(given))
@@ -122,6 +126,11 @@ def input_validator(declared: Any, converter: Callable[..., Convert], *, is_json
         return value
 
     return validate_input
+
+
+def _is_choice(declared: Any) -> bool:
+    """Return whether a type is a Literal or an enum, whose numbers pydantic does not parse from the text of a URL."""
+    return get_origin(declared) is Literal or isinstance(declared, enum.EnumType)
 
 
 def _has_limits(declared: Any) -> bool:

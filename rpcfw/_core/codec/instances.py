@@ -81,6 +81,10 @@ def _as_data(value: Any, *, keeps_secrets: bool = False) -> Any:
     return data_converter(reveal=keeps_secrets or _revealing.get())(value)
 
 
+def _as_plain_data(value: Any) -> Any:
+    return without_marks(_as_data(value))
+
+
 @remembered
 def instance_maker(declared: Any) -> Convert:
     """Return a function that validates a value and converts it to a type. The function raises PlacedError."""
@@ -101,15 +105,19 @@ def secret_maker(cls: Any) -> Convert:
 def serializer_of(declared: Any, *, is_json: bool) -> Convert:
     """Return a function that applies the serializers in a type's own metadata, and returns Python objects."""
     inner, adapter = bare(declared), adapter_of(serializing_type(declared, is_json=is_json))
-    write: Convert = functools.partial(dump, adapter.serializer, mode="python")
-    if (
-        is_json
-    ):  # pydantic's JSON mode writes bytes as text instead of base64, so it is only used if necessary
+    write: Convert = functools.partial(dump, adapter.serializer, marks=True, mode="python")
+    if is_json:
+        # pydantic's JSON mode writes bytes as text instead of base64, so it is only used if necessary.
         is_for_json = any(note.when_used.startswith("json") for note in serializers_of(declared))
         reads_mode = adapter.core_schema.get("serialization", {}).get("info_arg")
         has_bytes = bytes in parts_of(declared, OUTSIDE_MODELS)
         mode = "json" if reads_mode or (is_for_json and not has_bytes) else "python"
-        write = functools.partial(adapter.serializer.to_python, mode=mode, by_alias=True)
+        write = functools.partial(
+            adapter.serializer.to_python,
+            mode=mode,
+            by_alias=True,
+            fallback=_as_plain_data if mode == "json" else None,
+        )
     if inner in _WRITTEN_AS_TEXT or isinstance(inner, enum.EnumType):
         return lambda value: write(value if isinstance(value, inner) else instance_maker(inner)(value))
     return narrowing(inner, write)
@@ -239,11 +247,11 @@ class _Instances(Walker):
             return same
         target = get_origin(inner) or inner
         has_parts = is_union(inner) or sort_of(target) or target in MAPS or target in LISTS or target is tuple
-        is_mixed = self._validates and (any(map(_is_opaque, parts_of(declared))) or holds_secrets(declared))
+        is_mixed = holds_secrets(declared) or (self._validates and any(map(_is_opaque, parts_of(declared))))
         if has_parts and (holds_messages(declared) or is_mixed):
             return self.inside(declared)
         if not self._validates:
-            return same
+            return secret_maker(target) if is_secret(target) else same
         validate, is_hidden = _explained(declared, converter_of(declared, BUILT_IN)), holds_secrets(declared)
         item = get_args(declared)[0] if get_origin(declared) is list and get_args(declared) else None
 
@@ -284,8 +292,7 @@ class _Instances(Walker):
             if shape.sort == "typed dict" and not self._validates:
                 return _with(nested, given_fields(declared, value))
             if shape.sort != "typed dict" and isinstance(value, cls):
-                is_exact = type(value) is cls and (not nested or shape.sort == "struct")
-                return value if is_exact else _copy(declared, value, nested)
+                return value if type(value) is cls and not nested else _copy(declared, value, nested)
             if is_flat and type(value) is dict:
                 try:  # `suppress` is slow
                     return msgspec.convert(value, cls, builtin_types=(bytes, bytearray))
@@ -337,6 +344,11 @@ def _with(converters: Mapping[str, Convert], values: dict[str, Any]) -> dict[str
 def _copy(declared: Any, value: Any, converters: Mapping[str, Convert]) -> Any:
     """Return a copy with the declared class and converted fields. A dataclass's `__post_init__` does not run."""
     cls, values = get_origin(declared) or declared, _with(converters, given_fields(declared, value))
+    if type(value) is cls and sort_of(cls) == "struct":
+        struct = value.__copy__()
+        for name, part in values.items():
+            msgspec.structs.force_setattr(struct, name, part)
+        return struct
     if sort_of(cls) != "dataclass":
         return cls(**values)
     copy = blank(cls)
@@ -448,7 +460,7 @@ class _ModelData(Walker):
         return self.of(declared)
 
     def unfit(self, expected: str, value: Any) -> Any:
-        return without_marks(_as_data(value)) if sort_of(type(value)) and expected == "a dict" else value
+        return _as_plain_data(value) if sort_of(type(value)) and expected == "a dict" else value
 
     def record(self, declared: Any) -> Convert:
         from pydantic_core import PydanticUndefined

@@ -23,7 +23,7 @@ import msgspec
 from rpcfw._core.codec.choices import choices_of
 from rpcfw._core.codec.problems import PlacedError
 from rpcfw._core.codec.pydantic_types import holds_custom, is_encoded, is_foreign, nested_types, wire_types
-from rpcfw._core.codec.structure import OUTSIDE_MODELS, bare, is_union
+from rpcfw._core.codec.structure import OUTSIDE_MODELS, bare, is_union, shape_of
 from rpcfw._core.codec.targets import target_of
 from rpcfw._core.codec.unions import members_of
 from rpcfw._core.codec.walker import Convert, Walker, same
@@ -151,6 +151,7 @@ class _Rewriter(Walker):
         classes = [*map(bare, members)]
         numeric = [each for each in members if bare(each) is decimal.Decimal]
         numeric += [each for each in members if _is_integer(bare(each))]
+        numeric += [each for each in classes if sort_of(each) == "model" and shape_of(each).is_wrapper]
         number = self.of(numeric[0]) if numeric and float not in classes else same
         return lambda value: number(value) if type(value) is msgspec.Raw else convert(value)
 

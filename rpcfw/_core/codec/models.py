@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import functools
 from collections.abc import Callable, Collection, Mapping
@@ -141,9 +142,12 @@ def _is_simple(declared: Any, seen: set[type]) -> bool:
     )
 
 
-def dump(serializer: Any, value: Any, **options: Any) -> Any:
-    """Serialize a value with pydantic in round-trip mode. Secrets such as `SecretStr` are kept as objects."""
-    return _restore(value, serializer.to_python(value, by_alias=False, round_trip=True, **options), False)
+def dump(serializer: Any, value: Any, *, marks: bool = False, **options: Any) -> Any:
+    """Serialize a value with pydantic in round-trip mode. Secrets such as `SecretStr` are kept as objects.
+
+    The unset fields of nested models are flagged. Those of the value itself are only flagged if `marks` is true.
+    """
+    return _restore(value, serializer.to_python(value, by_alias=False, round_trip=True, **options), marks)
 
 
 def _restore(original: Any, dumped: Any, marks: bool = True) -> Any:
@@ -159,8 +163,9 @@ def _restore(original: Any, dumped: Any, marks: bool = True) -> Any:
     if getattr(cls, "__pydantic_root_model__", False):
         return _restore(original.root, dumped)
     if isinstance(dumped, list | tuple):
-        if isinstance(original, Collection) and len(original) == len(dumped):
-            return list(map(_restore, original, dumped))
+        sources = _sources([*original], dumped) if isinstance(original, Collection) else ()
+        if len(sources) == len(dumped):
+            return list(map(_restore, sources, dumped))
     elif isinstance(dumped, dict):
         if isinstance(original, Mapping):
             return _restore_entries(original, dumped)
@@ -168,6 +173,28 @@ def _restore(original: Any, dumped: Any, marks: bool = True) -> Any:
             fields = {name: _restore(getattr(original, str(name), None), dumped[name]) for name in dumped}
             return with_marks(original, fields) if marks and sort_of(cls) == "model" else fields
     return dumped
+
+
+def _sources(originals: list[Any], dumped: Any) -> list[Any]:
+    """Return the objects in the order of their serialized forms, because a serializer may sort or filter a list."""
+    if len(originals) < 2 or not sort_of(type(originals[0])) or {*map(type, dumped)} != {dict}:
+        return originals
+    before, after = [], []  # the columns of the scalar fields that serialization has not changed
+    for name in (name for name, part in dumped[0].items() if not isinstance(part, dict | list | tuple)):
+        held = [str(getattr(each, str(name), None)) for each in originals]
+        written = [str(each.get(name)) for each in dumped]
+        if {*written} <= {*held}:
+            before.append(held)
+            after.append(written)
+    if before == after:
+        return originals
+    by_key = collections.defaultdict[Any, list[Any]](list)
+    for key, each in reversed([*zip(zip(*before, strict=True), originals, strict=True)]):
+        by_key[key].append(each)
+    try:
+        return [by_key[key].pop() for key in zip(*after, strict=True)]
+    except IndexError:  # a column was changed after all
+        return originals
 
 
 def _restore_entries(original: Mapping[Any, Any], dumped: dict[Any, Any]) -> dict[Any, Any]:

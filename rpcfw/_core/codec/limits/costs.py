@@ -42,6 +42,8 @@ _FAST_FIELDS = 100
 _CONTAINER_BYTES = 64
 _OBJECT_BYTES = 512
 """The price of a URL, a path, an instance of a registered class, or a call of the user's default factory."""
+_HOOK_BYTES = 256
+"""The least price of a value that passes through a Python function, which is slow."""
 _SCALAR_BYTES = dict.fromkeys((*SCALARS, Literal), 0) | {
     float: 32,
     decimal.Decimal: 128,
@@ -51,6 +53,8 @@ _MAX_DEFAULT_DEPTH = 8
 _UNKNOWN_MEMBER_BYTES = 1024
 _ERROR_BYTES = 480
 """The price of a forbidden field, and of a missing field if the validator cannot stop early."""
+_TYPED_EXTRA_BYTES = 4096
+"""The price of an extra field that has a declared type, because pydantic keeps the errors of all such fields."""
 RETRY_BYTES = 1536
 """The price of validating a value against another member of a recursive union.
 
@@ -188,7 +192,8 @@ class CostModel:
             return self._cost(part.declared, repeats)
         custom = described_of(unqualified(declared)) or custom_of(part)
         is_tagged = is_union(part) and (is_tagged or any(getattr(n, "discriminator", None) for n in notes))
-        name = (hashable(part), custom and hashable(custom.wire_type), is_tagged)
+        is_hooked = sees_input(unqualified(declared))
+        name = (hashable(part), custom and hashable(custom.wire_type), is_tagged, is_hooked)
         repeats |= name in self._open
         if (name, repeats) not in self._known:
             cost = self._known[name, repeats] = Cost()
@@ -200,6 +205,8 @@ class CostModel:
             else:
                 self._describe(cost, part, repeats)
             self._open.pop()
+            if is_hooked:
+                cost.size, cost.plain = max(cost.size, _HOOK_BYTES), ()
             inner = [*cost.parts(), *(each for each, _ in cost.fields.values())]
             cost.is_recursive = any(each.is_recursive for each in inner)
             if repeats and inner and not cost.members:
@@ -243,6 +250,9 @@ class CostModel:
                 for field in (cost.shape.fields if cost.shape else ())
                 if field.default is REQUIRED and not field.may_be_absent
             ]
+            if getattr(cls, "__pydantic_extra_info__", None) and not cost.entries:
+                cost.entries = (Cost(is_recursive=False), Cost(_TYPED_EXTRA_BYTES, is_recursive=False))
+                self.per_value = max(self.per_value, _TYPED_EXTRA_BYTES)
             for each in getattr(cls, "__private_attributes__", {}).values():
                 cost.size += _default_bytes(each.default, each.default_factory, Cost())
         elif cls is tuple and arguments and Ellipsis not in arguments:
