@@ -19,8 +19,11 @@ from typing_extensions import TypedDict
 import rpcfw
 from rpcfw._core.codec import encode_revealing, encode_value, plan_of
 from rpcfw._core.codec.unset import marked_name
+from rpcfw._protocols.protobuf import model_fields
+from rpcfw._protocols.protobuf.method import proto_method
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
+from tests.protocols.amplifiers import nested
 
 SCHEMES = ["tcp", "grpc"]
 
@@ -615,3 +618,49 @@ async def test_an_optional_root_model_keeps_the_digits_of_a_json_number():
     async with serving(pydantic.RootModel[Decimal] | None) as (_, web, received):
         await web.post("/Values/take", content=b'{"value": 1.000000000000000001}')
     assert received[0].root == Decimal("1.000000000000000001")
+
+
+async def test_a_model_in_place_of_a_dict_has_ordinary_keys():
+    async with serving(list[dict[str, Any]], [Login(user="ada")]) as (stubs, _, _):
+        for stub in stubs.values():
+            assert await stub.give() == [{"user": "ada", "password": None, "note": ""}]
+
+
+async def test_grpc_does_not_turn_the_number_of_a_serializer_into_text():
+    money = Annotated[
+        Decimal,
+        pydantic.PlainSerializer(lambda euros: int(euros * 100)),
+        pydantic.BeforeValidator(lambda given: Decimal(given) / 100 if isinstance(given, int) else given),
+    ]
+    async with serving(money) as (stubs, _, received):
+        await stubs["tcp"].take(Decimal("1.5"))
+        with pytest.raises(rpcfw.RpcError, match="serializer's int"):
+            await stubs["grpc"].take(Decimal("1.5"))
+    assert received == [Decimal("1.5")]
+
+
+class Report(pydantic.BaseModel):
+    data: bytes
+    extras: dict[str, Any]
+
+
+async def test_a_dict_for_a_model_can_hold_values_that_pydantic_does_not_know():
+    sent = {"data": memoryview(b"abc"), "extras": {"by": Author("ada"), "at": datetime.datetime(2026, 1, 1)}}
+    expected = {"data": "abc", "extras": {"by": {"name": "ada"}, "at": "2026-01-01T00:00:00"}}
+    async with serving(Report, sent) as (stubs, web, _):
+        assert (await web.post("/Values/give")).json() == expected
+        assert [await stub.give() for stub in stubs.values()] == [Report(**expected)] * 2
+
+
+@pytest.mark.parametrize("number", [1, model_fields.SET[1]])
+def test_the_values_of_a_model_without_nested_messages_are_limited_over_grpc(number):
+    class Batch(pydantic.BaseModel):
+        ids: list[int]
+
+    @rpcfw.service
+    class Batches:
+        async def add(self, batch: Batch) -> None: ...
+
+    method = proto_method(rpcfw.spec_of(Batches).methods["add"])
+    with pytest.raises(ValueError, match="max_values"):
+        method.decode_request(nested(nested(bytes(600_000), number)))

@@ -247,6 +247,10 @@ class CheckedPrice(Price):
         return self
 
 
+class Wei(BaseModel):
+    amount: Annotated[int, PlainSerializer(str)]
+
+
 class CheckedWhole(Whole):
     def model_post_init(self, context):
         assert self.cents > 0
@@ -288,6 +292,7 @@ def copies(declared, value):
         (Pairs, Pairs(cents=200, words="a,b", scaled=2, secret="key")),
         (Links, Links(cents=200, visits={"https://example.org/": 1})),
         (Shape, Shape(point="1")),
+        (Wei, Wei(amount=2**70)),
         (list[CheckedPrice], [CheckedPrice(cents=200, scaled=2, site="https://example.org/")]),
         (CheckedWhole, CheckedWhole(cents=200)),
     ],
@@ -304,6 +309,7 @@ def test_stored_value_is_restored(declared, value):
         (datetime.datetime, AT),
         (list[datetime.datetime | None], [AT, None]),
         (Visit, Visit(AT)),
+        (dict[datetime.datetime, str], {AT: "a"}),
         (Event, Event(at=AT, others={"a": AT})),
         (StrictEvent, StrictEvent(at=AT)),
     ],
@@ -394,3 +400,25 @@ def test_a_copy_keeps_the_output_of_a_serializer_that_reads_private_state():
     profile = Profile(cents=20000, email="ada@example.org")
     profile._is_hidden = True
     assert [copy.model_dump() for copy in copies(Profile, profile)] == [{"cents": 200, "email": "***"}] * 2
+
+
+def test_a_secret_that_is_stored_with_its_value_skips_a_masking_serializer():
+    class Card(BaseModel):
+        number: Annotated[SecretStr, PlainSerializer(lambda number: "****")]
+
+    plan = plan_of(Card, reveal=True, stored=True)
+    assert plan.decode_stored(plan.encode(Card(number="4111"))) == Card(number="4111")
+
+
+async def test_a_replayed_result_may_exceed_the_limits_for_received_messages():
+    class Table(BaseModel):
+        cells: list[int] = pydantic.Field(default_factory=lambda: [0] * 600_000)
+
+    service, _ = service_for(Table)
+    http = Http()
+    async with (
+        rpcfw.serve(service(), protocols=[http], middleware=[IdempotencyCache()]),
+        httpx.AsyncClient(base_url=http.endpoints[0], headers={"Idempotency-Key": "k"}, timeout=60) as web,
+    ):
+        replies = [await web.post("/Echo/echo", json={"value": {}}) for _ in range(2)]
+    assert [reply.status_code for reply in replies] == [200, 200]

@@ -77,6 +77,11 @@ def revealing(convert: Callable[..., Any]) -> Callable[..., Any]:
     return convert_revealing
 
 
+def is_revealing() -> bool:
+    """Return whether the current conversion is for a message in which secrets keep their values."""
+    return _revealing.get()
+
+
 def _as_data(value: Any, *, keeps_secrets: bool = False) -> Any:
     return data_converter(reveal=keeps_secrets or _revealing.get())(value)
 
@@ -530,6 +535,8 @@ def _as_sent(fields: tuple[Field, ...], source: Any, given: dict[str, Any]) -> d
 
 def _scalar(classes: Any, value: Any) -> Any:
     """Return a value of another class as it would be sent, such as a UUID as text for a `str` field."""
+    if type(value) is memoryview and classes is not memoryview:
+        return bytes(value)
     if not isinstance(value, classes) and not (classes is str and isinstance(value, enum.Enum)):
         with contextlib.suppress(NotImplementedError, TypeError):
             return _as_data(value, keeps_secrets=is_secret(classes))

@@ -160,7 +160,8 @@ def _omits_defaults(declared: Any) -> bool:
 def _model_writer(model: Any) -> Callable[[Any], bytes]:
     is_converted = _holds_rows(model) or any(map(is_fragile_union, nested_types(model)))
     passes = always_false if is_converted else projection_of(model).passes
-    options = {"fallback": _in_model} if holds_unknown(model) else {}
+    is_open = any(part in (Any, object, dict, list) for part in nested_types(model))
+    options = {"fallback": _in_model} if is_open or holds_unknown(model) else {}
     write = functools.partial(model.__pydantic_serializer__.to_json, by_alias=True, **options)
     return lambda value: write(value if passes(value) else instance_maker(model)(value))
 

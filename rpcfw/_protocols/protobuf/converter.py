@@ -243,7 +243,9 @@ class Converter:
         write, read = self.single(form.parts[1], field)
         write_key: Convert = _same
         read_key: Convert = _same
-        if form.parts[0].kind == "float":
+        if form.parts[0].kind == "str" and self._plain:
+            write_key = _unmarked
+        elif form.parts[0].kind == "float":
             write_key, read_key = repr, float
         elif form.parts[0].kind == "datetime":
             write_key = msgspec.to_builtins
@@ -329,6 +331,11 @@ def _same(value: Any) -> Any:
     return value
 
 
+def _unmarked(key: Any) -> Any:
+    """Return a key without the mark of an unset field, which it has if a model was passed in place of the dict."""
+    return key.removeprefix(PREFIX) if type(key) is str else key
+
+
 def _checked(member: Member, write: Convert | None) -> Convert:
     """Return a field's writer, or one that only rejects None, which protobuf would send as the zero value."""
     return write or (_same if member.is_nullable else not_none)
@@ -344,6 +351,8 @@ def _plain_writer(form: Form) -> Convert | None:
     """Return the writer of a scalar's built-in data. It accepts the same data as the receiver's validation."""
     if form.kind == "bytes":
         return functools.partial(_as_bytes, form.text_encoding)
+    if form.kind == "text" and form.text_encoding is None and not form.is_lax:
+        return _only_text
     if form.kind == "text":  # such as a number for a Decimal
         convert = functools.partial(msgspec.convert, type=form.cls, strict=not form.is_lax)
         return lambda value: value if type(value) is str else as_data(convert(not_none(value)))
@@ -361,6 +370,16 @@ def _lax(form: Form, write: Convert) -> Convert:
 
 def _as_text(value: Any) -> Any:
     return msgspec.to_builtins(value) if isinstance(value, datetime.datetime) else not_none(value)
+
+
+def _only_text(value: Any) -> str:
+    """Reject a serializer's output if the validator that reads it would receive another type."""
+    if type(value) is not str:
+        raise TypeError(
+            f"protobuf cannot represent a serializer's {type(value).__name__} in a string field; return text, or "
+            'add when_used="json" to the serializer'
+        )
+    return value
 
 
 def _as_bytes(encoding: str | None, value: Any) -> Any:

@@ -54,7 +54,7 @@ def parser_of(descriptor: Any, declared: Any = Any) -> Callable[[bytes], Any]:
     for _ in range(_SHALLOW_DEPTH):
         level = {field.message_type for each in level for field in _nested(each)}
     has_lists = bool(level) or any(field.is_repeated for field in fields)
-    if not (has_lists or model.per_value or model.enums):
+    if not (has_lists or model.has_models or model.per_value or model.enums):
         return parse
     model.per_container = max(model.per_container, _widest(fields) * FIELD_BYTES)
     unchecked, has_groups = unchecked_bytes(model), any(field.type == field.TYPE_GROUP for field in fields)

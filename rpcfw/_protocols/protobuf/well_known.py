@@ -69,6 +69,8 @@ def fill_value(message: Any, value: Any) -> None:
         raise ValueError("protobuf cannot represent an untyped integer above 2**53; declare it as int")
     elif isinstance(value, int | float):
         message.number_value = value
+    elif isinstance(value, datetime.datetime) and value.tzinfo is None:
+        message.string_value = value.isoformat()
     elif isinstance(value, dict):
         fill_struct(message.struct_value, value)
     elif isinstance(value, list | tuple):

@@ -138,7 +138,7 @@ class IdempotencyCache:
                 raise reused_key(call)
             if known.error is not None:
                 raise copy_of(known.error)
-            return plan_of(method.result, stored=True).decode(known.result)
+            return plan_of(method.result, stored=True).decode_stored(known.result)
         try:
             result = await handler(call)
         except asyncio.CancelledError:

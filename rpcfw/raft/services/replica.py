@@ -86,7 +86,7 @@ class Replica:
             values = (*args, *kwargs.values()) if kwargs else args
             arguments = codec.encode_arguments(values)
             try:
-                codec.arguments.decode(arguments)
+                codec.arguments.decode_stored(arguments)
             except Exception:  # the full check explains the error
                 self._machine.check(_encode((name, arguments, b"", 0.0, [])))
                 raise

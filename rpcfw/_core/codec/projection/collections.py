@@ -16,7 +16,8 @@ from rpcfw._core.codec.projection.projection import (
     fields_predicate,
     reduced,
 )
-from rpcfw._core.codec.pydantic_types import holds_encoded
+from rpcfw._core.codec.pydantic_types import holds_encoded, is_datetime
+from rpcfw._core.codec.structure import bare
 
 Make = Callable[[Any, Purpose], Projection]
 """A function that returns the `Projection` for a type. For a recursive type, the result may be incomplete."""
@@ -84,7 +85,10 @@ def fill_map(made: Projection, arguments: tuple[Any, ...], of: Make, purpose: Pu
         made.reduce = lambda value: {
             key: reduced(part, inner, f"[{key!r}]") for key, inner in _map_of(value).items()
         }
-    if arguments and holds_encoded(arguments[0]):  # its keys have a serializer
+    # The keys may have a serializer, or a UTC offset that must be stored.
+    if arguments and (
+        holds_encoded(arguments[0]) or (purpose is Purpose.STORE and is_datetime(bare(arguments[0])))
+    ):
         keys, reduce_values, predicate = of(arguments[0], purpose), made.reduce, always_false
         made.reduce = lambda value: {reduced(keys, key): part for key, part in reduce_values(value).items()}
     made.predicates[dict] = predicate

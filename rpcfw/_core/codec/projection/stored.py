@@ -12,16 +12,28 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-from rpcfw._core.codec.instances import instance_maker, serializer_of
-from rpcfw._core.codec.models import custom_mode, encoder_with, is_plain_field, pack_foreign, packer_of
+from rpcfw._core.codec.instances import instance_maker, is_revealing, serializer_of
+from rpcfw._core.codec.models import (
+    custom_mode,
+    encoder_with,
+    is_plain_field,
+    pack_foreign,
+    pack_revealing,
+    packer_of,
+)
 from rpcfw._core.codec.projection.projection import Projection, reduced
-from rpcfw._core.codec.pydantic_types import has_validators, holds_secrets, holds_validators
+from rpcfw._core.codec.pydantic_types import has_validators, holds_secrets, holds_validators, nested_types
 from rpcfw._core.codec.targets import decoder_of
 from rpcfw._core.codec.validators import BUILT_IN
 from rpcfw._core.codec.walker import Convert
 
-_encode = encoder_with(pack_foreign).encode
+_encode_masked = encoder_with(pack_foreign).encode
+_encode_revealing = encoder_with(pack_revealing).encode
 _MINUTE = datetime.timedelta(minutes=1)
+
+
+def _encode(data: Any) -> bytes:
+    return _encode_revealing(data) if is_revealing() else _encode_masked(data)
 
 
 def fill_datetime(made: Projection) -> None:
@@ -94,8 +106,11 @@ def _written_differently(model: Any, first: Any, second: Any) -> set[str]:
 
 
 def may_need_serializer(declared: Any) -> bool:
-    """Return whether a value may be lost without its serializer, because a validator reverses it or it is masked."""
-    return holds_validators(declared) or holds_secrets(declared)
+    """Return whether a value may be lost without its serializer.
+
+    A validator may reverse the serializer, a secret is masked, and an integer may exceed 64 bits.
+    """
+    return holds_validators(declared) or holds_secrets(declared) or int in nested_types(declared, ())
 
 
 def restorable(declared: Any, plain: Projection) -> Convert:
