@@ -23,7 +23,7 @@ from rpcfw._protocols.protobuf import model_fields
 from rpcfw._protocols.protobuf.method import proto_method
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
-from tests.protocols.amplifiers import nested
+from tests.protocols.amplifiers import nested, record
 
 SCHEMES = ["tcp", "grpc"]
 
@@ -371,12 +371,12 @@ async def test_a_validator_that_sorts_models_does_not_change_their_set_fields():
 async def test_an_upload_over_http_runs_the_validators_of_its_chunks():
     @rpcfw.service("Files")
     class Files:
-        async def put(self, chunks: AsyncIterator[Annotated[bytes, pydantic.Field(max_length=3)]]) -> int:
+        async def put(self, chunks: AsyncIterator[Annotated[bytes, pydantic.Field(min_length=4)]]) -> int:
             return len([chunk async for chunk in chunks])
 
     http = Http()
     async with rpcfw.serve(Files(), protocols=[http]), httpx.AsyncClient(base_url=http.endpoints[0]) as web:
-        assert [(await web.post("/Files/put", content=body)).status_code for body in (b"abc", b"abcd")] == [
+        assert [(await web.post("/Files/put", content=body)).status_code for body in (b"abcd", b"abc")] == [
             200,
             400,
         ]
@@ -664,3 +664,59 @@ def test_the_values_of_a_model_without_nested_messages_are_limited_over_grpc(num
     method = proto_method(rpcfw.spec_of(Batches).methods["add"])
     with pytest.raises(ValueError, match="max_values"):
         method.decode_request(nested(nested(bytes(600_000), number)))
+
+
+def test_absent_required_collections_are_priced_over_grpc():
+    rule = record("Rule", 16, set[str])
+
+    @rpcfw.service
+    class Rules:
+        async def add(self, rules: list[rule]) -> None: ...
+
+    with pytest.raises(ValueError, match="max_decoded_bytes"):
+        proto_method(rpcfw.spec_of(Rules).methods["add"]).decode_request(nested(b"") * 240_000)
+
+
+def test_constrained_integers_are_priced():
+    with pytest.raises(ValueError, match="max_decoded_bytes"):
+        plan_of(list[Annotated[int, pydantic.Field(ge=-100)]]).decode(encode_value([-20] * 9_000_000))
+
+
+async def test_a_dataclass_is_converted_for_a_model_with_aliases():
+    class Owner(pydantic.BaseModel, from_attributes=True):
+        user_id: str = pydantic.Field(alias="userId")
+
+    row = dataclasses.make_dataclass("Row", [("user_id", uuid.UUID)])(uuid.UUID(int=1))
+    async with serving(Owner, row) as (_, web, _):
+        assert (await web.post("/Values/give")).json() == {"userId": str(row.user_id)}
+
+
+@pytest.mark.parametrize("limit", [msgspec.Meta(max_length=4), pydantic.Field(max_length=4)])
+async def test_an_http_upload_is_split_at_the_declared_length_of_its_chunks(limit):
+    @rpcfw.service
+    class Files:
+        async def put(self, chunks: AsyncIterator[Annotated[bytes, limit]]) -> str:
+            return b"".join([chunk async for chunk in chunks]).decode()
+
+    http = Http()
+    async with rpcfw.serve(Files(), protocols=[http]), httpx.AsyncClient(base_url=http.endpoints[0]) as web:
+        headers = {"content-type": "application/octet-stream"}
+        assert (await web.post("/Files/put", content=b"0123456789", headers=headers)).json() == "0123456789"
+
+
+async def test_an_unset_default_with_a_nested_model_is_not_validated():
+    seen = []
+
+    @dataclasses.dataclass
+    class Attachment:
+        data: pydantic.Base64Bytes
+        by: Login
+
+    class Mail(pydantic.BaseModel):
+        attachment: Annotated[Attachment, pydantic.AfterValidator(seen.append)] = Attachment(
+            b"hi", Login(user="a")
+        )
+
+    async with serving(Mail, Mail()) as (stubs, _, _):
+        assert [await stub.give() for stub in stubs.values()] == [Mail()] * 2
+    assert seen == []

@@ -439,9 +439,15 @@ def _reads_more_than_fields(model: Any) -> bool:
 
 
 def _from_row(model: Any, row: Any) -> Any:
-    created = _explained(model, functools.partial(model.model_validate, from_attributes=True, by_name=True))(
-        row
-    )
+    validate = functools.partial(model.model_validate, from_attributes=True, by_name=True)
+    try:
+        created = _explained(model, validate)(row)
+    except PlacedError:
+        if not sort_of(type(row)) or not all(hasattr(row, field.name) for field in fields_of(model)):
+            raise
+        return instance_maker(model)(
+            given_fields(model, row)
+        )  # its values may need conversion, as a UUID does
     if not created.__pydantic_fields_set__:
         _reject_unrelated(model, row, is_validated=True)
     return created

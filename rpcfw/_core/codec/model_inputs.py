@@ -207,7 +207,21 @@ class UnsetFields(_Walker):
             is_tag = model in self._members and _tags_of(field)  # a union needs it to select the model
             self._defaults[key] = () if is_tag else _sent_defaults(model, name, field["schema"], is_empty)
         forms = self._defaults[key]
-        return bool(forms) and (value in forms or _comparable(value, _holds_sets(model, name)) in forms)
+        if not forms or value in forms:
+            return bool(forms)
+        comparable = _comparable(value, _holds_sets(model, name))
+        return any(_matches(comparable, form) for form in forms)
+
+
+def _matches(data: Any, default: Any) -> bool:
+    """Return whether data equals a default. It may lack the unset fields of nested models, as in protobuf."""
+    if isinstance(data, dict) and isinstance(default, dict):
+        return all(map(is_marked, default.keys() - data.keys())) and all(
+            key in default and _matches(part, default[key]) for key, part in data.items()
+        )
+    if isinstance(data, list) and isinstance(default, list):
+        return len(data) == len(default) and all(map(_matches, data, default))
+    return data is default or bool(data == default)
 
 
 @functools.lru_cache(maxsize=4096)

@@ -127,7 +127,9 @@ class HttpCall(ExchangeContext, eq=False):
         source = exchange, self, self.dispatcher, self.is_gzip
         if is_bytes(stream.type):
             self.upload = (
-                Upload(*source) if stream.type is bytes else CheckedUpload(*source, codec=self.codec)
+                Upload(*source)
+                if stream.type is bytes
+                else CheckedUpload(*source, codec=self.codec, declared=stream.type)
             )
         else:
             self.upload = JsonLinesUpload(*source, codec=self.codec, charset=self.content_type[1])

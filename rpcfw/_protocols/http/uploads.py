@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import codecs
 import math
+import sys
 from collections import deque
 from collections.abc import Iterator
 from typing import Any, Final, Self
 
 from rpcfw._core.codec import MessageError
+from rpcfw._core.custom_types.classes import unwrapped
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._protocols.dispatcher import Dispatcher, ServerContext
 from rpcfw._protocols.http.codec import OperationCodec
@@ -131,12 +133,19 @@ class Upload:
 class CheckedUpload(Upload):
     """An upload whose chunks are declared with constraints or validators."""
 
-    def __init__(self, *arguments: Any, codec: OperationCodec) -> None:
+    def __init__(self, *arguments: Any, codec: OperationCodec, declared: Any) -> None:
         super().__init__(*arguments)
         self._codec = codec
+        notes = [each for note in unwrapped(declared)[1] for each in getattr(note, "metadata", [note])]
+        self._max_length: int = min(
+            [getattr(each, "max_length", None) or sys.maxsize for each in notes], default=sys.maxsize
+        )
 
     def _split(self, data: bytes, *, final: bool) -> Iterator[Any]:
-        return map(self._codec.check_chunk, super()._split(data, final=final))
+        # HTTP does not preserve the sender's chunks, so their size is the server's choice.
+        for chunk in super()._split(data, final=final):
+            for start in range(0, len(chunk), self._max_length):
+                yield self._codec.check_chunk(chunk[start : start + self._max_length])
 
 
 class JsonLinesUpload(Upload):

@@ -31,6 +31,7 @@ from rpcfw._core.codec.structure import remembered
 
 __all__ = ["MessageTooLarge", "json_costs", "parser_of"]
 
+_COLLECTION_BYTES = 128
 _MIN_MESSAGE_BYTES = 2
 _SHALLOW_DEPTH = 5
 """A message without lists of messages cannot hold many of them if its type has fewer levels than this."""
@@ -56,7 +57,7 @@ def parser_of(descriptor: Any, declared: Any = Any) -> Callable[[bytes], Any]:
     has_lists = bool(level) or any(field.is_repeated for field in fields)
     if not (has_lists or model.has_models or model.per_value or model.enums):
         return parse
-    model.per_container = max(model.per_container, _widest(fields) * FIELD_BYTES)
+    model.per_container = max(model.per_container, _widest(fields) * FIELD_BYTES) + _most_collections(fields)
     unchecked, has_groups = unchecked_bytes(model), any(field.type == field.TYPE_GROUP for field in fields)
     # Groups cannot be split, so the bytes that could start a tag are counted instead.
     # A tag's first byte has the low four bits of the number, and the wire type. A sender may pad the tag.
@@ -90,7 +91,9 @@ def json_costs(types: tuple[Any, ...]) -> CostModel:
     model, fields = copy.copy(cost_model(GenericAlias(tuple, tuple(declared)))), _all_nested(descriptor)
     held = _contents(cost for cost, _ in model.root.fields.values())
     model.root = _Layout(_JSON_FIELD_BYTES).cost(descriptor, held)
-    model.per_container = max(model.per_container, _widest(fields) * _JSON_FIELD_BYTES)
+    model.per_container = max(model.per_container, _widest(fields) * _JSON_FIELD_BYTES) + _most_collections(
+        fields
+    )
     model.per_value = max(model.per_value, _JSON_SCALAR_BYTES)
     if any(field.message_type.full_name in _UNTYPED for field in fields):
         model.per_value = max(model.per_value, _JSON_VALUE_BYTES)
@@ -99,6 +102,12 @@ def json_costs(types: tuple[Any, ...]) -> CostModel:
 
 def _widest(fields: set[Any]) -> int:
     return max((len(field.message_type.fields) for field in fields), default=0)
+
+
+def _most_collections(fields: set[Any]) -> int:
+    """Return the highest price of the empty collections of one message."""
+    counts = (sum(each.is_repeated for each in field.message_type.fields) for field in fields)
+    return max(counts, default=0) * _COLLECTION_BYTES
 
 
 def _nested(descriptor: Any) -> list[Any]:
@@ -177,6 +186,8 @@ class _Layout:
             own = [fields[field.number] for fields in records.values() if field.number in fields]
             inner = _contents([each for each, _ in own] or expected - records.keys())
             saved = min((saved for _, saved in own), default=0)
+            if field.is_repeated and own and not saved:  # it is created even if it is required and absent
+                cost.size += _COLLECTION_BYTES
             if field.message_type:
                 part = in_json = self.cost(field.message_type, inner)
             else:

@@ -42,6 +42,8 @@ _FAST_FIELDS = 100
 _CONTAINER_BYTES = 64
 _OBJECT_BYTES = 512
 """The price of a URL, a path, an instance of a registered class, or a call of the user's default factory."""
+_CHECKED_BYTES = 32
+"""The least price of a value with a constraint, because pydantic copies the collection that holds it."""
 _HOOK_BYTES = 256
 """The least price of a value that passes through a Python function, which is slow."""
 _SCALAR_BYTES = dict.fromkeys((*SCALARS, Literal), 0) | {
@@ -192,8 +194,9 @@ class CostModel:
             return self._cost(part.declared, repeats)
         custom = described_of(unqualified(declared)) or custom_of(part)
         is_tagged = is_union(part) and (is_tagged or any(getattr(n, "discriminator", None) for n in notes))
-        is_hooked = sees_input(unqualified(declared))
-        name = (hashable(part), custom and hashable(custom.wire_type), is_tagged, is_hooked)
+        is_checked = any(type(note).__module__.startswith(("annotated_types", "pydantic")) for note in notes)
+        least = _HOOK_BYTES if sees_input(unqualified(declared)) else _CHECKED_BYTES * is_checked
+        name = (hashable(part), custom and hashable(custom.wire_type), is_tagged, least)
         repeats |= name in self._open
         if (name, repeats) not in self._known:
             cost = self._known[name, repeats] = Cost()
@@ -205,8 +208,8 @@ class CostModel:
             else:
                 self._describe(cost, part, repeats)
             self._open.pop()
-            if is_hooked:
-                cost.size, cost.plain = max(cost.size, _HOOK_BYTES), ()
+            if least:
+                cost.size, cost.plain = max(cost.size, least), ()
             inner = [*cost.parts(), *(each for each, _ in cost.fields.values())]
             cost.is_recursive = any(each.is_recursive for each in inner)
             if repeats and inner and not cost.members:

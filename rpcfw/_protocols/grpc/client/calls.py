@@ -12,6 +12,8 @@ from typing import Any, Final, Protocol, Self
 from rpcfw._core.budget import LARGE_BYTES, Budget
 from rpcfw._core.call import Call
 from rpcfw._core.codec import MessageError
+from rpcfw._core.codec.containers import unchecked_bytes
+from rpcfw._core.codec.limits.costs import cost_model
 from rpcfw._core.items import Batch, stream_start
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._protocols.calls.attempts import Unsent
@@ -334,11 +336,12 @@ class StreamingCall(ClientCall):
 
     def _decode_batch(self) -> list[Any]:
         batch, size = [], 0
+        max_size = min(LARGE_BYTES, unchecked_bytes(cost_model(self.call.method.result)))
         try:
             for message in self._messages:
                 batch.append(self._decode(message))
                 size += len(message)
-                if len(batch) >= _BATCH_ITEMS or size >= LARGE_BYTES:
+                if len(batch) >= _BATCH_ITEMS or size >= max_size:
                     break
             if self._reader is not None and not self.future.done():
                 self._hold(self._reader.pending)
