@@ -720,3 +720,58 @@ async def test_an_unset_default_with_a_nested_model_is_not_validated():
     async with serving(Mail, Mail()) as (stubs, _, _):
         assert [await stub.give() for stub in stubs.values()] == [Mail()] * 2
     assert seen == []
+
+
+class LoginRow(Login):
+    hash: str = "HASH"
+
+
+class Team(pydantic.BaseModel, extra="allow"):
+    __pydantic_extra__: dict[str, Login]
+
+
+async def test_typed_extra_fields_are_filtered_and_keep_their_unset_fields():
+    sent = Team(lead=LoginRow(user="ada"))
+    assert b"HASH" not in plan_of(Team).encode(sent)
+    async with serving(Team, sent) as (stubs, _, _):
+        assert (await stubs["tcp"].give()).lead.model_fields_set == {"user"}
+
+
+@dataclasses.dataclass
+class File:
+    data: pydantic.Base64Bytes
+
+
+@pytest.mark.parametrize(
+    "serializer",
+    [
+        pydantic.PlainSerializer(lambda files: files[:1]),
+        pydantic.WrapSerializer(lambda files, write: write(files)[:1]),
+    ],
+)
+async def test_the_output_of_a_serializer_is_encoded_as_declared(serializer):
+    async with serving(Annotated[list[File], serializer], [File(b"abcd"), File(b"")]) as (stubs, web, _):
+        assert [await stub.give() for stub in stubs.values()] == [[File(b"abcd")]] * 2
+        assert (await web.post("/Values/give")).json() == [{"data": "YWJjZA=="}]
+
+
+@pytest.mark.slow
+async def test_the_memory_limit_applies_to_each_stream_item_and_not_to_their_batch():
+    wide = record("Wide", 200, set[str], default_factory=set)
+    narrow = record("Narrow", 1, set[str], default_factory=set)
+
+    @rpcfw.service("Pages")
+    class Pages:
+        async def load(self, pages: AsyncIterator[list[wide]]) -> list[int]:
+            return [len(page) async for page in pages]
+
+    @rpcfw.service("Pages")
+    class NarrowPages:
+        async def load(self, pages: AsyncIterator[list[narrow]]) -> list[int]: ...
+
+    async def pages():
+        for length in range(100, 160):
+            yield [narrow()] * length
+
+    async with rpcfw.serve(Pages()) as server, rpcfw.connect(server.endpoint, timeout_s=120) as client:
+        assert await client.stub(NarrowPages).load(pages()) == [*range(100, 160)]

@@ -21,11 +21,13 @@ from rpcfw._core.codec.models import data_converter, dump, mode_of_encoded
 from rpcfw._core.codec.problems import PlacedError, explain_conversion, mismatch
 from rpcfw._core.codec.pydantic_types import (
     adapter_of,
+    holds_custom,
     holds_encoded,
     holds_messages,
     holds_secrets,
     is_encoded,
     is_secret,
+    is_wrap_serializer,
     nested_types,
     reads_input,
     serializers_of,
@@ -107,14 +109,21 @@ def secret_maker(cls: Any) -> Convert:
     return lambda value: value if value is None or is_secret(type(value)) else cls(value)
 
 
-def serializer_of(declared: Any, *, is_json: bool) -> Convert:
-    """Return a function that applies the serializers in a type's own metadata, and returns Python objects."""
+def serializer_of(declared: Any, finish: Convert | None = None, *, is_json: bool) -> Convert:
+    """Return a function that applies the serializers in a type's own metadata, and returns Python objects.
+
+    `finish` converts a value of the type for the format, without those serializers.
+    """
     inner, adapter = bare(declared), adapter_of(serializing_type(declared, is_json=is_json))
+    notes = serializers_of(declared, is_json=is_json)
+    reads_mode = adapter.core_schema.get("serialization", {}).get("info_arg")
+    is_special = any(map(_is_class, parts_of(inner))) and (holds_custom(inner) or holds_encoded(inner))
+    if finish and is_special and len(notes) == 1 and not reads_mode:
+        return narrowing(inner, functools.partial(_serialized_directly, notes[0], finish))
     write: Convert = functools.partial(dump, adapter.serializer, marks=True, mode="python")
     if is_json:
         # pydantic's JSON mode writes bytes as text instead of base64, so it is only used if necessary.
-        is_for_json = any(note.when_used.startswith("json") for note in serializers_of(declared))
-        reads_mode = adapter.core_schema.get("serialization", {}).get("info_arg")
+        is_for_json = any(note.when_used.startswith("json") for note in notes)
         has_bytes = bytes in parts_of(declared, OUTSIDE_MODELS)
         mode = "json" if reads_mode or (is_for_json and not has_bytes) else "python"
         write = functools.partial(
@@ -126,6 +135,19 @@ def serializer_of(declared: Any, *, is_json: bool) -> Convert:
     if inner in _WRITTEN_AS_TEXT or isinstance(inner, enum.EnumType):
         return lambda value: write(value if isinstance(value, inner) else instance_maker(inner)(value))
     return narrowing(inner, write)
+
+
+def _serialized_directly(note: Any, finish: Convert, value: Any) -> Any:
+    """Apply a serializer without pydantic, which would not encode the arrays or `Base64Bytes` in its output."""
+    if value is None and note.when_used.endswith("unless-none"):
+        return None
+    if is_wrap_serializer(note):
+        return note.func(value, finish)
+    output = note.func(value)
+    try:
+        return finish(output)
+    except PlacedError:  # it has another type
+        return output
 
 
 def given_fields(declared: Any, value: Any) -> dict[str, Any]:

@@ -176,7 +176,7 @@ class _Writer(Walker):
             write = narrowing(declared, functools.partial(adapter_of(declared).dump_json, by_alias=True))
             return lambda value: msgspec.Raw(write(value))
         if serializers_of(declared):
-            return serializer_of(declared, is_json=True)
+            return serializer_of(declared, self.inside(declared), is_json=True)
         if custom := custom_of(declared):
             return lambda value: msgspec.Raw(_custom_json(custom, value))
         if bare(declared) is decimal.Decimal:

@@ -189,7 +189,8 @@ class UnsetFields(_Walker):
             name = key.removeprefix(PREFIX) if type(key) is str else key
             field = fields.get(name)
             if field is None:
-                given[name] = without_marks(part)
+                extras = self._resolve(owner)[0].get("extras_schema")
+                given[name] = self._walk(extras, part) if extras else without_marks(part)
             elif (
                 name == key
                 or owner["type"] != "model"

@@ -235,6 +235,7 @@ def packer_of(model: Any, skipped: frozenset[str] = frozenset()) -> Callable[[An
     groups = [(mode, {name for name in written if written[name] == mode}) for mode in set(written.values())]
     customized = {name for name in written if custom_mode(model, name) or _is_conditional(model, name)}
     allows_extra = model.model_config.get("extra") == "allow"
+    has_typed_extra = getattr(model, "__pydantic_extra_info__", None) is not None
     if not groups and not allows_extra and not skipped and len(_unconverted) < _MAX_CACHED:
         declared = tuple(model.model_fields)
         seen: set[type] = set()
@@ -258,7 +259,10 @@ def packer_of(model: Any, skipped: frozenset[str] = frozenset()) -> Callable[[An
             unset = names - getattr(value, "__pydantic_fields_set__", names) - customized
             empty = {name: None for name in unset if state.get(name, _MISSING) is None}
             packed |= empty | serialize(value, mode=mode, include=names - empty.keys(), warnings=not unset)
-        return {**packed, **(value.__pydantic_extra__ or {})} if allows_extra else packed
+        extra = (value.__pydantic_extra__ or {}) if allows_extra else {}
+        if extra and has_typed_extra:  # pydantic removes the fields of subclasses
+            extra = serialize(value, mode="python", include=set(extra))
+        return {**packed, **extra} if extra else packed
 
     return pack
 

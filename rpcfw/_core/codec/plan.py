@@ -188,6 +188,15 @@ def fitting_items(plan: Plan, batch: Buffer) -> list[Any]:
     return items
 
 
+def halves_of(batch: Buffer) -> list[bytes]:
+    """Split a batch of stream items in two. The result is empty if it has a single item or is invalid."""
+    with contextlib.suppress(msgspec.DecodeError, RecursionError):
+        items = msgspec.msgpack.decode(batch, type=_BATCH)
+        if middle := len(items) // 2:
+            return [encode_value(items[:middle]), encode_value(items[middle:])]
+    return []
+
+
 def plan_of_arguments(
     name: str,
     fields: Sequence[tuple[str, Any, Any]],

@@ -182,6 +182,11 @@ def reads_input(model: Any, name: str = "") -> bool:
     return any(each.info.mode != "after" for each in (*decorators.model_validators.values(), *found))
 
 
+def is_wrap_serializer(note: Any) -> bool:
+    """Return whether an item of `Annotated` metadata is a serializer that receives a handler."""
+    return "WrapSerializer" in _pydantic_names(type(note))
+
+
 def is_input_validator(note: Any) -> bool:
     """Return whether an item of `Annotated` metadata is a validator that runs before the type is checked."""
     return bool(_pydantic_names(type(note)) & {"BeforeValidator", "WrapValidator", "PlainValidator"})

@@ -11,6 +11,8 @@ from typing import Any, NoReturn, Self
 from rpcfw._core.budget import Budget
 from rpcfw._core.call import Traffic
 from rpcfw._core.codec import Plan, fitting_items
+from rpcfw._core.codec.containers import ContainersError
+from rpcfw._core.codec.plan import halves_of
 from rpcfw._core.items import Batch, Items, StreamStart
 from rpcfw._core.observers.observation import exact_clock
 from rpcfw._core.references import UNSENDABLE_REFERENCE, TooManyReferences
@@ -334,7 +336,7 @@ class ItemReceiver:
             await self._waiters.next_change()
         batch, self._taken, held = self._batches.popleft()
         self._budget.give(held)
-        return self._decoded(batch) if isinstance(batch, bytes | memoryview) else batch
+        return self._decoded(batch, may_split=True) if isinstance(batch, bytes | memoryview) else batch
 
     def raise_end(self) -> NoReturn:
         """Raise the error that ended the stream.
@@ -356,11 +358,14 @@ class ItemReceiver:
         self._ended = True
         self._waiters.notify()
 
-    def _decoded(self, body: bytes | memoryview) -> Batch | None:
+    def _decoded(self, body: bytes | memoryview, *, may_split: bool = False) -> Batch | None:
         """Decode a batch. If an item is invalid, return the items before it and end the stream with an error."""
         try:
             items: list[Any] = self._plan.decode(body)
         except Exception as error:
+            if may_split and isinstance(error, ContainersError) and (halves := halves_of(body)):
+                self._batches.appendleft((halves[1], 0, 0))  # the limits apply to each item
+                return self._decoded(halves[0], may_split=True)
             problem = self._misfit(error, body)
             self._ended = True
             self._discard()

@@ -67,7 +67,8 @@ class _Maker:
             purpose = purpose.as_input()
         if serializers_of(declared, is_json=False):
             if purpose is Purpose.SEND:
-                return _encoded(serializer_of(declared, is_json=False))
+                finish = functools.partial(reduced, self.of(bare(declared), purpose))
+                return _encoded(serializer_of(declared, finish, is_json=False))
             if may_need_serializer(declared):
                 return _encoded(restorable(declared, self.of(bare(declared), purpose)))
         elif purpose is not Purpose.SEND and serializers_of(declared) and holds_secrets(declared):
