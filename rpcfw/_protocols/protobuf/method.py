@@ -21,6 +21,7 @@ from rpcfw._protocols.protobuf.converter import Converter
 from rpcfw._protocols.protobuf.descriptors import describe
 from rpcfw._protocols.protobuf.expansion import json_costs
 from rpcfw._protocols.protobuf.forms import Form, Forms
+from rpcfw._protocols.protobuf.json_messages import parse_json
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw._protocols.protobuf.model_fields import varint
 from rpcfw._protocols.protobuf.records import ABSENT, Convert
@@ -213,9 +214,7 @@ def _error(descriptor: Any, form: Form, native: ErrorCodec, direction: Direction
 def _from_json(descriptor: Any, types: tuple[Any, ...], data: bytes) -> bytes:
     check_json(data, json_costs((descriptor, *types)))
     try:
-        message = GetMessageClass(descriptor)()
-        json_format.Parse(data, message, ignore_unknown_fields=True, descriptor_pool=descriptor.file.pool)
-        serialized: bytes = message.SerializeToString()
+        serialized: bytes = parse_json(descriptor, data).SerializeToString()
     except Exception as error:
         raise MessageError(f"the JSON is not a valid {descriptor.full_name} message: {error}") from None
     return serialized

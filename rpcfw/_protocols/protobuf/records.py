@@ -69,12 +69,14 @@ def _getter(names: Sequence[str]) -> Convert:
     return lambda value: (getattr(value, name),)
 
 
-def _oneofs(fields: Sequence[Any]) -> list[list[str]]:
+def oneofs_of(fields: Sequence[Any]) -> list[list[str]]:
+    """Return the names of the fields in each oneof that has several."""
     groups = {field.containing_oneof for field in fields} - {None}
     return [[field.name for field in group.fields] for group in groups if len(group.fields) > 1]
 
 
-def _check_oneofs(oneofs: list[list[str]], values: dict[str, Any]) -> None:
+def check_oneofs(oneofs: list[list[str]], values: dict[str, Any]) -> None:
+    """Raise FieldError if two fields of one oneof have a value."""
     for group in oneofs:
         chosen = None
         for name in group:
@@ -87,7 +89,7 @@ def _check_oneofs(oneofs: list[list[str]], values: dict[str, Any]) -> None:
 def fields_writer(fields: Sequence[Any], writers: list[Convert]) -> Convert:
     """Return a function that converts the values of a record's fields to the keyword arguments of a message."""
     steps = [(place, fields[place].name, write) for place, write in enumerate(writers)]
-    oneofs = _oneofs(fields)
+    oneofs = oneofs_of(fields)
 
     def write_fields(values: Sequence[Any]) -> dict[str, Any]:
         written = {}
@@ -98,7 +100,7 @@ def fields_writer(fields: Sequence[Any], writers: list[Convert]) -> Convert:
             except Exception as error:
                 raise FieldError(name, error) from None
         if oneofs:
-            _check_oneofs(oneofs, written)
+            check_oneofs(oneofs, written)
         return written
 
     return write_fields
@@ -165,7 +167,7 @@ def _sparse_reader(fields: Sequence[Any], converted: list[tuple[int, str, Any, A
 
 def dataclass_writer(form: Form, fields: Sequence[Any], writers: list[Convert | None]) -> Convert:
     """Return the writer of a dataclass. Its errors have no path, because the caller then retries with plain data."""
-    cls, oneofs = form.cls, _oneofs(fields)
+    cls, oneofs = form.cls, oneofs_of(fields)
     steps = [
         (
             member.name,
@@ -191,7 +193,7 @@ def dataclass_writer(form: Form, fields: Sequence[Any], writers: list[Convert | 
             elif type(value) is not container or value:
                 written[name] = write(value)
         if oneofs:
-            _check_oneofs(oneofs, written)
+            check_oneofs(oneofs, written)
         return written
 
     return write_dataclass
@@ -211,7 +213,7 @@ def has_empty_default(member: Member) -> bool:
 
 def data_writer(form: Form, fields: Sequence[Any], writers: list[Convert], *, reveal: bool) -> Convert:
     """Return the writer of a record whose data is a dict."""
-    oneofs, is_dataclass = _oneofs(fields), form.shape.sort == "dataclass"
+    oneofs, is_dataclass = oneofs_of(fields), form.shape.sort == "dataclass"
     steps = [
         (
             member.name,
@@ -244,7 +246,7 @@ def data_writer(form: Form, fields: Sequence[Any], writers: list[Convert], *, re
             except Exception as error:
                 raise FieldError(name, error) from None
         if oneofs:
-            _check_oneofs(oneofs, written)
+            check_oneofs(oneofs, written)
         return written
 
     return write_data

@@ -1,0 +1,113 @@
+"""rpcfw parses protobuf's JSON format as protobuf's own `json_format` does."""
+
+import dataclasses
+import datetime
+import enum
+import json
+import random
+from typing import Any
+
+import pytest
+from google.protobuf import json_format
+from google.protobuf.message_factory import GetMessageClass
+
+import rpcfw
+from rpcfw._core.interface.declare import spec_of
+from rpcfw._protocols.protobuf.json_messages import parse_json
+from rpcfw._protocols.protobuf.method import proto_method
+
+
+class Color(enum.Enum):
+    RED = "red"
+
+
+@dataclasses.dataclass
+class Node:
+    user_id: int
+    share: float
+    name: str | None
+    is_on: bool
+    data: bytes
+    color: Color
+    at: datetime.datetime
+    anything: Any
+    either: int | str
+    colors: list[Color]
+    numbers: list[int]
+    by_name: dict[str, "Node"]
+    counts: dict[int, int]
+    children: list["Node"]
+    parent: "Node | None" = None
+
+
+@rpcfw.service
+class Trees:
+    async def get(self) -> Node: ...
+
+
+DESCRIPTOR = proto_method(spec_of(Trees).methods["get"]).descriptor.output_type
+SCALARS = [
+    None,
+    True,
+    0,
+    1,
+    -7,
+    2**63,
+    1.0,
+    0.5,
+    1e999,
+    "",
+    "1",
+    "-5",
+    "1e2",
+    " 1",
+    "YQ==",
+    "NaN",
+    "COLOR_RED",
+]
+SCALARS += ["COLOR_BLUE", "2026-01-01T00:00:00Z", "\ud800", [], {}]
+
+
+def draw(rng, descriptor, depth=0):
+    document = {}
+    for field in rng.sample(list(descriptor.fields), min(len(descriptor.fields), rng.randint(1, 2))):
+        inner = field.message_type
+        if inner and inner.GetOptions().map_entry:
+            inner = inner.fields[1].message_type
+            value = {"1": draw(rng, inner, depth + 1) if inner and depth < 3 else rng.choice(SCALARS)}
+        else:
+            is_nested = inner and inner.file is DESCRIPTOR.file and depth < 3 and rng.random() < 0.9
+            value = draw(rng, inner, depth + 1) if is_nested else rng.choice(SCALARS)
+            value = [value] * rng.randint(1, 2) if field.is_repeated and rng.random() < 0.9 else value
+        document[rng.choice([field.name, field.json_name, field.json_name, "unknown"])] = value
+    return document
+
+
+def outcome(parse):
+    try:
+        return parse().SerializeToString(deterministic=True)
+    except Exception:
+        return None
+
+
+def test_random_documents_are_accepted_and_rejected_as_by_json_format():
+    rng, cls, accepted = random.Random(1), GetMessageClass(DESCRIPTOR), 0
+    for _ in range(5_000):
+        text = json.dumps(draw(rng, DESCRIPTOR)).encode()
+        expected = outcome(lambda text=text: json_format.Parse(text, cls(), ignore_unknown_fields=True))
+        assert outcome(lambda text=text: parse_json(DESCRIPTOR, text)) == expected, text
+        accepted += bool(expected)
+    assert accepted > 500
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [
+        (b'{"name": "a", "name": "b"}', "duplicate key name"),
+        (b'{"parent": {"userId": 99999999999999999999}}', "parent.user_id: .*out of range"),
+        (b'{"parent": {"isOn": "yes"}}', "parent: .*isOn"),
+    ],
+)
+def test_an_error_names_the_field(text, problem):
+    with pytest.raises(ValueError, match=problem):
+        parse_json(DESCRIPTOR, text)
