@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.codec import MessageError, encode_copy
+from rpcfw._core.codec.array_data import receiving_arrays
 from rpcfw._core.codec.containers import LIMITS
 from rpcfw._core.interface import MethodSpec, specs_of
 from rpcfw._core.method_codec import MethodCodec, codec_of
@@ -239,7 +240,7 @@ def _run_in_process(where: _Where, data: bytes, limits: tuple[int, int, int]) ->
         codec = codec_of(method, stored=True)
         function, arguments = (
             with_keywords(getattr(worker, method.attribute), method),
-            codec.arguments.decode(data),
+            receiving_arrays(codec.arguments.decode_stored)(data),
         )
         if where.pipe:
             send_items(
@@ -272,7 +273,7 @@ def _encoded(codec: MethodCodec, result: Any) -> bytes:
 
 def _decoded(codec: MethodCodec, data: bytes) -> Any:
     try:
-        return codec.result.decode(data)
+        return receiving_arrays(codec.result.decode_stored)(data)
     except Exception as error:
         raise _misfit(codec, codec.result.decoding_error(error, data)) from error
 

@@ -75,7 +75,7 @@ DIFFERENCES = {
     ),
     "any-whole-float": Difference(
         GRPC,
-        "A whole `float` in `Any` or in an extra field",
+        "A whole `float` in `Any`",
         _leaf("Any", lambda value: type(value) is float),
         lambda sent, got: type(got) is int and sent == got,
     ),

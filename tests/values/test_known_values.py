@@ -18,6 +18,7 @@ from typing_extensions import TypedDict
 
 import rpcfw
 from rpcfw._core.codec import encode_revealing, encode_value, plan_of
+from rpcfw._core.codec.json_writer import json_encoder
 from rpcfw._core.codec.unset import marked_name
 from rpcfw._protocols.protobuf import model_fields
 from rpcfw._protocols.protobuf.method import proto_method
@@ -746,7 +747,9 @@ class File:
     "serializer",
     [
         pydantic.PlainSerializer(lambda files: files[:1]),
+        pydantic.PlainSerializer(lambda files, info: files[: bool(info.mode)]),
         pydantic.WrapSerializer(lambda files, write: write(files)[:1]),
+        pydantic.WrapSerializer(lambda files, write, info: write(files)[: bool(info.mode)]),
     ],
 )
 async def test_the_output_of_a_serializer_is_encoded_as_declared(serializer):
@@ -775,3 +778,153 @@ async def test_the_memory_limit_applies_to_each_stream_item_and_not_to_their_bat
 
     async with rpcfw.serve(Pages()) as server, rpcfw.connect(server.endpoint, timeout_s=120) as client:
         assert await client.stub(NarrowPages).load(pages()) == [*range(100, 160)]
+
+
+class UserUpdate(pydantic.BaseModel):
+    email: str | None = None
+    role: Literal["guest", "admin"] = "guest"
+    tags: list[str] = pydantic.Field(default_factory=list)
+
+
+class UserUpdates(pydantic.BaseModel, extra="allow"):
+    __pydantic_extra__: dict[str, UserUpdate]
+
+
+class Form(pydantic.BaseModel):
+    patches: pydantic.Json[list[UserUpdate]]
+
+
+@pytest.mark.parametrize(
+    ("declared", "sent", "find"),
+    [
+        (pydantic.Json[UserUpdate], UserUpdate(email=None), lambda value: value),
+        (
+            list[pydantic.Json[dict[str, UserUpdate]]],
+            [{"a": UserUpdate(email=None)}],
+            lambda value: value[0]["a"],
+        ),
+        (Form, Form(patches='[{"email": null}]'), lambda value: value.patches[0]),
+        (UserUpdates, UserUpdates(ada=UserUpdate(email=None)), lambda value: value.ada),
+    ],
+)
+async def test_a_model_in_json_text_or_in_an_extra_field_keeps_its_unset_fields(declared, sent, find):
+    async with serving(declared, sent) as (stubs, _, received):
+        for stub in stubs.values():
+            await stub.take(sent)
+            received.append(await stub.give())
+    assert [find(each).model_dump(exclude_unset=True) for each in received] == [{"email": None}] * 4
+
+
+async def test_json_text_keeps_the_tags_of_a_union_and_the_values_of_factories():
+    class Cat(pydantic.BaseModel):
+        kind: Literal["cat"] = "cat"
+
+    class Dog(pydantic.BaseModel):
+        kind: Literal["dog"] = "dog"
+        id: uuid.UUID = pydantic.Field(default_factory=uuid.uuid4)
+
+    async with serving(pydantic.Json[list[Cat | Dog]], sent := [Dog(), Cat()]) as (stubs, _, _):
+        for stub in stubs.values():
+            assert [each.model_dump() for each in await stub.give()] == [each.model_dump() for each in sent]
+
+
+async def test_grpc_reports_a_serializers_int_for_a_float_that_a_validator_reads():
+    share = Annotated[
+        float,
+        pydantic.PlainSerializer(lambda value: int(value * 100)),
+        pydantic.BeforeValidator(lambda value: value / 100 if type(value) is int else value),
+    ]
+    async with serving(share) as (stubs, _, received):
+        await stubs["tcp"].take(0.5)
+        with pytest.raises(rpcfw.RpcError, match="value: protobuf sends a serializer's int as a float"):
+            await stubs["grpc"].take(0.5)
+    assert received == [0.5]
+    model = pydantic.create_model("Share", share=(share, ...))
+    async with serving(model) as (stubs, _, _):
+        with pytest.warns(RuntimeWarning, match="serializer's int"):
+            await stubs["grpc"].take(model(share=0.5))
+
+
+@dataclasses.dataclass
+class Account:
+    id: int
+    hash: str = dataclasses.field(default_factory=lambda: "HASH")
+
+
+@dataclasses.dataclass
+class Comment:
+    id: int
+    owner: str | None
+    replies: list["Comment"] = dataclasses.field(default_factory=list)
+    tags: list[str] = dataclasses.field(default_factory=list)
+
+
+@pytest.mark.parametrize(
+    ("declared", "make"),
+    [
+        (Comment, lambda owner: Comment(1, owner)),
+        (Comment, lambda owner: Comment(1, "", [Comment(2, ""), Comment(3, owner)])),
+        (Comment, lambda owner: Comment(1, "", tags=["a", owner])),
+        (list[Comment], lambda owner: [{"id": 1, "owner": "", "replies": [Comment(2, "", tags=[owner])]}]),
+        (list[str], lambda owner: [owner]),
+        (list[list[str]], lambda owner: [[], [owner]]),
+        (dict[str, str], lambda owner: {"replies": owner}),
+        (dict[str, Comment], lambda owner: {"a": Comment(1, owner)}),
+        (tuple[Comment, str], lambda owner: (Comment(1, ""), owner)),
+        (tuple[Comment, dict[str, list[str]]], lambda owner: (Comment(1, ""), {"a": [owner]})),
+    ],
+)
+def test_json_rejects_an_object_in_place_of_a_scalar(declared, make):
+    assert b"HASH" in json_encoder(declared)(make('":{"hash":"HASH"},{'))
+    with pytest.raises(ValueError, match="expected a scalar, got an object"):
+        json_encoder(declared)(make(Account(1)))
+
+
+@dataclasses.dataclass
+class Tally:
+    count: int
+    data: dict[str, Any]
+    total: int = dataclasses.field(init=False)
+
+    def __post_init__(self):
+        self.total = self.count * 2
+
+
+async def test_a_dict_may_omit_a_derived_field_and_hold_an_object_for_a_dict():
+    async with serving(Tally, {"count": 2, "data": Point(1)}) as (stubs, web, _):
+        assert [await stub.give() for stub in stubs.values()] == [Tally(2, {"x": 1})] * 2
+        assert (await web.post("/Values/give")).json() == {"count": 2, "data": {"x": 1}, "total": 4}
+
+
+async def test_an_unset_list_that_was_reordered_keeps_its_order():
+    class Steps(pydantic.BaseModel):
+        steps: list[set[str]] = [{"a"}, {"b"}]
+
+    (sent := Steps()).steps.reverse()
+    async with serving(Steps, sent) as (stubs, _, _):
+        assert [(await stub.give()).steps for stub in stubs.values()] == [[{"b"}, {"a"}]] * 2
+
+
+Sparse = pydantic.create_model("Sparse", **{f"f{n}": (int | None, None) for n in range(30)})
+
+
+@rpcfw.service
+class Copies:
+    @rpcfw.in_process
+    def first(self, rows: list[Sparse]) -> int:
+        return len(rows)
+
+
+@pytest.mark.slow
+async def test_the_message_limits_do_not_apply_to_the_copy_for_a_process():
+    async with (
+        rpcfw.serve(Copies(), protocols=[http := Http()]),
+        httpx.AsyncClient(base_url=http.endpoints[0], timeout=120) as web,
+    ):
+        assert (await web.post("/Copies/first", json={"rows": [{}] * 20_000})).json() == 20_000
+
+
+def test_only_the_first_errors_of_a_model_are_formatted():
+    wide = pydantic.create_model("Wide", **{f"f{n}": (int, ...) for n in range(60)})
+    with pytest.raises(msgspec.ValidationError, match="5 validation errors"):
+        plan_of(dict[str, wide]).decode(msgspec.msgpack.encode({"a": {}}))

@@ -6,11 +6,10 @@ Validators run once, when the instance is created. An object that is already an 
 from __future__ import annotations
 
 import contextlib
-import datetime
+import dataclasses
 import decimal
 import enum
 import functools
-import uuid
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from typing import Any, get_args, get_origin
@@ -21,17 +20,14 @@ from rpcfw._core.codec.models import data_converter, dump, mode_of_encoded
 from rpcfw._core.codec.problems import PlacedError, explain_conversion, mismatch
 from rpcfw._core.codec.pydantic_types import (
     adapter_of,
-    holds_custom,
+    holds_classes,
     holds_encoded,
     holds_messages,
     holds_secrets,
     is_encoded,
     is_secret,
-    is_wrap_serializer,
     nested_types,
     reads_input,
-    serializers_of,
-    serializing_type,
     takes_input,
 )
 from rpcfw._core.codec.structure import (
@@ -55,14 +51,6 @@ from rpcfw._core.hints.shape import REQUIRED, Field, sort_of
 from rpcfw._core.references import is_reference
 
 _ABSENT: Any = object()
-_WRITTEN_AS_TEXT = (
-    decimal.Decimal,
-    datetime.datetime,
-    datetime.date,
-    datetime.time,
-    datetime.timedelta,
-    uuid.UUID,
-)
 _revealing = ContextVar("rpcfw_revealing", default=False)
 
 
@@ -88,7 +76,8 @@ def _as_data(value: Any, *, keeps_secrets: bool = False) -> Any:
     return data_converter(reveal=keeps_secrets or _revealing.get())(value)
 
 
-def _as_plain_data(value: Any) -> Any:
+def as_plain_data(value: Any) -> Any:
+    """Return a value as built-in data, without the marks of unset fields."""
     return without_marks(_as_data(value))
 
 
@@ -107,47 +96,6 @@ def narrowing(declared: Any, serialize: Convert) -> Convert:
 def secret_maker(cls: Any) -> Convert:
     """Return a function that wraps a plain value in a secret class, so that it is masked like a secret."""
     return lambda value: value if value is None or is_secret(type(value)) else cls(value)
-
-
-def serializer_of(declared: Any, finish: Convert | None = None, *, is_json: bool) -> Convert:
-    """Return a function that applies the serializers in a type's own metadata, and returns Python objects.
-
-    `finish` converts a value of the type for the format, without those serializers.
-    """
-    inner, adapter = bare(declared), adapter_of(serializing_type(declared, is_json=is_json))
-    notes = serializers_of(declared, is_json=is_json)
-    reads_mode = adapter.core_schema.get("serialization", {}).get("info_arg")
-    is_special = any(map(_is_class, parts_of(inner))) and (holds_custom(inner) or holds_encoded(inner))
-    if finish and is_special and len(notes) == 1 and not reads_mode:
-        return narrowing(inner, functools.partial(_serialized_directly, notes[0], finish))
-    write: Convert = functools.partial(dump, adapter.serializer, marks=True, mode="python")
-    if is_json:
-        # pydantic's JSON mode writes bytes as text instead of base64, so it is only used if necessary.
-        is_for_json = any(note.when_used.startswith("json") for note in notes)
-        has_bytes = bytes in parts_of(declared, OUTSIDE_MODELS)
-        mode = "json" if reads_mode or (is_for_json and not has_bytes) else "python"
-        write = functools.partial(
-            adapter.serializer.to_python,
-            mode=mode,
-            by_alias=True,
-            fallback=_as_plain_data if mode == "json" else None,
-        )
-    if inner in _WRITTEN_AS_TEXT or isinstance(inner, enum.EnumType):
-        return lambda value: write(value if isinstance(value, inner) else instance_maker(inner)(value))
-    return narrowing(inner, write)
-
-
-def _serialized_directly(note: Any, finish: Convert, value: Any) -> Any:
-    """Apply a serializer without pydantic, which would not encode the arrays or `Base64Bytes` in its output."""
-    if value is None and note.when_used.endswith("unless-none"):
-        return None
-    if is_wrap_serializer(note):
-        return note.func(value, finish)
-    output = note.func(value)
-    try:
-        return finish(output)
-    except PlacedError:  # it has another type
-        return output
 
 
 def given_fields(declared: Any, value: Any) -> dict[str, Any]:
@@ -201,10 +149,6 @@ def _reject_unrelated(declared: Any, value: Any, *, is_validated: bool = False) 
         raise PlacedError(
             f"expected {cls.__name__}, got {type(value).__name__} with none of its fields ({names})"
         )
-
-
-def _is_class(declared: Any) -> bool:
-    return bool(sort_of(get_origin(declared) or declared))
 
 
 def _is_flat(declared: Any) -> bool:
@@ -268,13 +212,16 @@ class _Instances(Walker):
 
     def of(self, declared: Any) -> Convert:
         inner = bare(declared)
-        if is_encoded(declared) and not described_of(declared) and any(map(_is_class, parts_of(inner))):
+        if is_encoded(declared) and not described_of(declared) and holds_classes(inner):
             return self.keeping.inside(inner)  # such as `Json[User]`, whose value is an instance
         if _is_opaque(declared):
             return same
         target = get_origin(inner) or inner
         has_parts = is_union(inner) or sort_of(target) or target in MAPS or target in LISTS or target is tuple
         is_mixed = holds_secrets(declared) or (self._validates and any(map(_is_opaque, parts_of(declared))))
+        if target in MAPS and self._validates and is_mixed and not holds_messages(declared):
+            entries = self.inside(declared)
+            return lambda value: entries(as_plain_data(value) if sort_of(type(value)) else value)
         if has_parts and (holds_messages(declared) or is_mixed):
             return self.inside(declared)
         if not self._validates:
@@ -310,6 +257,8 @@ class _Instances(Walker):
         if shape.sort == "model":
             return _model_maker(cls, nested, self._validating)
         is_flat = _is_flat(declared)
+        has_hook = shape.sort == "dataclass" and hasattr(cls, "__post_init__")
+        derived = {each.name for each in dataclasses.fields(cls) if not each.init} if has_hook else ()
 
         @functools.cache
         def steps() -> list[tuple[Field, Convert]]:
@@ -333,7 +282,7 @@ class _Instances(Walker):
                         continue
                 except PlacedError as error:
                     raise error.within(f".{field.name}") from None
-                if field.default is REQUIRED:
+                if field.default is REQUIRED and field.name not in derived:
                     raise PlacedError(f"object missing required field `{field.name}`")
             return construct(cls, shape, values)
 
@@ -493,7 +442,7 @@ class _ModelData(Walker):
         return self.of(declared)
 
     def unfit(self, expected: str, value: Any) -> Any:
-        return _as_plain_data(value) if sort_of(type(value)) and expected == "a dict" else value
+        return as_plain_data(value) if sort_of(type(value)) and expected == "a dict" else value
 
     def record(self, declared: Any) -> Convert:
         from pydantic_core import PydanticUndefined

@@ -6,11 +6,13 @@ Pydantic models write their own JSON, so aliases and computed fields behave as t
 from __future__ import annotations
 
 import decimal
+import enum
 import functools
 import math
 import operator
+import re
 from collections.abc import Callable
-from typing import Any, get_args, get_origin
+from typing import Any, Literal, get_args, get_origin
 
 import msgspec
 
@@ -23,7 +25,6 @@ from rpcfw._core.codec.instances import (
     narrowing,
     rows_maker,
     secret_maker,
-    serializer_of,
 )
 from rpcfw._core.codec.models import pack_foreign
 from rpcfw._core.codec.problems import PlacedError
@@ -39,8 +40,19 @@ from rpcfw._core.codec.pydantic_types import (
     nested_types,
     serializers_of,
     wire_types,
+    writer_of,
 )
-from rpcfw._core.codec.structure import OUTSIDE_MODELS, bare, is_union, parts_of, remembered, shape_of
+from rpcfw._core.codec.serializers import serializer_of
+from rpcfw._core.codec.structure import (
+    LISTS,
+    OUTSIDE_MODELS,
+    SCALARS,
+    bare,
+    is_union,
+    parts_of,
+    remembered,
+    shape_of,
+)
 from rpcfw._core.codec.unions import members_of
 from rpcfw._core.codec.validators import is_known_to_pydantic
 from rpcfw._core.codec.walker import Convert, Walker, same
@@ -78,7 +90,8 @@ def json_encoder(declared: Any) -> Callable[[Any], bytes]:
         return _model_writer(declared)
     projection, check, convert = projection_of(declared), checked(declared), _Writer().of(declared)
     passes = _readiness(declared) if _needs_conversion(declared) else projection.passes
-    make_rows = rows_maker(declared)
+    make_rows, find_object = rows_maker(declared), _object_finder(declared)
+    reject_objects = _Scalars().of(declared)
     has_floats = any(
         bare(part) in (float, Any, object) or serializers_of(part) for part in nested_types(declared)
     )
@@ -87,6 +100,8 @@ def json_encoder(declared: Any) -> Callable[[Any], bytes]:
         if not passes(value) and not (make_rows and passes(value := make_rows(value))):
             value = convert(check(value))
         data = encode_json(value)
+        if find_object and find_object(data, 1):
+            reject_objects(msgspec.json.decode(data))
         if has_floats and b"null" in data:  # msgspec writes NaN and infinity as null
             _check_finite(value)
         return data
@@ -230,6 +245,72 @@ class _Writer(Walker):
             return [*fields.values()] if shape.layout == "array" else fields
 
         return write_fields
+
+
+class _Scalars(Walker):
+    """Rejects parsed JSON that has an object in place of a scalar, such as a user's row in a `str` field."""
+
+    def of(self, declared: Any) -> Convert:
+        if _is_opaque(declared):
+            return same
+        return _scalar if _is_scalar(declared) else self.inside(declared)
+
+    def unfit(self, expected: str, value: Any) -> Any:
+        return _scalar(value, expected)
+
+
+def _scalar(value: Any, expected: str = "a scalar") -> Any:
+    if type(value) is dict:
+        raise PlacedError(f"expected {expected}, got an object")
+    return [*map(_scalar, value)] if type(value) is list else value
+
+
+def _is_opaque(declared: Any) -> bool:
+    """Return whether a value of a type may be any JSON."""
+    inner = bare(declared)
+    is_written = is_encoded(declared) or serializers_of(declared) or custom_of(declared)
+    is_open = inner in (Any, object, tuple, *LISTS, *MAPS) or sort_of(inner) == "model"
+    return bool(is_written or is_open or (is_union(inner) and any(map(_is_opaque, members_of(inner)))))
+
+
+def _is_scalar(declared: Any) -> bool:
+    inner = bare(declared)
+    if isinstance(inner, type):
+        return inner in SCALARS or issubclass(inner, enum.Enum) or bool(writer_of(bare(declared)))
+    return get_origin(inner) is Literal
+
+
+def _has_scalars(declared: Any, around: tuple[Any, ...] = ()) -> bool:
+    """Return whether the JSON of a type can have a scalar that is not inside an object."""
+    inner = bare(declared)
+    if _is_opaque(declared) or inner in around or get_origin(inner) in MAPS:
+        return False
+    if sort_of(get_origin(inner) or inner):
+        return shape_of(inner).layout == "array"
+    parts = members_of(inner) if is_union(inner) else [each for each in get_args(inner) if each is not ...]
+    return _is_scalar(inner) or any(_has_scalars(part, (*around, inner)) for part in parts)
+
+
+def _object_finder(declared: Any) -> Callable[[bytes, int], Any] | None:
+    """Return a quick search for the objects in JSON that `_Scalars` may reject, or None if the type has no scalars."""
+    # msgspec writes every field of any dataclass, and checking the class of each scalar would be slow.
+    parts = [*parts_of(declared, OUTSIDE_MODELS)]
+    shapes = [shape_of(part) for part in parts if sort_of(get_origin(part) or part) in OUTSIDE_MODELS]
+    fields = [(f'"{each.name}', _has_scalars(each.type)) for shape in shapes for each in shape.fields]
+    has_maps = any(get_origin(part) in MAPS and _has_scalars((Any, *get_args(part))[-1]) for part in parts)
+    if not (has_maps or _has_scalars(declared) or any(has_scalars for _, has_scalars in fields)):
+        return None
+    is_positional = any(get_origin(part) is tuple for part in parts) or any(
+        shape.layout == "array" for shape in shapes
+    )
+    others = [name for name, has_scalars in fields if not has_scalars] if has_maps else [""]
+
+    def after(sign: str, names: list[str]) -> list[str]:
+        return [f'(?<{sign}{re.escape(name)}":{bracket}{{)' for name in names for bracket in ("", r"\[")]
+
+    places = ["".join(after("!", others)), *after("=", [name for name, has_scalars in fields if has_scalars])]
+    usual = "" if is_positional else "(?<!},{)" + r"(?<!^\[{)" * (not _has_scalars(declared))
+    return re.compile(f"{{{usual}(?:{'|'.join(places)})".encode()).search
 
 
 def _is_default(value: Any, default: Any) -> bool:

@@ -26,7 +26,7 @@ from rpcfw._core.codec.pydantic_types import (
 from rpcfw._core.codec.structure import bare, fields_of, shape_of
 from rpcfw._core.codec.unset import PREFIX, expose_marks, is_marked, without_marks
 from rpcfw._core.codec.walker import Walker, same
-from rpcfw._core.hints import SETS
+from rpcfw._core.hints import ARRAYS, SETS
 from rpcfw._core.hints.shape import sort_of
 
 Schema = Mapping[str, Any]
@@ -227,14 +227,18 @@ def _matches(data: Any, default: Any) -> bool:
 
 @functools.lru_cache(maxsize=4096)
 def _holds_sets(model: Any, name: str) -> bool:
-    parts = nested_types(model.model_fields[name].annotation)
-    return any((get_origin(part) or part) in SETS for part in parts)
+    """Return whether every list in the data of a field is a set."""
+    parts = {
+        get_origin(part) or part for part in map(bare, nested_types(model.model_fields[name].annotation))
+    }
+    is_ordered = any(part in (tuple, *ARRAYS) or sort_of(part) == "named tuple" for part in parts)
+    return not is_ordered and not parts.isdisjoint(SETS)
 
 
 def _comparable(data: Any, ignores_order: bool) -> Any:
     """Return a copy of data in which NaN equals NaN, and `Base64Bytes` are the same as text and as bytes.
 
-    Set `ignores_order` if the lists may be sets, whose order differs between processes.
+    Set `ignores_order` if the lists are sets, whose order differs between processes.
     """
     if isinstance(data, dict):
         return {key: _comparable(part, ignores_order) for key, part in data.items()}

@@ -11,6 +11,7 @@ from typing import Annotated, Any, get_args, get_origin
 import msgspec
 
 from rpcfw._core.codec.built_ins import converter_of
+from rpcfw._core.codec.json_text import holds_json_models, unset_remover
 from rpcfw._core.codec.pydantic_types import (
     adapter_of,
     holds_custom,
@@ -234,6 +235,11 @@ def packer_of(model: Any, skipped: frozenset[str] = frozenset()) -> Callable[[An
     }  # in the order of the fields
     groups = [(mode, {name for name in written if written[name] == mode}) for mode in set(written.values())]
     customized = {name for name in written if custom_mode(model, name) or _is_conditional(model, name)}
+    removers = {
+        name: unset_remover(declared)
+        for name in written.keys() - customized
+        if holds_json_models(declared := model.model_fields[name].rebuild_annotation())
+    }
     allows_extra = model.model_config.get("extra") == "allow"
     has_typed_extra = getattr(model, "__pydantic_extra_info__", None) is not None
     if not groups and not allows_extra and not skipped and len(_unconverted) < _MAX_CACHED:
@@ -259,6 +265,8 @@ def packer_of(model: Any, skipped: frozenset[str] = frozenset()) -> Callable[[An
             unset = names - getattr(value, "__pydantic_fields_set__", names) - customized
             empty = {name: None for name in unset if state.get(name, _MISSING) is None}
             packed |= empty | serialize(value, mode=mode, include=names - empty.keys(), warnings=not unset)
+        for name in removers.keys() & packed.keys() if removers else ():
+            packed[name] = removers[name](getattr(value, name), packed[name])
         extra = (value.__pydantic_extra__ or {}) if allows_extra else {}
         if extra and has_typed_extra:  # pydantic removes the fields of subclasses
             extra = serialize(value, mode="python", include=set(extra))

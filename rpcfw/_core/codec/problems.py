@@ -26,7 +26,8 @@ _AT = re.compile(r"(?P<what>.*?)(?P<where>(?: - at (?:`\$[^`]*`|`key` in `\$[^`]
 _MAX_SHOWN = 60
 _MAX_PATH_LENGTH = 1 << 16
 _MAX_SEARCHED_BYTES = 1 << 20
-_MAX_FORMATTED_ERRORS = 10_000
+_MAX_SHOWN_ERRORS = 5
+_MAX_LISTED_ERRORS = 10_000
 _SEARCH_PRICE = 32
 """The price of each byte that is decoded again, on top of the price of the message."""
 _ANY_KEY = "..."
@@ -87,13 +88,20 @@ def mismatch(expected: str, value: Any) -> PlacedError:
 
 
 def abridged(error: Exception) -> Exception:
-    """Return a short replacement for a pydantic error with thousands of entries, or else the error itself.
+    """Return a pydantic error with only its first entries, or any other error as it is.
 
-    Formatting all entries would take a kilobyte of memory for each.
+    Formatting an entry takes a kilobyte of memory, and calls `repr` on all of its input.
     """
     invalid: Any = error
-    if not hasattr(error, "error_count") or invalid.error_count() <= _MAX_FORMATTED_ERRORS:
+    if not hasattr(error, "error_count") or invalid.error_count() <= _MAX_SHOWN_ERRORS:
         return error
+    if invalid.error_count() <= _MAX_LISTED_ERRORS:
+        from pydantic_core import PydanticCustomError
+
+        problems = invalid.errors(include_url=False, include_context=False)[:_MAX_SHOWN_ERRORS]
+        shown = [each | {"type": PydanticCustomError(each["type"], each["msg"])} for each in problems]
+        shorter: Exception = invalid.from_exception_data(invalid.title, shown)
+        return shorter
     text = invalid.json(include_url=False, include_context=False, include_input=False)
     first, _ = json.JSONDecoder().raw_decode(text, 1)
     more = invalid.error_count() - 1
@@ -122,7 +130,7 @@ def explain_decoding(
     # a pydantic_core.ValidationError; inside other types, msgspec raises its own error instead
     if callable(located):
         reported: Any = located
-        problems = reported()[:5]
+        problems = reported()
         places = [f"{_dotted(problem['loc']) or 'the value'}: {problem['msg']}" for problem in problems]
         located_problems = zip(places, problems, strict=True)
         shown = "; ".join(f"{place}, got {_shown(problem['input'])}" for place, problem in located_problems)

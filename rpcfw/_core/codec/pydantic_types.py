@@ -270,6 +270,11 @@ def holds_messages(declared: Any) -> bool:
     )
 
 
+def holds_classes(declared: Any) -> bool:
+    """Return whether a type contains a dataclass, pydantic model or similar class."""
+    return any(sort_of(get_origin(part) or part) for part in map(bare, nested_types(declared, ())))
+
+
 def wire_types(declared: Any) -> list[Any]:
     """Return the wire types of the registered classes in a type."""
     customs = filter(None, map(custom_of, nested_types(declared))) if holds_custom(declared) else ()

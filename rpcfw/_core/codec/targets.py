@@ -331,7 +331,8 @@ def construct(cls: Any, shape: Shape, values: Mapping[str, Any]) -> Any:
             value = values.get(field.name, _ABSENT)
             if value is _ABSENT:
                 value = field.default if field.factory is None else field.factory()
-            object.__setattr__(instance, field.name, msgspec.UNSET if value is UNKNOWN else value)
+            if value is not REQUIRED:  # otherwise, `__post_init__` sets it
+                object.__setattr__(instance, field.name, msgspec.UNSET if value is UNKNOWN else value)
         if hasattr(cls, "__post_init__"):
             instance.__post_init__()
     except (ValueError, TypeError) as error:

@@ -13,11 +13,12 @@ import msgspec
 
 from rpcfw._core.codec import ArgumentsPlan, MessageError, plan_of, plan_of_arguments, unions
 from rpcfw._core.codec.choices import choices_of
-from rpcfw._core.codec.instances import instance_maker, serializer_of
+from rpcfw._core.codec.instances import instance_maker
 from rpcfw._core.codec.json_reader import json_decoder
 from rpcfw._core.codec.json_writer import check_representable, encode_json, json_encoder
 from rpcfw._core.codec.limits.json_limits import check_json
 from rpcfw._core.codec.pydantic_types import serializers_of, takes_input
+from rpcfw._core.codec.serializers import serializer_of
 from rpcfw._core.codec.structure import fields_of
 from rpcfw._core.codec.walker import same
 from rpcfw._core.hints.shape import sort_of

@@ -11,6 +11,7 @@ import datetime
 import functools
 import operator
 import struct
+import warnings
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
@@ -140,7 +141,8 @@ class Converter:
         read = model_fields.reader(pair[1], fields, self._unset[0], self._mark)
         if not form.shape.allows_extra:
             return write, read
-        extra = _extra_writer(last), lambda message: well_known.read_struct(message.rpcfw_extra)
+        value = last.message_type.fields[0].message_type.fields[1].message_type
+        extra = _extra(last, *self.message(Form("any", is_recursive=True), value))
         has_classes = {
             each.name: any(part.name and part.kind == "record" for part in each.form.walk())
             for each in form.members
@@ -353,6 +355,8 @@ def _plain_writer(form: Form) -> Convert | None:
         return functools.partial(_as_bytes, form.text_encoding)
     if form.kind == "text" and form.text_encoding is None and not form.is_lax:
         return _only_text
+    if form.kind == "float" and form.text_encoding is None and not form.is_lax:
+        return functools.partial(_only_float, form.is_in_model)
     if form.kind == "text":  # such as a number for a Decimal
         convert = functools.partial(msgspec.convert, type=form.cls, strict=not form.is_lax)
         return lambda value: value if type(value) is str else as_data(convert(not_none(value)))
@@ -380,6 +384,19 @@ def _only_text(value: Any) -> str:
             'add when_used="json" to the serializer'
         )
     return value
+
+
+def _only_float(is_in_model: bool, value: Any) -> Any:
+    """Report a serializer's integer, because the validator that reads it would receive a float."""
+    if type(value) is int:
+        problem = (
+            "protobuf sends a serializer's int as a float, so the field's validator receives another type; return a "
+            'float, or add when_used="json" to the serializer'
+        )
+        if not is_in_model:
+            raise TypeError(problem)
+        warnings.warn(problem, RuntimeWarning, stacklevel=1)  # 0.3.0 sends it, and most validators accept it
+    return not_none(value)
 
 
 def _as_bytes(encoding: str | None, value: Any) -> Any:
@@ -420,20 +437,23 @@ def _untyped(descriptor: Any) -> tuple[Convert, Convert]:
     return write, read
 
 
-def _extra_writer(field: Any) -> Convert:
-    """Return the writer of a model's extra fields. Its errors name the extra field."""
+def _extra(field: Any, write_value: Convert, read_value: Convert) -> tuple[Convert, Convert]:
+    """Return the writer and reader of a model's extra fields. The writer's errors name the extra field."""
     cls = GetMessageClass(field.message_type)
 
     def write(values: dict[str, Any]) -> dict[str, Any]:
-        message = cls()
+        message: Any = cls()
         for name, value in values.items():
             try:
-                well_known.fill_struct(message, without_marks({name: value}))
+                message.fields[name].CopyFrom(write_value(value))
             except Exception as error:
                 raise FieldError(name, error) from None
         return {field.name: message}
 
-    return write
+    def read(message: Any) -> dict[str, Any]:
+        return {name: read_value(value) for name, value in message.rpcfw_extra.fields.items()}
+
+    return write, read
 
 
 def _is_built_in(value: Any) -> bool:

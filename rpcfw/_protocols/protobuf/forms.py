@@ -52,6 +52,7 @@ class Form:
         is_lax: Whether a serializer may produce another type that the receiver would accept, such as text for a number.
         text_encoding: How the receiver reads text in place of bytes, as in pydantic's `val_json_bytes`. It is empty
             outside models, and None if the text comes from a serializer whose format is unknown.
+        is_in_model: Whether a scalar is part of a pydantic model.
         is_recursive: Whether the values have a declared type, but are sent untyped because it is a recursive alias.
     """
 
@@ -65,6 +66,7 @@ class Form:
     needs_validation: bool = False
     is_lax: bool = False
     text_encoding: str | None = ""
+    is_in_model: bool = False
     is_recursive: bool = False
 
     @property
@@ -113,7 +115,7 @@ class Forms:
     def __init__(self) -> None:
         self._classes: dict[Any, Form] = {}
         self._aliases: list[Any] = []
-        self._is_lax = False
+        self._is_lax = self._is_in_model = False
         self._text_encoding: str | None = ""
 
     def arguments(self, parameters: Iterable[Parameter]) -> Form:
@@ -181,6 +183,7 @@ class Forms:
                 declared,
                 needs_validation=is_buffer,
                 text_encoding=self._text_encoding,
+                is_in_model=self._is_in_model,
             )
         if target is Literal:
             values = [value for value in arguments if value is not None]
@@ -221,13 +224,14 @@ class Forms:
             "record", cls, label(declared), shape=shape, needs_validation=not _is_simple_dataclass(cls)
         )
         self._classes[declared] = form
-        outside, self._aliases = (self._aliases, self._is_lax, self._text_encoding), []
+        outside, self._aliases = (self._aliases, self._is_lax, self._text_encoding, self._is_in_model), []
+        self._is_in_model |= shape.sort == "model"
         for field in shape.fields:
             self._is_lax = not reads_input(cls, field.name) if shape.sort == "model" else outside[1]
             self._text_encoding = _text_encoding(cls, field) if shape.sort == "model" else outside[2]
             form.members.append(self._member(field, field.factory if shape.sort == "dataclass" else None))
             form.needs_validation |= field.may_be_absent
-        self._aliases, self._is_lax, self._text_encoding = outside
+        self._aliases, self._is_lax, self._text_encoding, self._is_in_model = outside
         return form
 
     def _member(self, field: Field, factory: Callable[[], Any] | None = None) -> Member:

@@ -161,7 +161,7 @@ def with_extra(pair: Pair, extra: Pair, has_classes: dict[str, bool], *, is_desc
 
 
 def with_flags(write: Convert, unset: int, mark: Callable[[str], str], *, is_described: bool) -> Pair:
-    """Return the writer and reader of the Value that holds the inner levels of a recursive alias.
+    """Return the writer and reader of a Value that holds an extra field, or the inner levels of a recursive alias.
 
     A Value has an unknown field with the number `FLOAT` if it is a whole float, and with the number `unset` if it
     belongs to an unset field. `write` converts data to a Value without these flags.

@@ -9,7 +9,8 @@ from typing import Any, Literal, get_args, get_origin
 import msgspec
 
 from rpcfw._core.codec.array_data import pack_array
-from rpcfw._core.codec.instances import narrowing, secret_maker, serializer_of
+from rpcfw._core.codec.instances import narrowing, secret_maker
+from rpcfw._core.codec.json_text import unset_remover
 from rpcfw._core.codec.models import dump, encoder_with, mode_of_encoded, pack_revealing
 from rpcfw._core.codec.problems import PlacedError
 from rpcfw._core.codec.projection.collections import Make, fill_array, fill_map, fill_tuple
@@ -26,6 +27,7 @@ from rpcfw._core.codec.pydantic_types import (
     serializers_of,
     takes_input,
 )
+from rpcfw._core.codec.serializers import serializer_of
 from rpcfw._core.codec.structure import LISTS, SCALARS, bare, is_union, unqualified
 from rpcfw._core.custom_types import ArrayType, CustomType, custom_of
 from rpcfw._core.hints import MAPS
@@ -62,7 +64,8 @@ class _Maker:
         if is_encoded(declared):
             serializer = adapter_of(declared).serializer
             write = functools.partial(dump, serializer, mode=mode_of_encoded(declared))
-            return _encoded(narrowing(declared, write))
+            omit = unset_remover(declared)
+            return _encoded(narrowing(declared, lambda value: omit(value, write(value))))
         if takes_input(declared):
             purpose = purpose.as_input()
         if serializers_of(declared, is_json=False):

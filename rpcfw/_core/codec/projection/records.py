@@ -22,8 +22,8 @@ from rpcfw._core.codec.projection.projection import (
     reduced,
 )
 from rpcfw._core.codec.projection.stored import restorable_model, serialized_fields, skipped_serializers
-from rpcfw._core.codec.pydantic_types import holds_encoded, is_input_validator, reads_input
-from rpcfw._core.codec.structure import parts_of, shape_of
+from rpcfw._core.codec.pydantic_types import holds_classes, holds_encoded, is_input_validator, reads_input
+from rpcfw._core.codec.structure import shape_of
 from rpcfw._core.codec.unset import with_marks
 from rpcfw._core.hints.shape import Field, sort_of
 
@@ -56,7 +56,7 @@ def _fill_fields(
     encoded = {
         field.name
         for field in shape.fields
-        if field.name in written and holds_encoded(field.type) and not _holds_classes(field.type)
+        if field.name in written and holds_encoded(field.type) and not holds_classes(field.type)
     }
     deep = [
         field
@@ -74,7 +74,7 @@ def _fill_fields(
     made.reduce = record.reduce
     for field in deep:
         part = of(field.type, purposes[field.name])
-        if field.name in written and _holds_classes(field.type):
+        if field.name in written and holds_classes(field.type):
             record.needs_instances = True  # pydantic serializes the classes in this field
         else:
             record.parts[field.name] = part
@@ -84,10 +84,6 @@ def _fill_fields(
     if has_rows and parts[0][1].items is not None:
         made.rows = parts[0][0], parts[0][1].items
     return made
-
-
-def _holds_classes(declared: Any) -> bool:
-    return any(sort_of(get_origin(each) or each) for each in parts_of(declared))
 
 
 def _is_input(model: Any, field: Field) -> bool:

@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-from rpcfw._core.codec.instances import instance_maker, is_revealing, serializer_of
+from rpcfw._core.codec.instances import instance_maker, is_revealing
 from rpcfw._core.codec.models import (
     custom_mode,
     encoder_with,
@@ -23,6 +23,7 @@ from rpcfw._core.codec.models import (
 )
 from rpcfw._core.codec.projection.projection import Projection, reduced
 from rpcfw._core.codec.pydantic_types import has_validators, holds_secrets, holds_validators, nested_types
+from rpcfw._core.codec.serializers import serializer_of
 from rpcfw._core.codec.targets import decoder_of
 from rpcfw._core.codec.validators import BUILT_IN
 from rpcfw._core.codec.walker import Convert
