@@ -41,6 +41,13 @@ async def test_an_ordinary_large_request_succeeds(protocol):
             assert await server.send(protocol, name) == ("OK", ""), name
 
 
+@pytest.mark.parametrize("protocol", ["native", "msgpack"])
+async def test_integers_of_one_byte_are_rejected_before_they_exhaust_the_memory(protocol):
+    async with capped_server("most_ints") as server:
+        _, message = await server.send(protocol, "most_ints")
+        assert "more than the free memory" in message
+
+
 @pytest.mark.parametrize("protocol", ["native", "json", "grpc"])
 async def test_requests_within_the_limit_are_rejected_before_they_together_exhaust_the_memory(protocol):
     async with capped_server("held") as server:

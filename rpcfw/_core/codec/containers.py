@@ -23,6 +23,9 @@ MIN_DECODED_BYTES = 64 << 20
 """The lowest limit that can be set. A message that cannot exceed it needs no check."""
 _DECODED_BYTES, _CONTAINERS, _VALUES = 256 << 20, 250_000, 500_000
 _UNTYPED_VALUE_BYTES = 40
+_INT_BYTES = 48
+_NEW_INTS = bytes(range(0xE0, 0xFB))
+"""The integers from -32 to -6. Each takes one byte in msgpack and becomes a new object, which no other value does."""
 
 Decode = Callable[[Any], Any]
 Counts = tuple[int, int]
@@ -109,9 +112,13 @@ def check_prices(prices: Iterable[int]) -> None:
                 f"decoding the message could use more than {limit:,} bytes of memory; send the data as a stream, or "
                 "call rpcfw.set_message_limits(max_decoded_bytes=...)"
             )
-    if is_too_expensive(total):  # other calls may still hold their messages
+    _check_free_memory(total)
+
+
+def _check_free_memory(price: int) -> None:
+    if price > MIN_DECODED_BYTES and price > free_bytes():  # other calls may still hold their messages
         raise ContainersError(
-            f"the message is within max_decoded_bytes, but decoding it could use {total:,} bytes, which is more than "
+            f"the message is within max_decoded_bytes, but decoding it could use {price:,} bytes, which is more than "
             "the free memory; try again later, or send the data as a stream"
         )
 
@@ -161,9 +168,10 @@ def guarded(declared: Any, decode: Decode, *, small: bool = False) -> Decode:
     """
     model = cost_model(declared)
     low, high = (unchecked_bytes(model), GUARDED_BYTES) if small else (GUARDED_BYTES, 1 << 62)
-    if not (small or model.per_container or model.enums) and model.per_value:  # a flat list of floats, say
-        low = MIN_DECODED_BYTES // model.per_value
-    if low == high or not (model.per_container or model.per_value or model.enums):
+    per_value = max(model.per_value, _INT_BYTES * (model.has_ints and not small))
+    if not (small or model.per_container or model.enums) and per_value:  # a flat list of floats, say
+        low = MIN_DECODED_BYTES // per_value
+    if low == high or not (model.per_container or per_value or model.enums):
         return decode
 
     def decode_guarded(data: bytes | bytearray | memoryview) -> Any:
@@ -178,6 +186,10 @@ def check_msgpack(model: CostModel, data: bytes) -> None:
     """Raise ContainersError if a msgpack message exceeds a limit."""
     size = len(data)
     suspects = size - len(data.translate(None, _CONTAINER_HEADS))  # much faster than counting
+    if model.has_ints and size * _INT_BYTES > MIN_DECODED_BYTES:
+        new_ints = size - len(data.translate(None, _NEW_INTS))
+        if new_ints * _INT_BYTES > MIN_DECODED_BYTES:
+            _check_free_memory(min(new_ints, check_containers(data)[1]) * _INT_BYTES)
     unknown = len(data.translate(None, _known_numbers(model))) if model.enums else 0
     if (
         (model.per_container and suspects > LIMITS.max_containers)

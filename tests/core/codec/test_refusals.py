@@ -303,9 +303,14 @@ def test_messages_within_the_limits_are_not_refused() -> None:
     assert models.decode(encode_value(rows)) == rows
 
 
-@pytest.mark.parametrize("declared", [list[int], list[str], dict[str, int], bytes, Row], ids=str)
+@pytest.mark.parametrize("declared", [list[str], dict[str, str], bytes, Row], ids=str)
 def test_types_that_cannot_hold_many_containers_are_not_slowed_by_the_guard(declared: Any) -> None:
     assert getattr(plan_of(declared).decode, "__name__", "") == "decode"
+
+
+@pytest.mark.parametrize("declared", [list[int], dict[str, int]], ids=str)
+def test_collections_of_integers_are_only_guarded_in_large_messages(declared: Any) -> None:
+    assert getattr(plan_of(declared).decode_small, "__name__", "") == "decode"
 
 
 def containers_in(value: Any) -> int:

@@ -124,6 +124,7 @@ class CostModel:
         fails_fast: Whether the validators of all those models stop early.
         per_container: The highest price of a list, map or record that a message can repeat.
         per_value: The highest price of any other value that a message can repeat, except for unknown enum numbers.
+        has_ints: Whether a message can repeat integers.
         enums: The enums that a message can repeat, and that create a member for an unknown number.
         branches: The highest `Cost.branches`.
     """
@@ -140,6 +141,7 @@ class CostModel:
             [_CONTAINER_BYTES * is_untyped, *(each.per_container for each in shared)]
         )
         self.per_value: int = max([0, *(each.per_value for each in shared)])
+        self.has_ints: bool = any(each.has_ints for each in shared)
         self.enums: set[Any] = {cls for each in shared for cls in each.enums}
         self.branches: int = max([1, *(each.branches for each in shared)])
         self._shared = {hashable(part): each.root for part, each in zip(types, shared, strict=False)}
@@ -217,6 +219,7 @@ class CostModel:
             elif repeats:
                 self.per_value = max(self.per_value, cost.size)
                 self.enums |= {cost.enum} - {None}
+            self.has_ints |= (repeats and part is int) or part in (Any, object)
             if custom or part in (Any, object) or sum(bool(each.shape) for each in cost.members) > 1:
                 self.per_container = max(self.per_container, _CONTAINER_BYTES)  # it is decoded without a type
         return self._known[name, repeats]
