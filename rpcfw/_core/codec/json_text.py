@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from typing import Any
+from typing import Any, get_origin
 
-from rpcfw._core.codec.pydantic_types import is_encoded, nested_types
+from rpcfw._core.codec.pydantic_types import is_encoded, is_open, nested_types
 from rpcfw._core.codec.structure import bare, fields_of, is_union
 from rpcfw._core.codec.unions import members_of, tag_names
+from rpcfw._core.codec.unset import sources_of
 from rpcfw._core.custom_types import described_of
 from rpcfw._core.hints.shape import Field, sort_of
 
@@ -31,6 +32,11 @@ def unset_remover(declared: Any) -> Callable[[Any, Any], Any]:
         return lambda _, data: data
     unions = [[*map(bare, members_of(part))] for part in map(bare, nested_types(declared)) if is_union(part)]
     tags = {each: tag_names(each) for some in unions if len(some) > 1 for each in some if sort_of(each)}
+    classes = tuple(
+        cls
+        for part in nested_types(declared)
+        if sort_of(cls := get_origin(part) or part) in ("model", "dataclass")
+    )
 
     def remove(value: Any, data: Any, in_text: bool = False) -> Any:
         cls = type(value)
@@ -42,24 +48,33 @@ def unset_remover(declared: Any) -> Callable[[Any, Any], Any]:
             )
         if getattr(cls, "__pydantic_root_model__", False):
             return remove(value.root, data, in_text)
-        if isinstance(data, list | tuple) and isinstance(value, _ITEMS) and len(data) == len(value):
-            return [remove(*pair, in_text) for pair in zip(value, data, strict=True)]
+        is_list = isinstance(data, list | tuple) and isinstance(value, _ITEMS)
+        if is_list and len(sources := sources_of([*value], data)) == len(data):
+            return [remove(*pair, in_text) for pair in zip(sources, data, strict=True)]
         if not isinstance(data, dict):
             return data
         if isinstance(value, dict) and len(data) == len(value):
-            pairs = zip(value.values(), data.items(), strict=True)
+            owns = map(value.get, data) if data.keys() == value.keys() else value.values()
+            pairs = zip(owns, data.items(), strict=True)
             return {key: remove(own, part, in_text) for own, (key, part) in pairs}
-        if not in_text or sort_of(cls) not in ("model", "dataclass"):
+        if not in_text or sort_of(cls) not in ("model", "dataclass") or not isinstance(value, classes):
             return data
-        given = {*getattr(value, "__pydantic_fields_set__", data), *tags.get(cls, ())}
-        unset = {each.name for each in fields_of(cls) if each.name not in given and _has_default(value, each)}
-        return {
-            name: remove(getattr(value, name, None), data[name], True) for name in data if name not in unset
-        }
+        given, data = {*getattr(value, "__pydantic_fields_set__", data), *tags.get(cls, ())}, dict(data)
+        for field in (each for each in fields_of(cls) if each.name in data):
+            if field.name not in given and _has_default(value, field, data[field.name]):
+                del data[field.name]
+            elif not is_open(field.type):  # the receiver cannot restore the fields of a model in `Any`
+                data[field.name] = remove(getattr(value, field.name, None), data[field.name], True)
+        return data
 
     return remove
 
 
-def _has_default(model: Any, field: Field) -> bool:
+def _has_default(model: Any, field: Field, data: Any) -> bool:
+    """Return whether a field has its default, and no serializer has replaced that in the JSON."""
+    from pydantic_core import to_jsonable_python
+
     value = getattr(model, field.name, None)
-    return type(value) is type(field.default) and bool(value == field.default)
+    if type(value) is not type(field.default) or value != field.default:
+        return False
+    return is_encoded(field.type) or bool(data == to_jsonable_python(value, by_alias=False, fallback=str))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import decimal
 import enum
 import functools
+import json
 import math
 import operator
 import re
@@ -101,7 +102,7 @@ def json_encoder(declared: Any) -> Callable[[Any], bytes]:
             value = convert(check(value))
         data = encode_json(value)
         if find_object and find_object(data, 1):
-            reject_objects(msgspec.json.decode(data))
+            reject_objects(_parsed(msgspec.Raw(data)))
         if has_floats and b"null" in data:  # msgspec writes NaN and infinity as null
             _check_finite(value)
         return data
@@ -191,7 +192,7 @@ class _Writer(Walker):
             write = narrowing(declared, functools.partial(adapter_of(declared).dump_json, by_alias=True))
             return lambda value: msgspec.Raw(write(value))
         if serializers_of(declared):
-            return serializer_of(declared, self.inside(declared), is_json=True)
+            return serializer_of(declared, self.of, parse=_parsed)
         if custom := custom_of(declared):
             return lambda value: msgspec.Raw(_custom_json(custom, value))
         if bare(declared) is decimal.Decimal:
@@ -206,7 +207,7 @@ class _Writer(Walker):
 
     def key(self, declared: Any) -> Convert:
         if serializers_of(declared):
-            return serializer_of(declared, is_json=True)
+            return serializer_of(declared, parse=_parsed)
         return (lambda key: "true" if key else "false") if bare(declared) is bool else same
 
     def record(self, declared: Any) -> Convert:
@@ -245,6 +246,14 @@ class _Writer(Walker):
             return [*fields.values()] if shape.layout == "array" else fields
 
         return write_fields
+
+
+def _parsed(value: Any) -> Any:
+    """Return the JSON of a converted value as built-in types."""
+    data = encode_json(value)
+    if b"null" in data:
+        _check_finite(value)
+    return json.loads(data)  # unlike msgspec, it reads the `Infinity` that a model may write
 
 
 class _Scalars(Walker):
@@ -310,7 +319,8 @@ def _object_finder(declared: Any) -> Callable[[bytes, int], Any] | None:
 
     places = ["".join(after("!", others)), *after("=", [name for name, has_scalars in fields if has_scalars])]
     usual = "" if is_positional else "(?<!},{)" + r"(?<!^\[{)" * (not _has_scalars(declared))
-    return re.compile(f"{{{usual}(?:{'|'.join(places)})".encode()).search
+    key = '(?=["}])'  # a brace in a string is rarely followed by one of these
+    return re.compile(f"{{{key}{usual}(?:{'|'.join(places)})".encode()).search
 
 
 def _is_default(value: Any, default: Any) -> bool:

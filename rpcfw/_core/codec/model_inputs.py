@@ -26,7 +26,7 @@ from rpcfw._core.codec.pydantic_types import (
 from rpcfw._core.codec.structure import bare, fields_of, shape_of
 from rpcfw._core.codec.unset import PREFIX, expose_marks, is_marked, without_marks
 from rpcfw._core.codec.walker import Walker, same
-from rpcfw._core.hints import ARRAYS, SETS
+from rpcfw._core.hints import ARRAYS, MAPS, SETS
 from rpcfw._core.hints.shape import sort_of
 
 Schema = Mapping[str, Any]
@@ -228,10 +228,11 @@ def _matches(data: Any, default: Any) -> bool:
 @functools.lru_cache(maxsize=4096)
 def _holds_sets(model: Any, name: str) -> bool:
     """Return whether every list in the data of a field is a set."""
-    parts = {
-        get_origin(part) or part for part in map(bare, nested_types(model.model_fields[name].annotation))
-    }
-    is_ordered = any(part in (tuple, *ARRAYS) or sort_of(part) == "named tuple" for part in parts)
+    declared = [*map(bare, nested_types(model.model_fields[name].annotation))]
+    parts = {get_origin(part) or part for part in declared} | {Any for part in declared if part in MAPS}
+    is_ordered = any(
+        part in (Any, object, tuple, *ARRAYS) or sort_of(part) == "named tuple" for part in parts
+    )
     return not is_ordered and not parts.isdisjoint(SETS)
 
 

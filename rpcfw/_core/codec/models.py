@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import collections
 import dataclasses
 import functools
 from collections.abc import Callable, Collection, Mapping
@@ -21,8 +20,8 @@ from rpcfw._core.codec.pydantic_types import (
     nested_types,
     writer_of,
 )
-from rpcfw._core.codec.structure import LISTS, is_native, is_union, parts_of
-from rpcfw._core.codec.unset import PREFIX, marked_name, with_marks, with_prefixes
+from rpcfw._core.codec.structure import LISTS, bare, is_native, is_union, parts_of
+from rpcfw._core.codec.unset import PREFIX, marked_name, sources_of, with_marks, with_prefixes
 from rpcfw._core.custom_types import custom_of, described_of
 from rpcfw._core.hints import MAPS
 from rpcfw._core.hints.shape import sort_of
@@ -164,7 +163,7 @@ def _restore(original: Any, dumped: Any, marks: bool = True) -> Any:
     if getattr(cls, "__pydantic_root_model__", False):
         return _restore(original.root, dumped)
     if isinstance(dumped, list | tuple):
-        sources = _sources([*original], dumped) if isinstance(original, Collection) else ()
+        sources = sources_of([*original], dumped) if isinstance(original, Collection) else ()
         if len(sources) == len(dumped):
             return list(map(_restore, sources, dumped))
     elif isinstance(dumped, dict):
@@ -174,28 +173,6 @@ def _restore(original: Any, dumped: Any, marks: bool = True) -> Any:
             fields = {name: _restore(getattr(original, str(name), None), dumped[name]) for name in dumped}
             return with_marks(original, fields) if marks and sort_of(cls) == "model" else fields
     return dumped
-
-
-def _sources(originals: list[Any], dumped: Any) -> list[Any]:
-    """Return the objects in the order of their serialized forms, because a serializer may sort or filter a list."""
-    if len(originals) < 2 or not sort_of(type(originals[0])) or {*map(type, dumped)} != {dict}:
-        return originals
-    before, after = [], []  # the columns of the scalar fields that serialization has not changed
-    for name in (name for name, part in dumped[0].items() if not isinstance(part, dict | list | tuple)):
-        held = [str(getattr(each, str(name), None)) for each in originals]
-        written = [str(each.get(name)) for each in dumped]
-        if {*written} <= {*held}:
-            before.append(held)
-            after.append(written)
-    if before == after:
-        return originals
-    by_key = collections.defaultdict[Any, list[Any]](list)
-    for key, each in reversed([*zip(zip(*before, strict=True), originals, strict=True)]):
-        by_key[key].append(each)
-    try:
-        return [by_key[key].pop() for key in zip(*after, strict=True)]
-    except IndexError:  # a column was changed after all
-        return originals
 
 
 def _restore_entries(original: Mapping[Any, Any], dumped: dict[Any, Any]) -> dict[Any, Any]:
@@ -216,11 +193,14 @@ def _restore_key(original: Any, text: Any) -> Any:
 
 
 @functools.lru_cache(maxsize=_MAX_CACHED)
-def packer_of(model: Any, skipped: frozenset[str] = frozenset()) -> Callable[[Any], Any]:
+def packer_of(
+    model: Any, skipped: frozenset[str] = frozenset(), *, writes_extra: bool = True
+) -> Callable[[Any], Any]:
     """Return a function that converts an instance of a model or its subclass to a map of the model's fields.
 
     Values that msgpack supports are left unchanged. All other values are serialized by pydantic in JSON mode.
     The fields in `skipped` bypass their serializers. If there are any, the model's own serializer is bypassed too.
+    Without `writes_extra`, the caller converts the extra fields.
     """
     decorators = model.__pydantic_decorators__
     serialize = functools.partial(dump, model.__pydantic_serializer__)
@@ -241,7 +221,7 @@ def packer_of(model: Any, skipped: frozenset[str] = frozenset()) -> Callable[[An
         if holds_json_models(declared := model.model_fields[name].rebuild_annotation())
     }
     allows_extra = model.model_config.get("extra") == "allow"
-    has_typed_extra = getattr(model, "__pydantic_extra_info__", None) is not None
+    has_typed_extra = writes_extra and extra_type(model) is not Any
     if not groups and not allows_extra and not skipped and len(_unconverted) < _MAX_CACHED:
         declared = tuple(model.model_fields)
         seen: set[type] = set()
@@ -273,6 +253,12 @@ def packer_of(model: Any, skipped: frozenset[str] = frozenset()) -> Callable[[An
         return {**packed, **extra} if extra else packed
 
     return pack
+
+
+def extra_type(model: Any) -> Any:
+    """Return the type that a model declares for the values of its extra fields, or `Any`."""
+    info = getattr(model, "__pydantic_extra_info__", None)
+    return (Any, *get_args(bare(info.annotation)))[-1] if info else Any
 
 
 def written_fields(model: Any) -> dict[str, str]:

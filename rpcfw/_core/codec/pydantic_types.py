@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Annotated, Any, NewType, get_args, get_origin
 
 from rpcfw._core.codec.structure import (
+    LISTS,
     OUTSIDE_MODELS,
     AnyInstance,
     bare,
@@ -25,11 +26,11 @@ from rpcfw._core.codec.structure import (
 )
 from rpcfw._core.custom_types import ArrayType, custom_of, described_of
 from rpcfw._core.custom_types.classes import unwrapped
-from rpcfw._core.hints import aliased, is_alias, parts_of
+from rpcfw._core.hints import MAPS, aliased, is_alias, parts_of
 from rpcfw._core.hints.shape import Sort, sort_of
 from rpcfw._core.references import is_reference
 
-_ALL_SORTS: tuple[Sort, ...] = (*OUTSIDE_MODELS, "model")
+ALL_SORTS: tuple[Sort, ...] = (*OUTSIDE_MODELS, "model")
 _NO_SCHEMA = ("config", "metadata", "serialization", "default", "strict_schema")
 _ENCODINGS = frozenset({"EncodedBytes", "EncodedStr", "Json", "ImportString"})
 _WRITTEN_AS_TEXT = frozenset({"_BaseUrl", "_BaseMultiHostUrl", "NameEmail"})
@@ -64,7 +65,7 @@ def mask_of(secret: Any) -> str:
     return text.removeprefix("b").strip("'") if "SecretBytes" in _pydantic_names(type(secret)) else text
 
 
-def nested_types(declared: Any, inside: tuple[Sort, ...] = _ALL_SORTS) -> Iterator[Any]:
+def nested_types(declared: Any, inside: tuple[Sort, ...] = ALL_SORTS) -> Iterator[Any]:
     """Yield a type and every type nested in it, keeping any `Annotated` wrappers."""
     seen: set[Any] = set()
     pending = [declared]
@@ -275,6 +276,11 @@ def holds_classes(declared: Any) -> bool:
     return any(sort_of(get_origin(part) or part) for part in map(bare, nested_types(declared, ())))
 
 
+def is_open(declared: Any, inside: tuple[Sort, ...] = ()) -> bool:
+    """Return whether a type contains `Any` or a collection without an item type, also in classes of some sorts."""
+    return any(bare(part) in (Any, object, tuple, *LISTS, *MAPS) for part in nested_types(declared, inside))
+
+
 def wire_types(declared: Any) -> list[Any]:
     """Return the wire types of the registered classes in a type."""
     customs = filter(None, map(custom_of, nested_types(declared))) if holds_custom(declared) else ()
@@ -303,6 +309,25 @@ def holds_secrets(declared: Any) -> bool:
     return any(is_secret(get_origin(part) or part) for part in parts) or any(
         is_secret(get_origin(part) or part) for wire in wire_types(declared) for part in nested_types(wire)
     )
+
+
+@remembered
+def reads_secrets(declared: Any) -> bool:
+    """Return whether a type contains a model whose computed fields or serializers may read a secret."""
+    return any(_has_writers(part) and holds_secrets(part) for part in nested_types(declared))
+
+
+def _has_writers(cls: Any) -> bool:
+    found = getattr(cls, "__pydantic_decorators__", None)
+    return bool(found and (found.computed_fields or found.field_serializers or found.model_serializers))
+
+
+@remembered
+def holds_hooks(declared: Any) -> bool:
+    """Return whether encoding and decoding a value runs the user's code or masks secrets, at any depth."""
+    has_extra = any(getattr(part, "__pydantic_extra_info__", None) for part in nested_types(declared))
+    has_writers = any(_has_writers(part) or serializers_of(part) for part in nested_types(declared))
+    return has_extra or has_writers or holds_validators(declared) or holds_secrets(declared)
 
 
 @remembered

@@ -7,17 +7,19 @@
 
 from __future__ import annotations
 
+import collections
 import enum
 import functools
 import re
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, get_origin
 
 import msgspec
 
 from rpcfw._core.codec.choices import types_at
 from rpcfw._core.codec.structure import bare, remembered
+from rpcfw._core.hints.shape import sort_of
 
 _MARK = b"\xdb\0\0\0"
 find_mark = re.compile(re.escape(_MARK)).search
@@ -42,6 +44,57 @@ def marked_name(name: str) -> Any:
     text = name.encode()
     make: Any = _MarkedName
     return make("MarkedName", {"KEY": msgspec.Raw(b"\xdb" + len(text).to_bytes(4, "big") + text)}).KEY
+
+
+class _UnsetName(str):
+    """The name of an unset field while a user's serializer can read and move it."""
+
+    __slots__ = ()
+
+
+def as_text_key(key: Any) -> Any:
+    """Return the result of `marked_name` as a string that `as_marked_key` recognizes, and any other key unchanged."""
+    return _UnsetName(bytes(key.value)[len(_MARK) + 1 :].decode()) if isinstance(key, _MarkedName) else key
+
+
+def as_marked_key(key: Any) -> Any:
+    """Reverse `as_text_key`."""
+    return marked_name(str(key)) if type(key) is _UnsetName else key
+
+
+def sources_of(originals: list[Any], dumped: Any) -> list[Any]:
+    """Return the objects in the order of their serialized forms, because a serializer may sort or filter a list."""
+    if len(originals) < 2 or not sort_of(type(originals[0])) or {*map(type, dumped)} != {dict}:
+        return originals
+    columns = [*_unchanged_columns(originals, dumped, is_deep=False)]
+    if len({*zip(*(held for held, _ in columns), strict=True)}) < len(originals):
+        columns = [*_unchanged_columns(originals, dumped, is_deep=True)]
+    if all(held == written for held, written in columns):
+        return originals
+    before, after = zip(*columns, strict=True)
+    by_key = collections.defaultdict[Any, list[Any]](list)
+    for key, each in reversed([*zip(zip(*before, strict=True), originals, strict=True)]):
+        by_key[key].append(each)
+    try:
+        return [by_key[key].pop() for key in zip(*after, strict=True)]
+    except IndexError:  # a column was changed after all
+        return originals
+
+
+def _unchanged_columns(
+    originals: list[Any], dumped: Any, *, is_deep: bool
+) -> Iterator[tuple[list[str], list[str]]]:
+    """Yield the values of each scalar field before and after serialization, unless it has changed them."""
+    for name, first in next(each for each in dumped if type(each) is dict).items():
+        if is_deep or not isinstance(first, dict | list | tuple):
+            held = [
+                each.get(name) if type(each) is dict else getattr(each, str(name), None) for each in originals
+            ]
+            written = [each.get(name) if type(each) is dict else None for each in dumped]
+            if is_deep and dict in map(type, written):
+                yield from _unchanged_columns(held, written, is_deep=True)
+            elif {*(after := [*map(str, written)])} <= {*(before := [*map(str, held)])}:
+                yield before, after
 
 
 def with_marks(model: Any, fields: Any, mark: Callable[[str], Any] = marked_name) -> Any:

@@ -65,7 +65,7 @@ class OperationCodec:
         check_representable(spec.result)
         self._encode = json_encoder(spec.result)
         has_serializers = serializers_of(spec.result, is_json=False)
-        self.write_chunk = serializer_of(spec.result, is_json=False) if has_serializers else same
+        self.write_chunk = serializer_of(spec.result) if has_serializers else same
         self._is_in_order = self._order == sorted(self._order) and operation.bind is None
         whole = operation.in_body[0] if operation.is_whole_body else None
         self._decode_whole = None if whole is None else json_decoder(plan_of(whole.type, reveal=True))

@@ -70,8 +70,7 @@ class _Maker:
             purpose = purpose.as_input()
         if serializers_of(declared, is_json=False):
             if purpose is Purpose.SEND:
-                finish = functools.partial(reduced, self.of(bare(declared), purpose))
-                return _encoded(serializer_of(declared, finish, is_json=False))
+                return _encoded(serializer_of(declared, _writer))
             if may_need_serializer(declared):
                 return _encoded(restorable(declared, self.of(bare(declared), purpose)))
         elif purpose is not Purpose.SEND and serializers_of(declared) and holds_secrets(declared):
@@ -86,6 +85,12 @@ class _Maker:
             known = self.made[declared, purpose] = Projection()
             _fill(known, declared, self, purpose)
         return known
+
+
+def _writer(declared: Any) -> Callable[[Any], Any]:
+    """Return a function that reduces a value of a type. An instance of a class always becomes its fields."""
+    part = projection_of(declared)
+    return part.reduce if sort_of(get_origin(declared) or declared) else functools.partial(reduced, part)
 
 
 def _encoded(reduce: Callable[[Any], Any]) -> Projection:

@@ -9,7 +9,7 @@ from typing import Any, get_origin
 import msgspec
 
 from rpcfw._core.codec.instances import given_fields, instance_maker
-from rpcfw._core.codec.models import packer_of, written_fields
+from rpcfw._core.codec.models import extra_type, packer_of, written_fields
 from rpcfw._core.codec.problems import PlacedError
 from rpcfw._core.codec.projection.collections import Make
 from rpcfw._core.codec.projection.projection import (
@@ -64,14 +64,16 @@ def _fill_fields(
         if purposes[field.name].may_change(field.type, in_model=is_model) and field.name not in encoded
     ]
     parts: list[Part] = []
+    has_extra = is_model and purpose.may_change(extra_type(cls), in_model=True)
     if shape.sort == "typed dict":
         made.predicates[dict] = _entries_predicate(frozenset(field.name for field in shape.fields), parts)
-    elif skipped:  # the encoder's hook would run the serializers
+    elif skipped or has_extra:  # the encoder's hook would run the serializers
         made.predicates[cls] = always_false
     else:
         made.predicates[cls] = fields_predicate(parts) if deep else None
     record = _Record(declared, written, skipped)
     made.reduce = record.reduce
+    record.extra = of(extra_type(cls), purpose) if has_extra else None
     for field in deep:
         part = of(field.type, purposes[field.name])
         if field.name in written and holds_classes(field.type):
@@ -80,7 +82,9 @@ def _fill_fields(
             record.parts[field.name] = part
         get = itemgetter(field.name) if shape.sort == "typed dict" else attrgetter(field.attribute)
         parts.append((get, part))
-    has_rows = len(parts) == 1 and shape.sort in ("dataclass", "struct", "model") and not skipped
+    has_rows = (
+        len(parts) == 1 and shape.sort in ("dataclass", "struct", "model") and not (skipped or has_extra)
+    )
     if has_rows and parts[0][1].items is not None:
         made.rows = parts[0][0], parts[0][1].items
     return made
@@ -104,7 +108,7 @@ def _entries_predicate(names: frozenset[str], parts: Sequence[Part]) -> Predicat
 class _Record:
     """Extracts the fields of the declared message class from an object."""
 
-    __slots__ = ("_cls", "_declared", "_shape", "_skipped", "_written", "needs_instances", "parts")
+    __slots__ = ("_cls", "_declared", "_shape", "_skipped", "_written", "extra", "needs_instances", "parts")
 
     def __init__(self, declared: Any, written: frozenset[str], skipped: frozenset[str]) -> None:
         self._declared = declared
@@ -112,6 +116,7 @@ class _Record:
         self._shape = shape_of(declared)
         self._written = written
         self._skipped = skipped
+        self.extra: Projection | None = None
         self.needs_instances = False
         self.parts: dict[str, Projection] = {}
 
@@ -139,7 +144,7 @@ class _Record:
 
     def _reduce_model(self, value: Any) -> Any:
         """Serialize a pydantic model, and strip undeclared fields from the objects nested in it."""
-        packed = packer_of(self._cls, self._skipped)(value)
+        packed = packer_of(self._cls, self._skipped, writes_extra=self.extra is None)(value)
         if self._cls.__pydantic_decorators__.model_serializers and not self._skipped:
             return packed if self._shape.is_wrapper else with_marks(value, packed)
         given = {"root": packed} if self._shape.is_wrapper else dict(packed)
@@ -150,4 +155,7 @@ class _Record:
             except PlacedError:
                 if name not in self._written:  # a serializer may return another type
                     raise
+        if self.extra:
+            for name, extra in (value.__pydantic_extra__ or {}).items():
+                given[name] = reduced(self.extra, extra, f".{name}")
         return given["root"] if self._shape.is_wrapper else with_marks(value, given)

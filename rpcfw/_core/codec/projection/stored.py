@@ -6,10 +6,12 @@ depend on their output.
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import functools
 import math
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any
 
 from rpcfw._core.codec.instances import instance_maker, is_revealing
@@ -30,6 +32,7 @@ from rpcfw._core.codec.walker import Convert
 
 _encode_masked = encoder_with(pack_foreign).encode
 _encode_revealing = encoder_with(pack_revealing).encode
+_reduced = ContextVar[dict[Any, tuple[Any, Any]] | None]("rpcfw_reduced", default=None)
 _MINUTE = datetime.timedelta(minutes=1)
 
 
@@ -82,11 +85,23 @@ def restorable_model(model: Any, skipping: Callable[[frozenset[str]], Convert]) 
     skipping = functools.lru_cache(maxsize=64)(skipping)
 
     def reduce(value: Any) -> Any:
+        # Each level of a recursive model is reduced twice, so the results of the levels below it are kept.
+        if (known := _reduced.get()) is None:
+            token = _reduced.set({})
+            try:
+                return reduce_once(value)
+            finally:
+                _reduced.reset(token)
+        if (key := (id(value), model)) not in known:
+            known[key] = value, reduce_once(value)
+        return known[key][1]
+
+    def reduce_once(value: Any) -> Any:
         value = value if isinstance(value, model) else instance_maker(model)(value)
         try:
             data = skipping(every)(value)
             copy = decoder()(_encode(data))
-            changed = {name for name in every - safe if getattr(copy, name) != getattr(value, name)}
+            changed = {name for name in every - safe if _differs(getattr(copy, name), getattr(value, name))}
             if copy.__pydantic_private__ != value.__pydantic_private__:
                 changed |= _written_differently(model, value, copy)
         except Exception:  # a validator may raise anything for input that it does not expect
@@ -96,6 +111,14 @@ def restorable_model(model: Any, skipping: Callable[[frozenset[str]], Convert]) 
         return skipping(safe if model.__pydantic_decorators__.model_serializers else every - changed)(value)
 
     return reduce
+
+
+def _differs(first: Any, second: Any) -> bool:
+    """Return whether two values differ. NaN equals NaN, and arrays are compared as a whole."""
+    with contextlib.suppress(ValueError):  # an array has no truth value
+        if first == second:
+            return False
+    return _encode_revealing(first) != _encode_revealing(second)
 
 
 def _written_differently(model: Any, first: Any, second: Any) -> set[str]:
@@ -121,7 +144,7 @@ def restorable(declared: Any, plain: Projection) -> Convert:
         declared: A type with serializers in its own metadata.
         plain: The projection of that type without the serializers.
     """
-    serialize = serializer_of(declared, is_json=False)
+    serialize = serializer_of(declared)
     decoder = functools.cache(lambda: decoder_of(declared, BUILT_IN))  # the type may be recursive
 
     def restores(data: Any, value: Any) -> bool:

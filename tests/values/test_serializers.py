@@ -1,0 +1,176 @@
+"""Serializers around classes agree with pydantic, and leave the rules of those classes intact."""
+
+import dataclasses
+import enum
+import json
+import re
+from typing import Annotated, Any
+
+import msgspec
+import numpy as np
+import pydantic
+import pytest
+from numpy.typing import NDArray
+from pydantic import BaseModel, Json, PlainSerializer, WrapSerializer
+
+from rpcfw._core.codec.json_writer import json_encoder
+from tests.values.test_known_values import serving
+
+
+class Tag(BaseModel, frozen=True):
+    name: str
+
+
+class Card(BaseModel):
+    number: str
+    note: str = ""
+
+    @pydantic.field_serializer("number", when_used="json")
+    def mask(self, number):
+        return number[-4:]
+
+
+class Attachment(BaseModel):
+    data: pydantic.Base64Bytes
+    label: bytes
+    tags: frozenset[Tag]
+    pattern: re.Pattern
+
+
+class Embedding(BaseModel, arbitrary_types_allowed=True):
+    vector: NDArray[np.float64]
+
+
+@dataclasses.dataclass
+class Offer:
+    cents: Annotated[int, PlainSerializer(lambda cents: cents // 100)]
+    card: Card
+    data: bytes = b"\xff"
+
+
+@dataclasses.dataclass
+class Patch:
+    count: int | msgspec.UnsetType = msgspec.UNSET
+
+
+class Color(enum.Enum):
+    RED = 1
+
+
+CARD = Card(number="4111111111111111")
+TRANSPARENT = {
+    "plain": PlainSerializer(lambda items: items[:9]),
+    "info": PlainSerializer(lambda items, info: items[:9]),
+    "generator": PlainSerializer(lambda items: (item for item in items)),
+    "wrap": WrapSerializer(lambda items, handler: handler(items[:9])),
+    "copy": WrapSerializer(lambda items, handler, info: [{**item} for item in handler(items)]),
+}
+ITEMS = [
+    CARD,
+    Attachment(data=b"YWJj", label=b"abcd", tags={Tag(name="a")}, pattern="a+"),
+    Embedding(vector=np.ones(2)),
+    Offer(20_000, CARD),
+    Patch(),
+]
+
+
+async def results(declared, value):
+    async with serving(declared, value) as (stubs, web, _):
+        return [await stub.give() for stub in stubs.values()], (await web.post("/Values/give")).json()
+
+
+@pytest.mark.parametrize("item", ITEMS, ids=lambda item: type(item).__name__)
+@pytest.mark.parametrize("name", TRANSPARENT)
+async def test_a_serializer_that_changes_nothing_has_no_effect(name, item):
+    plain = await results(list[type(item)], [item])
+    assert repr(await results(Annotated[list[type(item)], TRANSPARENT[name]], [item])) == repr(plain)
+
+
+async def test_unset_fields_follow_their_model_through_a_wrap_serializer():
+    reverse = WrapSerializer(lambda cards, handler: handler(cards)[::-1])
+    received, _ = await results(Annotated[list[Card], reverse], [CARD, Card(number=CARD.number, note="")])
+    assert [["note" in card.model_fields_set for card in cards] for cards in received] == [[True, False]] * 2
+
+
+def without_note_in_json(card, handler, info):
+    return {name: part for name, part in handler(card).items() if name != "note" or info.mode != "json"}
+
+
+class LongTag(Tag):
+    secret: str
+
+
+def as_tag(card) -> Tag:
+    return LongTag(name="a", secret=card.number)
+
+
+@pytest.mark.parametrize(
+    ("declared", "value"),
+    [
+        (
+            Annotated[Offer, PlainSerializer(lambda offer: {"cents": offer.cents, "a": 1})],
+            Offer(20_000, CARD),
+        ),
+        (Annotated[Card, WrapSerializer(without_note_in_json)], CARD),
+        (Annotated[Card, PlainSerializer(as_tag)], CARD),
+        (Annotated[Color, PlainSerializer(lambda color, info: info.mode)], Color.RED),
+    ],
+)
+def test_json_equals_that_of_pydantic(declared, value):
+    assert json_encoder(declared)(value) == pydantic.TypeAdapter(declared).dump_json(value)
+
+
+class Line(BaseModel):
+    tag: Tag
+    amount: int = 1
+    note: str | None = None
+
+
+class Cart(BaseModel):
+    lines: list[Line]
+    count: int = 0
+    gift: Any = None
+
+    @pydantic.field_serializer("lines")
+    def sort(self, lines) -> list[Line]:
+        return sorted(lines, key=lambda line: line.tag.name)
+
+    @pydantic.field_serializer("count")
+    def add(self, _):
+        return len(self.lines)
+
+
+@pytest.mark.parametrize("declared", [Cart, Json[Cart]], ids=["model", "text"])
+async def test_sorting_by_a_nested_field_keeps_values_and_set_fields(declared):
+    lines = [Line(tag=Tag(name="b"), note=None), Line(tag=Tag(name="a"), amount=1)]
+    for cart in (await results(declared, Cart(lines=lines, gift=lines[0])))[0]:
+        assert [line.model_fields_set for line in cart.lines] == [{"tag", "amount"}, {"tag", "note"}]
+        assert (cart.count, cart.gift) == (2, lines[0].model_dump())
+
+
+async def test_typed_extra_fields_are_written_like_declared_fields():
+    class Groups(BaseModel, extra="allow"):
+        __pydantic_extra__: dict[str, frozenset[Tag] | Card]
+
+    received, _ = await results(Groups, Groups(tags={Tag(name="a")}, card=CARD))
+    assert received == [Groups(tags={Tag(name="a")}, card=Card(number="1111"))] * 2
+
+
+async def test_a_reordered_list_in_any_keeps_its_order_next_to_a_set():
+    class Options(BaseModel):
+        tags: set[str] = set()
+        order: Any = ["a", "b"]
+
+    class Query(BaseModel):
+        options: Options = Options()
+
+    (query := Query()).options.order.reverse()
+    assert [each.options.order for each in (await results(Query, query))[0]] == [["b", "a"]] * 2
+
+
+def test_a_brace_in_text_does_not_reject_the_infinity_of_a_model():
+    class Limit(BaseModel, ser_json_inf_nan="constants"):
+        upper: float
+
+    written = json_encoder(tuple[str, Limit])(("{}", Limit(upper=float("inf"))))
+    assert json.loads(written) == ["{}", {"upper": float("inf")}]
