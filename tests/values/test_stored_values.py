@@ -7,15 +7,17 @@ from typing import Annotated, Any
 
 import httpx
 import msgspec
+import numpy as np
 import pydantic
 import pytest
+from numpy.typing import NDArray
 from pydantic import AfterValidator, BaseModel, BeforeValidator, PlainSerializer, SecretStr, WrapSerializer
 from sqlalchemy.ext.asyncio import AsyncSession
 
 import rpcfw
 import rpcfw.raft
 from rpcfw import transactions as tx
-from rpcfw._core.codec import encode_value, plan_of, plan_of_arguments
+from rpcfw._core.codec import encode_copy, encode_value, plan_of, plan_of_arguments
 from rpcfw._core.codec.json_writer import json_encoder
 from rpcfw._core.idempotency_keys import KEY
 from rpcfw._core.interface import REQUIRED
@@ -422,3 +424,79 @@ async def test_a_replayed_result_may_exceed_the_limits_for_received_messages():
     ):
         replies = [await web.post("/Echo/echo", json={"value": {}}) for _ in range(2)]
     assert [reply.status_code for reply in replies] == [200, 200]
+
+
+class ApiKey(BaseModel):
+    key: SecretStr
+    settings: dict[str, Any] = {}
+
+    @pydantic.computed_field
+    def end(self) -> str:
+        return self.key.get_secret_value()[-2:]
+
+
+class Shares(BaseModel, extra="allow"):
+    __pydantic_extra__: dict[str, Cents]
+
+
+class Series(BaseModel, arbitrary_types_allowed=True):
+    values: list[Cents]
+    curve: NDArray[np.float64]
+
+    @pydantic.model_validator(mode="after")
+    def check(self):
+        return self
+
+
+def hooked():
+    return ApiKey(key="abcd"), Shares(tea=200), Series(values=[200, float("nan")], curve=np.ones(2))
+
+
+@pytest.mark.parametrize("value", hooked(), ids=lambda value: type(value).__name__)
+def test_a_stored_result_is_written_like_the_original(value):
+    copy = plan_of(type(value), stored=True).decode_stored(encode_copy(type(value), value))
+    assert json_encoder(type(value))(copy) == json_encoder(type(value))(value)
+
+
+def test_a_stored_result_never_reveals_a_secret_in_any():
+    with pytest.raises(ValueError, match="declare that field as a secret"):
+        encode_copy(ApiKey, ApiKey(key="abcd", settings={"token": SecretStr("hunter2")}))
+
+
+Everything = tuple[ApiKey, pydantic.Json[Price], tuple[ApiKey, Shares, Series]]
+
+
+@rpcfw.service
+class Both:
+    def local(self, price: pydantic.Json[Price]) -> Everything:
+        return ApiKey(key="abcd", settings={"token": SecretStr("hunter2")}), price, hooked()
+
+    @rpcfw.in_process
+    def pooled(self, price: pydantic.Json[Price]) -> Everything:
+        return self.local(price)
+
+
+@pytest.mark.slow
+async def test_in_process_returns_the_same_json_as_a_thread():
+    async with (
+        rpcfw.serve(Both(), protocols=[http := Http()]),
+        httpx.AsyncClient(base_url=http.endpoints[0], timeout=120) as web,
+    ):
+        body = {"price": '{"cents": 200}'}
+        local, pooled = [await web.post(f"/Both/{name}", json=body) for name in ("local", "pooled")]
+    assert pooled.text == local.raise_for_status().text
+
+
+def test_storing_a_recursive_model_runs_each_serializer_once():
+    written = []
+
+    class Comment(BaseModel):
+        tags: Annotated[Words, PlainSerializer(lambda tags: written.append(1) or ",".join(tags))]
+        replies: list["Comment"] = []
+
+    root = Comment(tags="a,b")
+    for _ in range(9):
+        root = Comment(tags="a,b", replies=[root])
+    plan = plan_of(Comment, stored=True)
+    assert plan.decode(plan.encode(root)) == root
+    assert len(written) == 10

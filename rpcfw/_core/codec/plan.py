@@ -34,7 +34,7 @@ from rpcfw._core.codec.instances import revealing
 from rpcfw._core.codec.limits.costs import cost_model, holds_models
 from rpcfw._core.codec.problems import MessageError, explain_decoding, explain_encoding
 from rpcfw._core.codec.projection import Purpose, projection_of, reduced
-from rpcfw._core.codec.pydantic_types import holds_arrays, holds_secrets
+from rpcfw._core.codec.pydantic_types import ALL_SORTS, holds_arrays, holds_secrets, is_open, reads_secrets
 from rpcfw._core.codec.structure import LISTS, bare, fields_of, parts_of
 from rpcfw._core.codec.targets import Dialect, converter_of, decoder_of
 from rpcfw._core.codec.unset import expose_marks, find_mark, without_marks
@@ -157,15 +157,27 @@ def plan_of_items(item: Any, *, reveal: bool = False) -> Plan:
 
 
 def encode_copy(declared: Any, result: Any) -> bytes:
-    """Encode a result that rpcfw will decode again and then send. Secrets are masked, unless the masks are invalid."""
+    """Encode a result that rpcfw will decode again and then send.
+
+    Secrets are masked, unless the masks are invalid or a model computes other fields from the secrets.
+    """
     plan = plan_of(declared, stored=True)
-    encoded = in_one_buffer(plan.encode)(result)
-    if holds_secrets(declared):
-        try:
-            plan.decode_stored(encoded)
-        except ValueError:  # a mask violates a constraint, or the secret is not text
-            return in_one_buffer(plan_of(declared, reveal=True, stored=True).encode)(result)
-    return encoded
+    encode = in_one_buffer(plan.encode)
+    masked = encode(result)
+    if not holds_secrets(declared):
+        return masked
+    with contextlib.suppress(ValueError):  # a mask violates a constraint, or the secret is not text
+        if not reads_secrets(declared):
+            plan.decode_stored(masked)
+            return masked
+    revealed = in_one_buffer(plan_of(declared, reveal=True, stored=True).encode)(result)
+    if is_open(declared, ALL_SORTS) and _masks_in(encode(plan.decode_stored(revealed))) < _masks_in(masked):
+        raise MessageError("a copy would reveal a secret in an `Any` field; declare that field as a secret")
+    return revealed
+
+
+def _masks_in(data: bytes) -> int:
+    return data.count(b"**********")
 
 
 def in_one_buffer(encode: Callable[[Any], Encoded]) -> Callable[[Any], bytes]:
