@@ -928,3 +928,15 @@ def test_only_the_first_errors_of_a_model_are_formatted():
     wide = pydantic.create_model("Wide", **{f"f{n}": (int, ...) for n in range(60)})
     with pytest.raises(msgspec.ValidationError, match="5 validation errors"):
         plan_of(dict[str, wide]).decode(msgspec.msgpack.encode({"a": {}}))
+
+
+def test_an_unset_model_with_a_masked_secret_is_not_validated():
+    class Login(pydantic.BaseModel):
+        password: pydantic.SecretStr
+        realm: Annotated[str, pydantic.PlainSerializer(str)] = "shop"
+
+    class Account(pydantic.BaseModel):
+        login: Login = Login(password="default")
+
+    plan = plan_of(Account)
+    assert plan.decode(plan.encode(Account())).login == Login(password="default")

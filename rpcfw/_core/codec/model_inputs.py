@@ -261,8 +261,9 @@ def _sent_defaults(model: Any, name: str, schema: Schema, is_empty: bool) -> tup
     declared, forms = model.model_fields[name].rebuild_annotation(), []
     with contextlib.suppress(Exception):  # a serializer may need other fields, so the value must be validated
         default = schema["default"] if factory is None else factory()
+        encoders = (_encode, _encode_masked) if holds_secrets(declared) else (_encode,)
         with contextlib.suppress(Exception):  # a stored value skips the serializer
-            forms.append(msgspec.msgpack.decode(expose_marks(raw := _encode(default)) or raw))
+            forms += [_as_received(encode(default)) for encode in encoders]
         if isinstance(default, datetime.datetime):
             forms.append(default.isoformat())
         if name in written_fields(model) and not model.__pydantic_decorators__.model_serializers:
@@ -271,10 +272,12 @@ def _sent_defaults(model: Any, name: str, schema: Schema, is_empty: bool) -> tup
             default = packer_of(model)(blank)[name]
         elif any(map(holds_encoded, nested_types(declared))):
             default = dump(adapter_of(declared).serializer, default, mode="python", warnings=False)
-        for encode in (_encode, _encode_masked) if holds_secrets(declared) else (_encode,):
-            encoded = encode(default)
-            forms.append(msgspec.msgpack.decode(expose_marks(encoded) or encoded))
+        forms += [_as_received(encode(default)) for encode in encoders]
     return tuple(_comparable(form, _holds_sets(model, name)) for form in forms)
+
+
+def _as_received(encoded: bytes) -> Any:
+    return msgspec.msgpack.decode(expose_marks(encoded) or encoded)
 
 
 def forget_unset(result: Any, value: Any, names: set[str]) -> None:
