@@ -1,12 +1,13 @@
 """Copies the arguments and results of calls between a server and its process pool.
 
-Encoding is fast, but would run validators and serializers again and mask secrets. Values with those are pickled if
+Encoding is fast, but may run serializers again, and masks secrets. Values with those are pickled if
 possible. Stream items travel over a socket, so they are always encoded.
 """
 
 from __future__ import annotations
 
 import contextlib
+import io
 import pickle  # noqa: TID251  # only between a server and its own pool, never for a peer's bytes
 from collections.abc import Callable
 from typing import Any
@@ -14,7 +15,7 @@ from typing import Any
 from rpcfw._core.codec import MessageError, encode_copy
 from rpcfw._core.codec.array_data import receiving_arrays
 from rpcfw._core.codec.instances import narrowing
-from rpcfw._core.codec.pydantic_types import holds_hooks
+from rpcfw._core.codec.pydantic_types import holds_writers
 from rpcfw._core.codec.structure import remembered
 from rpcfw._core.codec.walker import same
 from rpcfw._core.method_codec import MethodCodec
@@ -65,12 +66,23 @@ def decode_item(codec: MethodCodec, data: bytes) -> Any:
         raise _misfit(codec, codec.result.decoding_error(error, data)) from error
 
 
+class _Pickler(pickle.Pickler):
+    def reducer_override(self, value: Any, /) -> Any:
+        if type(value) is object:
+            raise pickle.PicklingError("a copy of a sentinel would be another object")
+        return NotImplemented
+
+
 def _pickled(types: list[Any], values: tuple[Any, ...]) -> bytes:
     """Return pickled values, or empty bytes if they must be encoded."""
-    if any(map(holds_hooks, types)):
+    if any(map(holds_writers, types)):
         with contextlib.suppress(Exception):  # a class is local, or the codec will explain the error
             exact = tuple(_narrowing(declared)(value) for declared, value in zip(types, values, strict=True))
-            return _PICKLED + pickle.dumps(exact, pickle.HIGHEST_PROTOCOL)
+            data = io.BytesIO()
+            data.write(_PICKLED)
+            _Pickler(data, pickle.HIGHEST_PROTOCOL).dump(exact)
+            _unpickled(data.getvalue())  # some objects can only be written
+            return data.getvalue()
     return b""
 
 

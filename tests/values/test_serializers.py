@@ -1,10 +1,11 @@
 """Serializers around classes agree with pydantic, and leave the rules of those classes intact."""
 
+import copy
 import dataclasses
 import enum
 import json
 import re
-from typing import Annotated, Any
+from typing import Annotated, Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 import numpy as np
@@ -12,6 +13,7 @@ import pydantic
 import pytest
 from numpy.typing import NDArray
 from pydantic import BaseModel, Json, PlainSerializer, WrapSerializer
+from typing_extensions import TypedDict
 
 from rpcfw._core.codec.json_writer import json_encoder
 from tests.values.test_known_values import serving
@@ -53,6 +55,24 @@ class Patch:
     count: int | msgspec.UnsetType = msgspec.UNSET
 
 
+class Row(TypedDict):
+    data: pydantic.Base64Bytes
+    number: Annotated[str, PlainSerializer(lambda number: number[-4:])]
+
+
+class Pair(NamedTuple):
+    card: Card
+    number: Annotated[str, PlainSerializer(lambda number: number[-4:])]
+
+
+Item = TypeVar("Item")
+
+
+@dataclasses.dataclass
+class Page(Generic[Item]):
+    items: list[Item]
+
+
 class Color(enum.Enum):
     RED = 1
 
@@ -63,15 +83,20 @@ TRANSPARENT = {
     "info": PlainSerializer(lambda items, info: items[:9]),
     "generator": PlainSerializer(lambda items: (item for item in items)),
     "wrap": WrapSerializer(lambda items, handler: handler(items[:9])),
-    "copy": WrapSerializer(lambda items, handler, info: [{**item} for item in handler(items)]),
+    "copy": WrapSerializer(lambda items, handler, info: [copy.copy(item) for item in handler(items)]),
 }
-ITEMS = [
-    CARD,
-    Attachment(data=b"YWJj", label=b"abcd", tags={Tag(name="a")}, pattern="a+"),
-    Embedding(vector=np.ones(2)),
-    Offer(20_000, CARD),
-    Patch(),
-]
+ITEMS = {
+    "model": (Card, CARD),
+    "encoded": (Attachment, Attachment(data=b"YWJj", label=b"abcd", tags={Tag(name="a")}, pattern="a+")),
+    "array": (Embedding, Embedding(vector=np.ones(2))),
+    "dataclass": (Offer, Offer(20_000, CARD)),
+    "unset": (Patch, Patch()),
+    "typed dict": (Row, {"data": b"password", "number": CARD.number}),
+    "named tuple": (Pair, Pair(CARD, CARD.number)),
+    "annotated": (Annotated[Tag, PlainSerializer(lambda tag: Tag(name="*"))], Tag(name="a")),
+    "generic": (tuple[Page[Tag], Page[Card]], (Page([Tag(name="a")]), Page([CARD]))),
+    "optional": (Offer | None, Offer(20_000, CARD)),
+}
 
 
 async def results(declared, value):
@@ -79,11 +104,25 @@ async def results(declared, value):
         return [await stub.give() for stub in stubs.values()], (await web.post("/Values/give")).json()
 
 
-@pytest.mark.parametrize("item", ITEMS, ids=lambda item: type(item).__name__)
+@pytest.mark.parametrize("item", ITEMS)
 @pytest.mark.parametrize("name", TRANSPARENT)
 async def test_a_serializer_that_changes_nothing_has_no_effect(name, item):
-    plain = await results(list[type(item)], [item])
-    assert repr(await results(Annotated[list[type(item)], TRANSPARENT[name]], [item])) == repr(plain)
+    declared, value = ITEMS[item]
+    plain = await results(list[declared], [value])
+    assert repr(await results(Annotated[list[declared], TRANSPARENT[name]], [value])) == repr(plain)
+
+
+async def test_a_wrap_serializer_can_edit_lists_and_rebuild_keys():
+    class Profile(BaseModel):
+        roles: list[str]
+        note: str = ""
+
+    def edit(profile, handler):
+        (data := handler(profile))["roles"].remove("staff")
+        return {name.lower(): part for name, part in data.items()}
+
+    received, _ = await results(Annotated[Profile, WrapSerializer(edit)], Profile(roles=["staff"]))
+    assert [each.model_dump(exclude_unset=True) for each in received] == [{"roles": []}] * 2
 
 
 async def test_unset_fields_follow_their_model_through_a_wrap_serializer():
@@ -104,9 +143,27 @@ def as_tag(card) -> Tag:
     return LongTag(name="a", secret=card.number)
 
 
+class Note(TypedDict):
+    note: str
+
+
+def as_note(card) -> Note:
+    return card.model_dump()
+
+
+@pydantic.dataclasses.dataclass
+class View:
+    note: str
+    number: str = pydantic.Field(exclude=True)
+
+
 @pytest.mark.parametrize(
     ("declared", "value"),
     [
+        (Annotated[Card, PlainSerializer(as_note)], CARD),
+        (Annotated[Card, PlainSerializer(lambda card: View("", card.number))], CARD),
+        (Annotated[Card, PlainSerializer(lambda card: {None: card, True: 1})], CARD),
+        (Annotated[bytes, PlainSerializer(lambda data: data.hex().encode(), when_used="json")], b"\xff"),
         (
             Annotated[Offer, PlainSerializer(lambda offer: {"cents": offer.cents, "a": 1})],
             Offer(20_000, CARD),
@@ -117,7 +174,7 @@ def as_tag(card) -> Tag:
     ],
 )
 def test_json_equals_that_of_pydantic(declared, value):
-    assert json_encoder(declared)(value) == pydantic.TypeAdapter(declared).dump_json(value)
+    assert json_encoder(declared)(value) == pydantic.TypeAdapter(declared).dump_json(value, warnings=False)
 
 
 class Line(BaseModel):
@@ -130,6 +187,7 @@ class Cart(BaseModel):
     lines: list[Line]
     count: int = 0
     gift: Any = None
+    limit: float = float("inf")
 
     @pydantic.field_serializer("lines")
     def sort(self, lines) -> list[Line]:

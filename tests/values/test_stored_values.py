@@ -3,6 +3,7 @@
 import asyncio
 import dataclasses
 import datetime
+from decimal import Decimal
 from typing import Annotated, Any
 
 import httpx
@@ -463,11 +464,41 @@ def test_a_stored_result_never_reveals_a_secret_in_any():
         encode_copy(ApiKey, ApiKey(key="abcd", settings={"token": SecretStr("hunter2")}))
 
 
+def test_an_unrelated_serializer_does_not_unmask_a_stored_result():
+    class Account(Price, extra="allow"):
+        password: SecretStr
+
+    assert b"hunter2" not in encode_copy(
+        Account, Account(cents=1, password="hunter2", key=SecretStr("hunter2"))
+    )
+
+
+def test_a_serializer_that_keeps_a_type_in_any_is_applied_to_a_stored_copy():
+    untag = BeforeValidator(lambda data: Decimal(data[0]) if type(data) is list else data)
+
+    class State(BaseModel):
+        value: Annotated[Any, untag, PlainSerializer(lambda value: [str(value)])]
+
+    plan = plan_of(State, stored=True)
+    assert plan.decode(plan.encode(State(value=Decimal("1.50")))).value == Decimal("1.50")
+
+
 Everything = tuple[ApiKey, pydantic.Json[Price], tuple[ApiKey, Shares, Series]]
+
+
+UNKNOWN = object()
+
+
+class Lazy(Price):
+    _total: Any = pydantic.PrivateAttr(default_factory=lambda: UNKNOWN)
 
 
 @rpcfw.service
 class Both:
+    @rpcfw.in_process
+    def is_unknown(self, price: Lazy) -> bool:
+        return price._total is UNKNOWN
+
     def local(self, price: pydantic.Json[Price]) -> Everything:
         return ApiKey(key="abcd", settings={"token": SecretStr("hunter2")}), price, hooked()
 
@@ -484,6 +515,7 @@ async def test_in_process_returns_the_same_json_as_a_thread():
     ):
         body = {"price": '{"cents": 200}'}
         local, pooled = [await web.post(f"/Both/{name}", json=body) for name in ("local", "pooled")]
+        assert (await web.post("/Both/is_unknown", json={"price": {"cents": 1}})).json() is True
     assert pooled.text == local.raise_for_status().text
 
 

@@ -26,6 +26,8 @@ _UNTYPED_VALUE_BYTES = 40
 _INT_BYTES = 48
 _NEW_INTS = bytes(range(0xE0, 0xFB))
 """The integers from -32 to -6. Each takes one byte in msgpack and becomes a new object, which no other value does."""
+_UINT8 = 0xCC
+"""The first byte of the integers from 128 to 255, whose second byte may look like one of `_NEW_INTS`."""
 
 Decode = Callable[[Any], Any]
 Counts = tuple[int, int]
@@ -187,7 +189,7 @@ def check_msgpack(model: CostModel, data: bytes) -> None:
     size = len(data)
     suspects = size - len(data.translate(None, _CONTAINER_HEADS))  # much faster than counting
     if model.has_ints and size * _INT_BYTES > MIN_DECODED_BYTES:
-        new_ints = size - len(data.translate(None, _NEW_INTS))
+        new_ints = size - len(data.translate(None, _NEW_INTS)) - data.count(_UINT8)
         if new_ints * _INT_BYTES > MIN_DECODED_BYTES:
             _check_free_memory(min(new_ints, check_containers(data)[1]) * _INT_BYTES)
     unknown = len(data.translate(None, _known_numbers(model))) if model.enums else 0

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Callable
 from typing import Any, get_origin
 
-from rpcfw._core.codec.pydantic_types import is_encoded, is_open, nested_types
+from rpcfw._core.codec.pydantic_types import is_encoded, is_open, nested_types, serializers_of
 from rpcfw._core.codec.structure import bare, fields_of, is_union
 from rpcfw._core.codec.unions import members_of, tag_names
 from rpcfw._core.codec.unset import sources_of
@@ -77,4 +78,15 @@ def _has_default(model: Any, field: Field, data: Any) -> bool:
     value = getattr(model, field.name, None)
     if type(value) is not type(field.default) or value != field.default:
         return False
-    return is_encoded(field.type) or bool(data == to_jsonable_python(value, by_alias=False, fallback=str))
+    if is_encoded(field.type) or not _has_serializer(type(model), field):
+        return True
+    with contextlib.suppress(ValueError):  # the model has its own settings for bytes
+        return bool(data == to_jsonable_python(value, by_alias=False, fallback=str))
+    return False
+
+
+def _has_serializer(model: Any, field: Field) -> bool:
+    decorators = model.__pydantic_decorators__
+    names = {name for each in decorators.field_serializers.values() for name in each.info.fields}
+    is_annotated = any(map(serializers_of, nested_types(field.type, ())))
+    return bool(decorators.model_serializers or names & {field.name, "*"} or is_annotated)

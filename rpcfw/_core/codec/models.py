@@ -147,10 +147,10 @@ def dump(serializer: Any, value: Any, *, marks: bool = False, **options: Any) ->
 
     The unset fields of nested models are flagged. Those of the value itself are only flagged if `marks` is true.
     """
-    return _restore(value, serializer.to_python(value, by_alias=False, round_trip=True, **options), marks)
+    return restore(value, serializer.to_python(value, by_alias=False, round_trip=True, **options), marks)
 
 
-def _restore(original: Any, dumped: Any, marks: bool = True) -> Any:
+def restore(original: Any, dumped: Any, marks: bool = True) -> Any:
     """Adjust the output of pydantic's serializer before it is sent.
 
     Masked secrets are replaced with their real values, and fields that are not in `model_fields_set` are flagged.
@@ -161,16 +161,16 @@ def _restore(original: Any, dumped: Any, marks: bool = True) -> Any:
         if is_masked:
             return original
     if getattr(cls, "__pydantic_root_model__", False):
-        return _restore(original.root, dumped)
-    if isinstance(dumped, list | tuple):
+        return restore(original.root, dumped)
+    if isinstance(dumped, list | tuple) and not sort_of(type(dumped)):
         sources = sources_of([*original], dumped) if isinstance(original, Collection) else ()
         if len(sources) == len(dumped):
-            return list(map(_restore, sources, dumped))
+            return list(map(restore, sources, dumped))
     elif isinstance(dumped, dict):
         if isinstance(original, Mapping):
             return _restore_entries(original, dumped)
         if sort_of(cls) == "model" or dataclasses.is_dataclass(cls):
-            fields = {name: _restore(getattr(original, str(name), None), dumped[name]) for name in dumped}
+            fields = {name: restore(getattr(original, str(name), None), dumped[name]) for name in dumped}
             return with_marks(original, fields) if marks and sort_of(cls) == "model" else fields
     return dumped
 
@@ -179,10 +179,10 @@ def _restore_entries(original: Mapping[Any, Any], dumped: dict[Any, Any]) -> dic
     if original and is_secret(type(next(iter(original)))):  # masked keys are all equal, so entries were lost
         return dict(original)
     if dumped.keys() <= original.keys():
-        return {key: _restore(original[key], part) for key, part in dumped.items()}
+        return {key: restore(original[key], part) for key, part in dumped.items()}
     if len(original) == len(dumped):  # the keys were converted to text
         keys = map(_restore_key, original, dumped)
-        return dict(zip(keys, map(_restore, original.values(), dumped.values()), strict=True))
+        return dict(zip(keys, map(restore, original.values(), dumped.values()), strict=True))
     return dumped
 
 

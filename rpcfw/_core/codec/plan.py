@@ -31,10 +31,11 @@ from rpcfw._core.codec.encoders import (
     vectored,
 )
 from rpcfw._core.codec.instances import revealing
+from rpcfw._core.codec.json_writer import json_encoder
 from rpcfw._core.codec.limits.costs import cost_model, holds_models
 from rpcfw._core.codec.problems import MessageError, explain_decoding, explain_encoding
 from rpcfw._core.codec.projection import Purpose, projection_of, reduced
-from rpcfw._core.codec.pydantic_types import ALL_SORTS, holds_arrays, holds_secrets, is_open, reads_secrets
+from rpcfw._core.codec.pydantic_types import holds_arrays, holds_secrets, reads_secrets
 from rpcfw._core.codec.structure import LISTS, bare, fields_of, parts_of
 from rpcfw._core.codec.targets import Dialect, converter_of, decoder_of
 from rpcfw._core.codec.unset import expose_marks, find_mark, without_marks
@@ -164,15 +165,17 @@ def encode_copy(declared: Any, result: Any) -> bytes:
     plan = plan_of(declared, stored=True)
     encode = in_one_buffer(plan.encode)
     masked = encode(result)
-    if not holds_secrets(declared):
+    if not (holds_secrets(declared) or (holds_models(declared) and _masks_in(masked))):
         return masked
-    with contextlib.suppress(ValueError):  # a mask violates a constraint, or the secret is not text
-        if not reads_secrets(declared):
-            plan.decode_stored(masked)
+    with contextlib.suppress(ValueError, TypeError):  # a mask is not a valid value, or there is no JSON
+        copied = plan.decode_stored(masked)
+        if not reads_secrets(declared) or json_encoder(declared)(copied) == json_encoder(declared)(result):
             return masked
     revealed = in_one_buffer(plan_of(declared, reveal=True, stored=True).encode)(result)
-    if is_open(declared, ALL_SORTS) and _masks_in(encode(plan.decode_stored(revealed))) < _masks_in(masked):
-        raise MessageError("a copy would reveal a secret in an `Any` field; declare that field as a secret")
+    if _masks_in(encode(plan.decode_stored(revealed))) < _masks_in(masked):
+        raise MessageError(
+            "a copy would reveal a secret in a field of another type; declare that field as a secret"
+        )
     return revealed
 
 

@@ -30,7 +30,7 @@ from rpcfw._core.hints import MAPS, aliased, is_alias, parts_of
 from rpcfw._core.hints.shape import Sort, sort_of
 from rpcfw._core.references import is_reference
 
-ALL_SORTS: tuple[Sort, ...] = (*OUTSIDE_MODELS, "model")
+_ALL_SORTS: tuple[Sort, ...] = (*OUTSIDE_MODELS, "model")
 _NO_SCHEMA = ("config", "metadata", "serialization", "default", "strict_schema")
 _ENCODINGS = frozenset({"EncodedBytes", "EncodedStr", "Json", "ImportString"})
 _WRITTEN_AS_TEXT = frozenset({"_BaseUrl", "_BaseMultiHostUrl", "NameEmail"})
@@ -65,7 +65,7 @@ def mask_of(secret: Any) -> str:
     return text.removeprefix("b").strip("'") if "SecretBytes" in _pydantic_names(type(secret)) else text
 
 
-def nested_types(declared: Any, inside: tuple[Sort, ...] = ALL_SORTS) -> Iterator[Any]:
+def nested_types(declared: Any, inside: tuple[Sort, ...] = _ALL_SORTS) -> Iterator[Any]:
     """Yield a type and every type nested in it, keeping any `Annotated` wrappers."""
     seen: set[Any] = set()
     pending = [declared]
@@ -276,9 +276,9 @@ def holds_classes(declared: Any) -> bool:
     return any(sort_of(get_origin(part) or part) for part in map(bare, nested_types(declared, ())))
 
 
-def is_open(declared: Any, inside: tuple[Sort, ...] = ()) -> bool:
-    """Return whether a type contains `Any` or a collection without an item type, also in classes of some sorts."""
-    return any(bare(part) in (Any, object, tuple, *LISTS, *MAPS) for part in nested_types(declared, inside))
+def is_open(declared: Any) -> bool:
+    """Return whether a type contains `Any` or a collection without an item type, outside of any class."""
+    return any(bare(part) in (Any, object, tuple, *LISTS, *MAPS) for part in nested_types(declared, ()))
 
 
 def wire_types(declared: Any) -> list[Any]:
@@ -323,11 +323,11 @@ def _has_writers(cls: Any) -> bool:
 
 
 @remembered
-def holds_hooks(declared: Any) -> bool:
-    """Return whether encoding and decoding a value runs the user's code or masks secrets, at any depth."""
+def holds_writers(declared: Any) -> bool:
+    """Return whether a type contains serializers, computed fields, typed extra fields or secrets, at any depth."""
     has_extra = any(getattr(part, "__pydantic_extra_info__", None) for part in nested_types(declared))
     has_writers = any(_has_writers(part) or serializers_of(part) for part in nested_types(declared))
-    return has_extra or has_writers or holds_validators(declared) or holds_secrets(declared)
+    return has_extra or has_writers or holds_secrets(declared)
 
 
 @remembered

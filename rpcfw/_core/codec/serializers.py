@@ -1,17 +1,18 @@
 """Applies `PlainSerializer` and `WrapSerializer` outside pydantic models, for all formats.
 
-Each object in a serializer's output is written as its own class declares. Everything else is written as it is.
+A serializer's output is written as its return type declares. Without one, the parts that still have their declared
+types are written as those, and other objects as their own classes.
 """
 
 from __future__ import annotations
 
 import contextlib
+import copy
 import dataclasses
 import datetime
 import decimal
 import enum
 import functools
-import operator
 import typing
 import uuid
 from collections.abc import Callable, Iterator, Mapping
@@ -19,18 +20,21 @@ from typing import Annotated, Any, get_origin
 
 from rpcfw._core.codec.built_ins import items_of
 from rpcfw._core.codec.instances import as_plain_data, instance_maker, narrowing
-from rpcfw._core.codec.models import dump
+from rpcfw._core.codec.models import dump, restore
 from rpcfw._core.codec.pydantic_types import (
     adapter_of,
     holds_classes,
+    holds_messages,
+    is_encoded,
     is_wrap_serializer,
     nested_types,
     serializers_of,
     serializing_type,
 )
-from rpcfw._core.codec.structure import OUTSIDE_MODELS, bare, parts_of
+from rpcfw._core.codec.structure import OUTSIDE_MODELS, SCALARS, bare, is_union, parts_of
+from rpcfw._core.codec.unions import members_of
 from rpcfw._core.codec.unset import as_marked_key, as_text_key
-from rpcfw._core.codec.walker import Convert
+from rpcfw._core.codec.walker import Convert, Walker
 from rpcfw._core.custom_types import custom_of
 from rpcfw._core.hints.shape import sort_of
 
@@ -53,13 +57,16 @@ def serializer_of(declared: Any, writers: Writers | None = None, *, parse: Conve
     notes = serializers_of(declared, is_json=is_json)
     # pydantic's JSON mode writes bytes as text instead of base64.
     has_bytes = is_json and bytes in parts_of(declared, OUTSIDE_MODELS)
-    if writers and (holds_classes(inner) or has_bytes):
-        return narrowing(inner, _applied(notes[-1], inner, writers, parse))  # it replaces the earlier ones
+    note = notes[-1]  # it replaces the earlier ones
+    is_for_json = note.when_used.startswith("json")
+    is_for_bytes = members_of(inner) == [bytes] and not is_wrap_serializer(note)
+    writes_text = is_for_bytes and (is_for_json or _return_type(note) is str)
+    if writers and (holds_classes(inner) or (has_bytes and not writes_text)):
+        return narrowing(inner, _applied(note, inner, writers, parse))
     adapter = adapter_of(serializing_type(declared, is_json=is_json))
     write: Convert = functools.partial(dump, adapter.serializer, marks=True, mode="python")
     if is_json:
-        is_for_json = any(note.when_used.startswith("json") for note in notes)
-        mode = "json" if _takes_info(notes[-1]) or (is_for_json and not has_bytes) else "python"
+        mode = "json" if _takes_info(note) or writes_text or (is_for_json and not has_bytes) else "python"
         write = functools.partial(
             adapter.serializer.to_python,
             mode=mode,
@@ -75,39 +82,91 @@ def serializer_of(declared: Any, writers: Writers | None = None, *, parse: Conve
 
 def _applied(note: Any, inner: Any, writers: Writers, parse: Convert | None) -> Convert:
     """Return a function that calls a serializer without pydantic, which would write the classes in its own way."""
-    own, promised = _classes_in(inner), _classes_in(_return_type(note))
+    output, promised = _Output(writers, is_json=parse is not None), _return_type(note)
     arguments: list[Any] = [_info("json" if parse else "python")] if _takes_info(note) else []
-
-    @functools.lru_cache(maxsize=256)
-    def writer(cls: type) -> Convert | None:
-        declared = next((promised[base] for base in cls.__mro__ if base in promised), own.get(cls, cls))
-        return writers(declared) if sort_of(cls) or custom_of(declared) else None
-
-    def written(value: Any, key: Convert) -> Any:
-        cls: Any = type(value)
-        if write := writer(cls):
-            return written(write(value), key)
-        if isinstance(value, Mapping):
-            return {key(name): written(part, key) for name, part in value.items()}
-        if (items := [*value] if isinstance(value, Iterator) else items_of(value)) is None:
-            return str(value) if as_marked_key(value) is not value else value
-        parts = [written(item, key) for item in items]
-        return items if all(map(operator.is_, parts, items)) else parts
-
     if is_wrap_serializer(note):
         write_inner = functools.cache(lambda: writers(inner))  # the type may be recursive
-        editable = parse or functools.partial(written, key=as_text_key)
+        editable = parse or functools.partial(output.by_class, key=as_text_key)
         arguments.insert(0, lambda value, index_key=None: editable(write_inner()(value)))
-    skips_none = note.when_used.endswith("unless-none")
-    return lambda value: (
-        None if value is None and skips_none else written(note.func(value, *arguments), as_marked_key)
-    )
+    output.filters = holds_classes(promised)
+    write = output.of(promised if output.filters else Any if is_wrap_serializer(note) else inner)
+    marks = not (parse or output.filters) and any(sort_of(part) == "model" for part in nested_types(inner))
+
+    def apply(value: Any) -> Any:
+        if value is None and note.when_used.endswith("unless-none"):
+            return None
+        result = note.func(value, *arguments)
+        result = [*result] if isinstance(result, Iterator) else result
+        return write(restore(value, result) if marks else result)
+
+    return apply
 
 
-def _classes_in(declared: Any) -> dict[type, Any]:
-    """Return the types of the outermost classes with fields in a type, by class."""
-    parts = [(get_origin(part) or part, part) for part in map(bare, nested_types(declared, ()))]
-    return {cls: part for cls, part in parts if sort_of(cls) not in ("", "typed dict")}
+class _Output(Walker):
+    """Converts a serializer's output, which may have any type, to the data of a format.
+
+    Attributes:
+        filters: Whether the type is the serializer's return type, so that undeclared fields are removed.
+    """
+
+    def __init__(self, writers: Writers, *, is_json: bool) -> None:
+        super().__init__()
+        self.filters = False
+        self._writers, self._is_json = writers, is_json
+        self._key: Convert = _json_key if is_json else as_marked_key
+        self._writer_of = functools.lru_cache(maxsize=256)(self._class_writer)
+
+    def of(self, declared: Any) -> Convert:
+        cls = get_origin(bare(declared)) or bare(declared)
+        sort = sort_of(cls)
+        is_special = serializers_of(declared) or is_encoded(declared) or custom_of(declared)
+        if not (sort or is_special):
+            return self.inside(declared) if holds_messages(declared) else self.by_class
+        if hasattr(cls, "__is_pydantic_dataclass__"):
+            return self.by_class
+        is_walked = sort == "typed dict" and not (is_special or self.filters)
+        write = functools.cache(lambda: self.inside(declared) if is_walked else self._writers(declared))
+        fits: Any = dict if sort == "typed dict" else cls
+        fits = fits if isinstance(fits, type) and not (is_union(bare(declared)) or fits is Any) else object
+        allows_subclass = self.filters or sort in ("", "typed dict")
+
+        def convert(value: Any) -> Any:
+            is_declared = isinstance(value, fits) if allows_subclass else type(value) is fits
+            return write()(value) if is_declared else self.by_class(value)
+
+        return convert
+
+    def key(self, declared: Any) -> Convert:
+        return self._key
+
+    def unfit(self, expected: str, value: Any) -> Any:
+        return self.by_class(value)
+
+    def by_class(self, value: Any, key: Convert | None = None) -> Any:
+        """Return a copy of a value in which each object is replaced with the fields of its own class."""
+        cls: Any = type(value)
+        if cls in SCALARS:
+            return value
+        if write := self._writer_of(cls):
+            return self.by_class(write(value), key)
+        if isinstance(value, Mapping):
+            return {(key or self._key)(name): self.by_class(part, key) for name, part in value.items()}
+        if (items := [*value] if isinstance(value, Iterator) else items_of(value)) is None:
+            return value if as_marked_key(value) is value else str(value)
+        if SCALARS.keys() >= {*map(type, items)}:
+            return copy.copy(items)
+        return [self.by_class(item, key) for item in items]
+
+    def _class_writer(self, cls: Any) -> Convert | None:
+        if hasattr(cls, "__is_pydantic_dataclass__"):
+            mode = "json" if self._is_json else "python"
+            return functools.partial(cls.__pydantic_serializer__.to_python, mode=mode, by_alias=self._is_json)
+        return self._writers(cls) if sort_of(cls) or custom_of(cls) else None
+
+
+def _json_key(key: Any) -> Any:
+    """Return the keys that msgspec rejects as pydantic writes them."""
+    return "None" if key is None else str(key).lower() if type(key) is bool else key
 
 
 def _return_type(note: Any) -> Any:
@@ -117,7 +176,7 @@ def _return_type(note: Any) -> Any:
     if note.return_type is not PydanticUndefined:
         return note.return_type
     with contextlib.suppress(NameError, TypeError):
-        return typing.get_type_hints(note.func).get("return", Any)
+        return typing.get_type_hints(note.func, include_extras=True).get("return", Any)
     return Any
 
 

@@ -46,6 +46,12 @@ def marked_name(name: str) -> Any:
     return make("MarkedName", {"KEY": msgspec.Raw(b"\xdb" + len(text).to_bytes(4, "big") + text)}).KEY
 
 
+class _SetName(str):
+    """A key while a user's serializer can read and move it. Its class says that it needs no mark."""
+
+    __slots__ = ()
+
+
 class _UnsetName(str):
     """The name of an unset field while a user's serializer can read and move it."""
 
@@ -53,13 +59,15 @@ class _UnsetName(str):
 
 
 def as_text_key(key: Any) -> Any:
-    """Return the result of `marked_name` as a string that `as_marked_key` recognizes, and any other key unchanged."""
-    return _UnsetName(bytes(key.value)[len(_MARK) + 1 :].decode()) if isinstance(key, _MarkedName) else key
+    """Return a key as a string from which `as_marked_key` restores it, if it is a string or from `marked_name`."""
+    if isinstance(key, _MarkedName):
+        return _UnsetName(bytes(key.value)[len(_MARK) + 1 :].decode())
+    return _SetName(key) if type(key) is str else key
 
 
 def as_marked_key(key: Any) -> Any:
     """Reverse `as_text_key`."""
-    return marked_name(str(key)) if type(key) is _UnsetName else key
+    return marked_name(str(key)) if type(key) is _UnsetName else str(key) if type(key) is _SetName else key
 
 
 def sources_of(originals: list[Any], dumped: Any) -> list[Any]:
@@ -106,7 +114,8 @@ def with_marks(model: Any, fields: Any, mark: Callable[[str], Any] = marked_name
     if given is None or not isinstance(fields, dict) or declared.keys() <= given:
         return fields
     return {
-        name if name in given or name not in declared else mark(name): value for name, value in fields.items()
+        name if name in given or name not in declared or type(name) is _SetName else mark(name): value
+        for name, value in fields.items()
     }
 
 

@@ -118,7 +118,7 @@ def _differs(first: Any, second: Any) -> bool:
     with contextlib.suppress(ValueError):  # an array has no truth value
         if first == second:
             return False
-    return _encode_revealing(first) != _encode_revealing(second)
+    return repr(first) != repr(second) or _encode_revealing(first) != _encode_revealing(second)
 
 
 def _written_differently(model: Any, first: Any, second: Any) -> set[str]:
