@@ -1,7 +1,7 @@
 """Runs calls and streams in the process pool. This module has both the server's side and the worker's side.
 
-Arguments and results are passed to other processes as bytes (see `pool_values`). The pool itself never unpickles user
-objects, so they cannot break it.
+Arguments and results are passed to other processes as encoded messages. The pool itself never unpickles user objects,
+so they cannot break it.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ from concurrent.futures import BrokenExecutor
 from typing import Any, NamedTuple
 
 from rpcfw._core.call import Call, Handler
+from rpcfw._core.codec import MessageError, encode_copy
+from rpcfw._core.codec.array_data import receiving_arrays
 from rpcfw._core.codec.containers import LIMITS
 from rpcfw._core.interface import MethodSpec, specs_of
 from rpcfw._core.method_codec import MethodCodec, codec_of
@@ -24,14 +26,6 @@ from rpcfw._protocols.native.failures import pack_failure, unpack_failure
 from rpcfw._server.item_pipe import ItemPipe, send_items
 from rpcfw._server.object_copy import ObjectCopy
 from rpcfw._server.offload import Executors, with_keywords
-from rpcfw._server.pool_values import (
-    decode_item,
-    encode_item,
-    pack_arguments,
-    pack_result,
-    unpack_arguments,
-    unpack_result,
-)
 from rpcfw._server.source_digests import Source, changed_module, sources_of
 from rpcfw._server.worker_state import IN_POOL_CALL, start_hooks
 from rpcfw.errors import Code, InterfaceError, Origin, RpcError
@@ -53,7 +47,7 @@ def process_handler(implementation: Any, method: MethodSpec, executors: Executor
     sources = sources_of(implementation)
 
     async def run(call: Call, where: _Where) -> bytes:
-        data = pack_arguments(codec, call.arguments)
+        data = codec.encode_arguments(call.arguments)
         outcome = await _in_process(executors, where, data, method.path)
         if outcome.needs_copy:
             with_copy = where._replace(copy=executors.copy_of(where.key), sources=sources)
@@ -77,7 +71,7 @@ def process_handler(implementation: Any, method: MethodSpec, executors: Executor
         raise outcome.failure()
 
     async def handle_in_process(call: Call) -> Any:
-        return unpack_result(codec, await run(call, where))
+        return _decoded(codec, await run(call, where))
 
     async def stream(call: Call) -> AsyncIterator[Any]:
         with contextlib.closing(ItemPipe()) as pipe:
@@ -85,7 +79,7 @@ def process_handler(implementation: Any, method: MethodSpec, executors: Executor
             try:
                 await pipe.accept(work)
                 while (data := await pipe.receive()) is not None:
-                    yield decode_item(codec, data)
+                    yield _decoded(codec, data)
             finally:
                 pipe.close()  # the worker then closes the generator
                 if pipe.was_accepted or work.done():
@@ -246,17 +240,17 @@ def _run_in_process(where: _Where, data: bytes, limits: tuple[int, int, int]) ->
         codec = codec_of(method, stored=True)
         function, arguments = (
             with_keywords(getattr(worker, method.attribute), method),
-            unpack_arguments(codec, data),
+            receiving_arrays(codec.arguments.decode_stored)(data),
         )
         if where.pipe:
             send_items(
-                where.pipe, functools.partial(function, *arguments), functools.partial(encode_item, codec)
+                where.pipe, functools.partial(function, *arguments), functools.partial(_encoded, codec)
             )
             return _Outcome(result=b"")
         result = function(*arguments)
         if isinstance(result, Awaitable):
             result = asyncio.run(_awaited(result))
-        return _Outcome(result=pack_result(codec, result))
+        return _Outcome(result=_encoded(codec, result))
     except BaseException as error:  # even SystemExit, which would otherwise be pickled
         if codec is not None and (isinstance(error, RpcError) or declared_as(codec, error) is not None):
             return _Outcome(error=pack_failure(codec, error, dev=False))
@@ -268,6 +262,26 @@ def _run_in_process(where: _Where, data: bytes, limits: tuple[int, int, int]) ->
 
 async def _awaited(result: Awaitable[Any]) -> Any:
     return await result
+
+
+def _encoded(codec: MethodCodec, result: Any) -> bytes:
+    try:
+        return encode_copy(codec.spec.result, result)
+    except Exception as error:
+        raise _misfit(codec, codec.result.encoding_error(error, result)) from error
+
+
+def _decoded(codec: MethodCodec, data: bytes) -> Any:
+    try:
+        return receiving_arrays(codec.result.decode_stored)(data)
+    except Exception as error:
+        raise _misfit(codec, codec.result.decoding_error(error, data)) from error
+
+
+def _misfit(codec: MethodCodec, problem: MessageError) -> RpcError:
+    return RpcError(
+        Code.INTERNAL, f"{codec.path}: the result does not match the declared return type: {problem.summary}"
+    )
 
 
 def _text(error: BaseException) -> str:

@@ -83,6 +83,7 @@ TRANSPARENT = {
     "info": PlainSerializer(lambda items, info: items[:9]),
     "generator": PlainSerializer(lambda items: (item for item in items)),
     "wrap": WrapSerializer(lambda items, handler: handler(items[:9])),
+    "annotated": WrapSerializer(lambda items, handler: handler(items), return_type=list[Row]),
     "copy": WrapSerializer(lambda items, handler, info: [copy.copy(item) for item in handler(items)]),
 }
 ITEMS = {
@@ -95,6 +96,7 @@ ITEMS = {
     "named tuple": (Pair, Pair(CARD, CARD.number)),
     "annotated": (Annotated[Tag, PlainSerializer(lambda tag: Tag(name="*"))], Tag(name="a")),
     "generic": (tuple[Page[Tag], Page[Card]], (Page([Tag(name="a")]), Page([CARD]))),
+    "keys": (dict[Annotated[str, PlainSerializer(str.upper)], Card], {"key": CARD}),
     "optional": (Offer | None, Offer(20_000, CARD)),
 }
 
@@ -143,6 +145,9 @@ def as_tag(card) -> Tag:
     return LongTag(name="a", secret=card.number)
 
 
+Hundreds = Annotated[int, PlainSerializer(lambda number: number // 100)]
+
+
 class Note(TypedDict):
     note: str
 
@@ -161,9 +166,10 @@ class View:
     ("declared", "value"),
     [
         (Annotated[Card, PlainSerializer(as_note)], CARD),
+        (Annotated[Card, PlainSerializer(lambda card: [100], return_type=list[Hundreds])], CARD),
         (Annotated[Card, PlainSerializer(lambda card: View("", card.number))], CARD),
-        (Annotated[Card, PlainSerializer(lambda card: {None: card, True: 1})], CARD),
-        (Annotated[bytes, PlainSerializer(lambda data: data.hex().encode(), when_used="json")], b"\xff"),
+        (Annotated[Card, PlainSerializer(lambda card: {None: card, (1, 2): 1})], CARD),
+        (Annotated[bytes, PlainSerializer(lambda data: data.hex().encode(), return_type=str)], b"\xff"),
         (
             Annotated[Offer, PlainSerializer(lambda offer: {"cents": offer.cents, "a": 1})],
             Offer(20_000, CARD),
@@ -173,6 +179,7 @@ class View:
         (Annotated[Color, PlainSerializer(lambda color, info: info.mode)], Color.RED),
     ],
 )
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
 def test_json_equals_that_of_pydantic(declared, value):
     assert json_encoder(declared)(value) == pydantic.TypeAdapter(declared).dump_json(value, warnings=False)
 
@@ -232,3 +239,22 @@ def test_a_brace_in_text_does_not_reject_the_infinity_of_a_model():
 
     written = json_encoder(tuple[str, Limit])(("{}", Limit(upper=float("inf"))))
     assert json.loads(written) == ["{}", {"upper": float("inf")}]
+
+
+async def test_a_model_in_a_tuple_keeps_its_defaults_in_any_and_in_extra_fields():
+    class Groups(BaseModel, extra="allow"):
+        __pydantic_extra__: dict[str, tuple[Line, ...]]
+
+    line = Line(tag=Tag(name="a"))
+    assert (await results(Groups, Groups(lines=[line])))[0] == [Groups(lines=[line])] * 2
+    assert (await results(Any, [(line, 0.5)]))[0] == [[[line.model_dump(), 0.5]]] * 2
+
+
+async def test_binary_data_next_to_a_secret_is_sent():
+    class Key(BaseModel):
+        parts: tuple[pydantic.SecretStr, bytes]
+
+    async with serving(Key) as (stubs, _, received):
+        for stub in stubs.values():
+            await stub.take(Key(parts=("a", b"\xff")))
+    assert received == [Key(parts=("a", b"\xff"))] * 2

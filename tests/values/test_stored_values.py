@@ -3,6 +3,7 @@
 import asyncio
 import dataclasses
 import datetime
+import uuid
 from decimal import Decimal
 from typing import Annotated, Any
 
@@ -459,9 +460,15 @@ def test_a_stored_result_is_written_like_the_original(value):
     assert json_encoder(type(value))(copy) == json_encoder(type(value))(value)
 
 
-def test_a_stored_result_never_reveals_a_secret_in_any():
+class Pin(pydantic.Secret[str]):
+    def _display(self):
+        return "hidden"
+
+
+@pytest.mark.parametrize("cls", [SecretStr, Pin])
+def test_a_stored_result_never_reveals_a_secret_in_any(cls):
     with pytest.raises(ValueError, match="declare that field as a secret"):
-        encode_copy(ApiKey, ApiKey(key="abcd", settings={"token": SecretStr("hunter2")}))
+        encode_copy(ApiKey, ApiKey(key="abcd", settings={"token": cls("hunter2")}))
 
 
 def test_an_unrelated_serializer_does_not_unmask_a_stored_result():
@@ -483,28 +490,30 @@ def test_a_serializer_that_keeps_a_type_in_any_is_applied_to_a_stored_copy():
     assert plan.decode(plan.encode(State(value=Decimal("1.50")))).value == Decimal("1.50")
 
 
-Everything = tuple[ApiKey, pydantic.Json[Price], tuple[ApiKey, Shares, Series]]
+def test_a_stored_result_never_applies_a_serializer_in_json_text_twice():
+    with pytest.raises(ValueError, match="remove Json or the serializer"):
+        encode_copy(pydantic.Json[Price], Price(cents=200))
 
 
-UNKNOWN = object()
+def test_a_computed_field_that_varies_does_not_unmask_a_stored_result():
+    class Session(BaseModel):
+        password: SecretStr
 
+        @pydantic.computed_field
+        def nonce(self) -> uuid.UUID:
+            return uuid.uuid4()
 
-class Lazy(Price):
-    _total: Any = pydantic.PrivateAttr(default_factory=lambda: UNKNOWN)
+    assert b"hunter2" not in encode_copy(Session, Session(password="hunter2"))
 
 
 @rpcfw.service
 class Both:
-    @rpcfw.in_process
-    def is_unknown(self, price: Lazy) -> bool:
-        return price._total is UNKNOWN
-
-    def local(self, price: pydantic.Json[Price]) -> Everything:
-        return ApiKey(key="abcd", settings={"token": SecretStr("hunter2")}), price, hooked()
+    def local(self) -> tuple[ApiKey, Shares, Series]:
+        return hooked()
 
     @rpcfw.in_process
-    def pooled(self, price: pydantic.Json[Price]) -> Everything:
-        return self.local(price)
+    def pooled(self) -> tuple[ApiKey, Shares, Series]:
+        return hooked()
 
 
 @pytest.mark.slow
@@ -513,9 +522,7 @@ async def test_in_process_returns_the_same_json_as_a_thread():
         rpcfw.serve(Both(), protocols=[http := Http()]),
         httpx.AsyncClient(base_url=http.endpoints[0], timeout=120) as web,
     ):
-        body = {"price": '{"cents": 200}'}
-        local, pooled = [await web.post(f"/Both/{name}", json=body) for name in ("local", "pooled")]
-        assert (await web.post("/Both/is_unknown", json={"price": {"cents": 1}})).json() is True
+        local, pooled = [await web.post(f"/Both/{name}") for name in ("local", "pooled")]
     assert pooled.text == local.raise_for_status().text
 
 

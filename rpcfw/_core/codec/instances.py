@@ -449,7 +449,7 @@ class _ModelData(Walker):
 
         cls, shape, convert = get_origin(declared) or declared, shape_of(declared), super().record(declared)
         is_model = shape.sort == "model"
-        own: Any = () if shape.sort == "typed dict" else cls
+        own: Any = () if shape.sort in ("typed dict", "named tuple") else cls
         own = (cls.__pydantic_generic_metadata__["origin"] or cls) if is_model else own
         known = {name for field in shape.fields for name in (field.name, *field.aliases)}
 

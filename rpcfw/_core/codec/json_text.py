@@ -7,7 +7,7 @@ import json
 from collections.abc import Callable
 from typing import Any, get_origin
 
-from rpcfw._core.codec.pydantic_types import is_encoded, is_open, nested_types, serializers_of
+from rpcfw._core.codec.pydantic_types import is_encoded, is_open, nested_types
 from rpcfw._core.codec.structure import bare, fields_of, is_union
 from rpcfw._core.codec.unions import members_of, tag_names
 from rpcfw._core.codec.unset import sources_of
@@ -86,7 +86,7 @@ def _has_default(model: Any, field: Field, data: Any) -> bool:
 
 
 def _has_serializer(model: Any, field: Field) -> bool:
+    """Return whether a serializer that can read the other fields of a model writes a field."""
     decorators = model.__pydantic_decorators__
     names = {name for each in decorators.field_serializers.values() for name in each.info.fields}
-    is_annotated = any(map(serializers_of, nested_types(field.type, ())))
-    return bool(decorators.model_serializers or names & {field.name, "*"} or is_annotated)
+    return bool(decorators.model_serializers or names & {field.name, "*"})

@@ -255,6 +255,8 @@ def _sent_defaults(model: Any, name: str, schema: Schema, is_empty: bool) -> tup
     """Return the forms in which the default of a pydantic field arrives, or nothing if it is not constant."""
     # A custom default factory may have side effects, so it is called at most once, and only if the received value is
     # empty.
+    from pydantic_core import to_jsonable_python
+
     factory = None if schema.get("default_factory_takes_data") else schema.get("default_factory")
     if not ("default" in schema or factory in _EMPTY_FACTORIES or (factory and is_empty)):
         return ()
@@ -264,6 +266,9 @@ def _sent_defaults(model: Any, name: str, schema: Schema, is_empty: bool) -> tup
         encoders = (_encode, _encode_masked) if holds_secrets(declared) else (_encode,)
         with contextlib.suppress(Exception):  # a stored value skips the serializer
             forms += [_as_received(encode(default)) for encode in encoders]
+        if not holds_messages(declared) and not holds_secrets(declared):
+            with contextlib.suppress(ValueError):  # pydantic may have written the model in JSON mode
+                forms.append(to_jsonable_python(default))
         if isinstance(default, datetime.datetime):
             forms.append(default.isoformat())
         if name in written_fields(model) and not model.__pydantic_decorators__.model_serializers:

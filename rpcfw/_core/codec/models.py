@@ -287,6 +287,13 @@ def _written(model: Any, name: str) -> str:
         return mode
     if holds_custom(declared):  # in Python mode, pydantic leaves custom types for the projection to convert
         return "python" if _is_conditional(model, name) else ""
+    leaves = [part for part in map(bare, nested_types(declared, ())) if not get_args(part)]
+    if (
+        bytes in leaves
+        and any(map(is_secret, leaves))
+        and all(is_secret(each) or is_native(each) for each in leaves)
+    ):
+        return "python"  # JSON cannot represent binary data
     if _is_conditional(model, name) or not is_native(info.annotation):
         return "json"
     if any(map(is_encoded, nested_types(declared, ()))):

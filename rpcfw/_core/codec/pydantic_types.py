@@ -323,11 +323,11 @@ def _has_writers(cls: Any) -> bool:
 
 
 @remembered
-def holds_writers(declared: Any) -> bool:
-    """Return whether a type contains serializers, computed fields, typed extra fields or secrets, at any depth."""
-    has_extra = any(getattr(part, "__pydantic_extra_info__", None) for part in nested_types(declared))
-    has_writers = any(_has_writers(part) or serializers_of(part) for part in nested_types(declared))
-    return has_extra or has_writers or holds_secrets(declared)
+def serializes_text(declared: Any) -> bool:
+    """Return whether a type contains a serializer inside `Json[...]`. A stored copy cannot skip it."""
+    texts = (part for part in nested_types(declared) if _is_encoding(part) and holds_classes(bare(part)))
+    inner = (part for text in texts for part in nested_types(bare(text)))
+    return any(_has_writers(part) or serializers_of(part) for part in inner)
 
 
 @remembered

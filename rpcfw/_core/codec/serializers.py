@@ -20,22 +20,23 @@ from typing import Annotated, Any, get_origin
 
 from rpcfw._core.codec.built_ins import items_of
 from rpcfw._core.codec.instances import as_plain_data, instance_maker, narrowing
+from rpcfw._core.codec.limits.costs import holds_models
 from rpcfw._core.codec.models import dump, restore
 from rpcfw._core.codec.pydantic_types import (
     adapter_of,
     holds_classes,
+    holds_encoded,
     holds_messages,
     is_encoded,
     is_wrap_serializer,
-    nested_types,
     serializers_of,
     serializing_type,
 )
 from rpcfw._core.codec.structure import OUTSIDE_MODELS, SCALARS, bare, is_union, parts_of
 from rpcfw._core.codec.unions import members_of
 from rpcfw._core.codec.unset import as_marked_key, as_text_key
-from rpcfw._core.codec.walker import Convert, Walker
-from rpcfw._core.custom_types import custom_of
+from rpcfw._core.codec.walker import Convert, Walker, same
+from rpcfw._core.custom_types import CustomType, custom_of
 from rpcfw._core.hints.shape import sort_of
 
 _CONVERTED = (decimal.Decimal, datetime.datetime, datetime.date, datetime.time, datetime.timedelta, uuid.UUID)
@@ -59,8 +60,7 @@ def serializer_of(declared: Any, writers: Writers | None = None, *, parse: Conve
     has_bytes = is_json and bytes in parts_of(declared, OUTSIDE_MODELS)
     note = notes[-1]  # it replaces the earlier ones
     is_for_json = note.when_used.startswith("json")
-    is_for_bytes = members_of(inner) == [bytes] and not is_wrap_serializer(note)
-    writes_text = is_for_bytes and (is_for_json or _return_type(note) is str)
+    writes_text = members_of(inner) == [bytes] and not is_wrap_serializer(note) and _return_type(note) is str
     if writers and (holds_classes(inner) or (has_bytes and not writes_text)):
         return narrowing(inner, _applied(note, inner, writers, parse))
     adapter = adapter_of(serializing_type(declared, is_json=is_json))
@@ -82,21 +82,24 @@ def serializer_of(declared: Any, writers: Writers | None = None, *, parse: Conve
 
 def _applied(note: Any, inner: Any, writers: Writers, parse: Convert | None) -> Convert:
     """Return a function that calls a serializer without pydantic, which would write the classes in its own way."""
-    output, promised = _Output(writers, is_json=parse is not None), _return_type(note)
+    # The handler of a wrap serializer has already written its part of the output.
+    promised = Any if is_wrap_serializer(note) else _return_type(note)
+    output = _Output(writers, is_json=parse is not None, filters=holds_messages(promised))
     arguments: list[Any] = [_info("json" if parse else "python")] if _takes_info(note) else []
     if is_wrap_serializer(note):
         write_inner = functools.cache(lambda: writers(inner))  # the type may be recursive
         editable = parse or functools.partial(output.by_class, key=as_text_key)
         arguments.insert(0, lambda value, index_key=None: editable(write_inner()(value)))
-    output.filters = holds_classes(promised)
-    write = output.of(promised if output.filters else Any if is_wrap_serializer(note) else inner)
-    marks = not (parse or output.filters) and any(sort_of(part) == "model" for part in nested_types(inner))
+    write = output.of(promised if output.filters or is_wrap_serializer(note) else inner)
+    marks = not parse and holds_models(inner) and not holds_models(promised)
 
     def apply(value: Any) -> Any:
         if value is None and note.when_used.endswith("unless-none"):
             return None
         result = note.func(value, *arguments)
         result = [*result] if isinstance(result, Iterator) else result
+        if marks and output.filters:  # filtering would remove the marks
+            return restore(value, write(result))
         return write(restore(value, result) if marks else result)
 
     return apply
@@ -109,9 +112,9 @@ class _Output(Walker):
         filters: Whether the type is the serializer's return type, so that undeclared fields are removed.
     """
 
-    def __init__(self, writers: Writers, *, is_json: bool) -> None:
+    def __init__(self, writers: Writers, *, is_json: bool, filters: bool) -> None:
         super().__init__()
-        self.filters = False
+        self.filters = filters
         self._writers, self._is_json = writers, is_json
         self._key: Convert = _json_key if is_json else as_marked_key
         self._writer_of = functools.lru_cache(maxsize=256)(self._class_writer)
@@ -123,21 +126,27 @@ class _Output(Walker):
         if not (sort or is_special):
             return self.inside(declared) if holds_messages(declared) else self.by_class
         if hasattr(cls, "__is_pydantic_dataclass__"):
-            return self.by_class
+            return (self.filters and self._class_writer(cls)) or self.by_class
         is_walked = sort == "typed dict" and not (is_special or self.filters)
         write = functools.cache(lambda: self.inside(declared) if is_walked else self._writers(declared))
         fits: Any = dict if sort == "typed dict" else cls
         fits = fits if isinstance(fits, type) and not (is_union(bare(declared)) or fits is Any) else object
-        allows_subclass = self.filters or sort in ("", "typed dict")
 
         def convert(value: Any) -> Any:
-            is_declared = isinstance(value, fits) if allows_subclass else type(value) is fits
+            if sort and self.filters:
+                is_declared = bool(sort_of(type(value))) or isinstance(value, Mapping)
+            else:
+                is_declared = type(value) is fits if sort and fits is not dict else isinstance(value, fits)
             return write()(value) if is_declared else self.by_class(value)
 
         return convert
 
     def key(self, declared: Any) -> Convert:
-        return self._key
+        if not holds_encoded(declared):
+            return self._key
+        if self._is_json:
+            return serializer_of(declared, parse=same) if serializers_of(declared) else self._key
+        return self.of(declared)
 
     def unfit(self, expected: str, value: Any) -> Any:
         return self.by_class(value)
@@ -161,11 +170,13 @@ class _Output(Walker):
         if hasattr(cls, "__is_pydantic_dataclass__"):
             mode = "json" if self._is_json else "python"
             return functools.partial(cls.__pydantic_serializer__.to_python, mode=mode, by_alias=self._is_json)
-        return self._writers(cls) if sort_of(cls) or custom_of(cls) else None
+        return self._writers(cls) if sort_of(cls) or isinstance(custom_of(cls), CustomType) else None
 
 
 def _json_key(key: Any) -> Any:
     """Return the keys that msgspec rejects as pydantic writes them."""
+    if type(key) is tuple:
+        return ",".join(str(_json_key(part)) for part in key)
     return "None" if key is None else str(key).lower() if type(key) is bool else key
 
 

@@ -121,8 +121,10 @@ def with_marks(model: Any, fields: Any, mark: Callable[[str], Any] = marked_name
 
 def with_text_keys(value: Any, as_text: Callable[[bytes], str] = bytes.hex) -> Any:
     """Return a copy of serialized data in which the keys of unset fields (see `marked_name`) are strings."""
-    if type(value) is list:
-        return [with_text_keys(item, as_text) if type(item) in (list, dict) else item for item in value]
+    if type(value) in (list, tuple):
+        return [
+            with_text_keys(item, as_text) if type(item) in (list, tuple, dict) else item for item in value
+        ]
     if type(value) is not dict:
         return value
     return {
@@ -198,16 +200,16 @@ def is_marked(key: Any) -> bool:
 def without_marks(value: Any, types: Sequence[Any] = ()) -> Any:
     """Restore the original dict keys in decoded data, except in data that belongs to a pydantic model."""
     # This removes the prefix that `expose_marks` adds to the names of unset fields.
-    if type(value) not in (dict, list) or any(map(_is_validated, types)):
+    if type(value) not in (dict, list, tuple) or any(map(_is_validated, types)):
         return value
 
     def part(step: Any, inner: Any) -> Any:
-        if not isinstance(inner, dict | list):
+        if not isinstance(inner, dict | list | tuple):
             return inner
         return without_marks(inner, [found for declared in types for found in types_at(declared, [step])])
 
-    if isinstance(value, list):
-        return [part(place, item) for place, item in enumerate(value)]
+    if not isinstance(value, dict):
+        return type(value)([part(place, item) for place, item in enumerate(value)])
     named = ((key.removeprefix(PREFIX) if type(key) is str else key, inner) for key, inner in value.items())
     return {key: part(key, inner) for key, inner in named}
 

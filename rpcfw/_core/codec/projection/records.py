@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from operator import attrgetter, itemgetter
-from typing import Any, get_origin
+from typing import Any, get_args, get_origin
 
 import msgspec
 
@@ -22,8 +22,14 @@ from rpcfw._core.codec.projection.projection import (
     reduced,
 )
 from rpcfw._core.codec.projection.stored import restorable_model, serialized_fields, skipped_serializers
-from rpcfw._core.codec.pydantic_types import holds_classes, holds_encoded, is_input_validator, reads_input
-from rpcfw._core.codec.structure import shape_of
+from rpcfw._core.codec.pydantic_types import (
+    holds_classes,
+    holds_encoded,
+    is_input_validator,
+    nested_types,
+    reads_input,
+)
+from rpcfw._core.codec.structure import bare, is_native, shape_of
 from rpcfw._core.codec.unset import with_marks
 from rpcfw._core.hints.shape import Field, sort_of
 
@@ -64,7 +70,7 @@ def _fill_fields(
         if purposes[field.name].may_change(field.type, in_model=is_model) and field.name not in encoded
     ]
     parts: list[Part] = []
-    has_extra = is_model and purpose.may_change(extra_type(cls), in_model=True)
+    has_extra = is_model and _projects_extra(extra_type(cls), purpose)
     if shape.sort == "typed dict":
         made.predicates[dict] = _entries_predicate(frozenset(field.name for field in shape.fields), parts)
     elif skipped or has_extra:  # the encoder's hook would run the serializers
@@ -88,6 +94,17 @@ def _fill_fields(
     if has_rows and parts[0][1].items is not None:
         made.rows = parts[0][0], parts[0][1].items
     return made
+
+
+def _projects_extra(declared: Any, purpose: Purpose) -> bool:
+    """Return whether extra fields need a projection, and hold no class that only pydantic can write."""
+    parts = map(bare, nested_types(declared, ()))
+    return purpose.may_change(declared, in_model=True) and all(
+        sort_of(part) == "model"
+        or (not sort_of(get_origin(part) or part) and (get_args(part) or is_native(part)))
+        for part in parts
+        if part is not Ellipsis
+    )
 
 
 def _is_input(model: Any, field: Field) -> bool:
