@@ -485,6 +485,19 @@ def test_an_unset_set_is_not_validated_in_any_order():
     assert seen == []
 
 
+def test_the_sets_in_an_unset_list_are_not_validated_in_any_order():
+    seen = []
+
+    class Teams(pydantic.BaseModel):
+        teams: Annotated[list[dict[str, set[str]]], pydantic.AfterValidator(seen.append)] = [
+            {"x": {"a", "b"}}
+        ]
+
+    for names in (["a", "b"], ["b", "a"]):
+        assert plan_of(Teams).decode(encode_value({marked_name("teams"): [{"x": names}]})) == Teams()
+    assert seen == []
+
+
 class Edit(pydantic.BaseModel):
     line: int
     id: uuid.UUID = pydantic.Field(default_factory=uuid.uuid4)

@@ -10,7 +10,7 @@ import datetime
 import functools
 import math
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, get_origin
+from typing import Any
 
 import msgspec
 
@@ -26,7 +26,6 @@ from rpcfw._core.codec.pydantic_types import (
 from rpcfw._core.codec.structure import bare, fields_of, shape_of
 from rpcfw._core.codec.unset import PREFIX, expose_marks, is_marked, without_marks
 from rpcfw._core.codec.walker import Walker, same
-from rpcfw._core.hints import ARRAYS, MAPS, SETS
 from rpcfw._core.hints.shape import sort_of
 
 Schema = Mapping[str, Any]
@@ -163,7 +162,7 @@ class UnsetFields(_Walker):
         super().__init__(schema)
         self._validated = set[str]() if validated is None else validated  # the names of such fields
         self._validate = validate
-        self._defaults: dict[tuple[int, bool], tuple[Any, ...]] = {}
+        self._defaults: dict[tuple[int, bool], tuple[Any, tuple[Any, ...]]] = {}
         unions = (part["choices"] for part in nested_schemas(schema) if "choices" in part)
         choices = (each for some in unions for each in (some.values() if isinstance(some, Mapping) else some))
         self._members = {
@@ -206,11 +205,13 @@ class UnsetFields(_Walker):
         key = id(field), is_empty
         if key not in self._defaults:
             is_tag = model in self._members and _tags_of(field)  # a union needs it to select the model
-            self._defaults[key] = () if is_tag else _sent_defaults(model, name, field["schema"], is_empty)
-        forms = self._defaults[key]
+            self._defaults[key] = (
+                (None, ()) if is_tag else _sent_defaults(model, name, field["schema"], is_empty)
+            )
+        default, forms = self._defaults[key]
         if not forms or value in forms:
             return bool(forms)
-        comparable = _comparable(value, _holds_sets(model, name))
+        comparable = _comparable(value, default)
         return any(_matches(comparable, form) for form in forms)
 
 
@@ -225,44 +226,48 @@ def _matches(data: Any, default: Any) -> bool:
     return data is default or bool(data == default)
 
 
-@functools.lru_cache(maxsize=4096)
-def _holds_sets(model: Any, name: str) -> bool:
-    """Return whether every list in the data of a field is a set."""
-    declared = [*map(bare, nested_types(model.model_fields[name].annotation))]
-    parts = {get_origin(part) or part for part in declared} | {Any for part in declared if part in MAPS}
-    is_ordered = any(
-        part in (Any, object, tuple, *ARRAYS) or sort_of(part) == "named tuple" for part in parts
-    )
-    return not is_ordered and not parts.isdisjoint(SETS)
-
-
-def _comparable(data: Any, ignores_order: bool) -> Any:
+def _comparable(data: Any, default: Any) -> Any:
     """Return a copy of data in which NaN equals NaN, and `Base64Bytes` are the same as text and as bytes.
 
-    Set `ignores_order` if the lists are sets, whose order differs between processes.
+    A list is sorted if `default` has a set in its place, because the order of a set differs between processes.
     """
+    default = default.root if getattr(default, "__pydantic_root_model__", False) else default
     if isinstance(data, dict):
-        return {key: _comparable(part, ignores_order) for key, part in data.items()}
+        if isinstance(default, Mapping):  # its keys may have been converted to text
+            values = dict(zip(data, default.values(), strict=False)) | dict(default)
+            return {key: _comparable(part, values.get(key)) for key, part in data.items()}
+        names = {key: str(key).removeprefix(PREFIX) for key in data}
+        known = (
+            {each.name: each.attribute for each in fields_of(type(default))} if sort_of(type(default)) else {}
+        )
+        return {
+            key: _comparable(part, getattr(default, known[names[key]], None) if names[key] in known else None)
+            for key, part in data.items()
+        }
     if isinstance(data, list):
-        items = [_comparable(item, ignores_order) for item in data]
-        return sorted(items, key=repr) if ignores_order else items
+        if isinstance(default, set | frozenset):
+            return sorted((_comparable(item, next(iter(default), None)) for item in data), key=repr)
+        parts = (
+            default if isinstance(default, list | tuple) and len(default) == len(data) else [None] * len(data)
+        )
+        return [*map(_comparable, data, parts)]
     if isinstance(data, float) and math.isnan(data):
         return math.nan  # containers compare by identity first
     return data.decode("latin-1") if isinstance(data, bytes) else data
 
 
-def _sent_defaults(model: Any, name: str, schema: Schema, is_empty: bool) -> tuple[Any, ...]:
-    """Return the forms in which the default of a pydantic field arrives, or nothing if it is not constant."""
+def _sent_defaults(model: Any, name: str, schema: Schema, is_empty: bool) -> tuple[Any, tuple[Any, ...]]:
+    """Return the default of a pydantic field and the forms in which it arrives. A varying default has none."""
     # A custom default factory may have side effects, so it is called at most once, and only if the received value is
     # empty.
     from pydantic_core import to_jsonable_python
 
     factory = None if schema.get("default_factory_takes_data") else schema.get("default_factory")
     if not ("default" in schema or factory in _EMPTY_FACTORIES or (factory and is_empty)):
-        return ()
-    declared, forms = model.model_fields[name].rebuild_annotation(), []
+        return None, ()
+    declared, original, forms = model.model_fields[name].rebuild_annotation(), None, []
     with contextlib.suppress(Exception):  # a serializer may need other fields, so the value must be validated
-        default = schema["default"] if factory is None else factory()
+        default = original = schema["default"] if factory is None else factory()
         encoders = (_encode, _encode_masked) if holds_secrets(declared) else (_encode,)
         with contextlib.suppress(Exception):  # a stored value skips the serializer
             forms += [_as_received(encode(default)) for encode in encoders]
@@ -278,7 +283,7 @@ def _sent_defaults(model: Any, name: str, schema: Schema, is_empty: bool) -> tup
         elif any(map(holds_encoded, nested_types(declared))):
             default = dump(adapter_of(declared).serializer, default, mode="python", warnings=False)
         forms += [_as_received(encode(default)) for encode in encoders]
-    return tuple(_comparable(form, _holds_sets(model, name)) for form in forms)
+    return original, tuple(_comparable(form, original) for form in forms)
 
 
 def _as_received(encoded: bytes) -> Any:
