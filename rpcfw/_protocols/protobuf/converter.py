@@ -59,6 +59,7 @@ _CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "bool": (bool,), "int": (int,), "number": (int,), "float": (float,), "bytes": (bytes, bytearray),
     "list": (list, tuple), "map": (dict,),
 }  # fmt: skip
+_MAX_SLICED: Final = 1000
 
 
 def located(descriptor: Any, fields: Any) -> FieldError | None:
@@ -239,7 +240,14 @@ class Converter:
         # Slicing is the fastest way to copy a repeated field.
         if read is None:
             return write_list, operator.itemgetter(slice(None)) if cls is list else cls
-        return write_list, lambda items: cls(map(read, items[:])) if items else cls()
+
+        def read_list(items: Any) -> Any:
+            if not (count := len(items)):
+                return cls()
+            # A long slice would keep an object for every message alive, which the garbage collector visits.
+            return cls(map(read, items[:] if count < _MAX_SLICED else items))
+
+        return write_list, read_list
 
     def _map(self, form: Form, _: Any, field: Any) -> Pair:
         write, read = self.single(form.parts[1], field)
