@@ -9,7 +9,7 @@ from typing import Any, Final
 from rpcfw._core.call import Call
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.items import is_cancel_safe
-from rpcfw._core.snapshot import ROW, SCALARS, Found, snapshot
+from rpcfw._core.snapshot import ROW, SCALARS, UNSENT, Found, snapshot
 from rpcfw.errors import RpcError, ServiceError
 
 INSPECTED: Final = (object(), None)
@@ -43,7 +43,16 @@ def detach(call: Call, result: Any, found: Found | None = None) -> Any:
 def detach_error(error: BaseException) -> None:
     """Replace the fields and details of an error with copies, because they are sent like a result."""
     if isinstance(error, ServiceError | RpcError):
-        vars(error).update(snapshot(vars(error)))
+        vars(error).update(snapshot(vars(error), UNSENT))
+
+
+def run_detached(call: Call, function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a sync function, and detach its result or error before the thread can run another call."""
+    try:
+        return detach(call, function(*arguments))
+    except Exception as error:
+        detach_error(error)
+        raise
 
 
 class DetachedItems(AsyncGenerator[Any, Any]):

@@ -15,7 +15,7 @@ import io
 import sys
 from collections.abc import Iterable, Iterator, Mapping, MappingView
 from types import MappingProxyType, MemberDescriptorType, SimpleNamespace
-from typing import Any, Final, TypeVar, get_origin
+from typing import Annotated, Any, Final, TypeVar, get_origin
 
 from msgspec import Struct
 
@@ -33,6 +33,8 @@ Found = list[tuple[Any, Any]]
 """The objects of the original that need special care, each with its remote interface or `ROW`."""
 ROW: Final = "row"
 """Marks an ORM row or a similar object, which only a conversion to the declared type can copy."""
+UNSENT: Final = Annotated[Any, "unsent"]
+"""The type of a value that user code reads next. A collection in it is shared if its copy would have another class."""
 
 SCALARS: Final = (str, int, float, bool, type(None))
 _MAX_CLASSES: Final = 256
@@ -71,7 +73,7 @@ class Copier(dict[type, Any]):
         has_maps = any((get_origin(part) or part) in MAPS for part in parts)
         self._reads_only_fields = not (self._is_open or has_maps)
         self.references = [*filter(is_reference, parts)]
-        self.visit = copy_with
+        self.visit, self.keeps_classes = copy_with, declared is UNSENT
 
     def __missing__(self, cls: Any) -> Any:
         if len(self) >= _MAX_CLASSES:  # a program may create classes without end
@@ -93,6 +95,8 @@ class Copier(dict[type, Any]):
             return functools.partial(_share, interface)
         if hasattr(cls, "_sa_class_manager"):
             return functools.partial(_share, ROW)
+        if issubclass(cls, getattr(sys.modules.get("numpy"), "void", ())):  # a view of one row
+            return lambda rules, found, value: value.copy()
         if custom := next(filter(None, map(custom_of, cls.__mro__)), None):
             if isinstance(custom, ArrayType):
                 return lambda rules, found, value: value.copy("K")
@@ -250,7 +254,10 @@ def _is_standard(cls: type) -> bool:
 def _copy_container(rules: Copier, found: Found, value: Any) -> Any:
     cls: Any = type(value)
     if isinstance(value, memoryview):
-        return memoryview(bytes(value))
+        view: Any = memoryview(bytes(value))
+        with contextlib.suppress(TypeError, ValueError):  # it is empty, or its format is not native
+            return view.cast(value.format, value.shape)
+        return view
     if isinstance(value, _FLAT):
         return copy.copy(value)
     base: Any = dict if isinstance(value, Mapping) else list
@@ -262,7 +269,7 @@ def _copy_container(rules: Copier, found: Found, value: Any) -> Any:
     if not isinstance(value, list | dict | collections.deque) or getattr(value, "__dict__", None):
         # Its other state, such as an index, cannot be copied. A message class may read that state.
         is_opaque = rules.attributes and not (_is_standard(cls) or isinstance(value, Iterator))
-        return _share(ROW, rules, found, value) if is_opaque else items
+        return _share(ROW, rules, found, value) if is_opaque or rules.keeps_classes else items
     if cls is collections.deque:
         return cls(items, value.maxlen)  # type: ignore[union-attr]
     if isinstance(value, collections.OrderedDict | collections.defaultdict | collections.deque):
@@ -314,6 +321,6 @@ def copy_error(error: E, *, with_trace: bool = False) -> E:
     for slot in (*slots_of(cls), vars(BaseException)["args"]):
         with contextlib.suppress(AttributeError):  # the slot is empty or read-only
             if (part := slot.__get__(error)) is not None or slot.__objclass__ is not OSError:
-                slot.__set__(new, snapshot(part))
-    vars(new).update(snapshot(vars(error)))
+                slot.__set__(new, snapshot(part, UNSENT))
+    vars(new).update(snapshot(vars(error), UNSENT))
     return new  # type: ignore[no-any-return]

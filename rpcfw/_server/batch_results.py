@@ -11,42 +11,58 @@ import sys
 from collections import Counter
 from typing import Any
 
-from rpcfw._core.snapshot import SCALARS, copier_of, slots_of, snapshot
+from rpcfw._core.snapshot import SCALARS, UNSENT, copier_of, slots_of, snapshot
 
 _MAX_DEPTH = 16
 _IMMUTABLE = frozenset({*SCALARS, bytes})
 
 
 def with_own_buffers(results: Any) -> list[Any]:
-    """Return the items of a sequence. Each buffer, and each new object that contains one, is a copy."""
+    """Return the items of a sequence, with copies of their buffers and of the new objects that occur twice."""
     items = [*results]
-    return [*map(_own, items, _are_new(items))]
-
-
-def _own(result: Any, is_new: bool) -> Any:
-    kept: list[Any] = []
-    return snapshot(result, kept=kept) if _has_buffers(result, is_new, kept, 0) else result
-
-
-def _has_buffers(value: Any, is_new: bool, kept: list[Any], depth: int) -> bool:
-    """Return whether a value is a buffer or a new object with one. Add all other objects to `kept`."""
-    is_array = isinstance(value, getattr(sys.modules.get("numpy"), "ndarray", ()))
-    if is_array or isinstance(value, memoryview | bytearray | array.array):
-        return True
-    parts = _parts(value) if is_new and depth < _MAX_DEPTH else []
-    found = parts and [
-        _has_buffers(*each, kept, depth + 1) for each in zip(parts, _are_new(parts), strict=True)
+    places = Counter(map(id, items))
+    return [
+        _own(item, is_new, 0, is_shared=places[id(item)] > 1)
+        for item, is_new in zip(items, _are_new(items), strict=True)
     ]
-    if not any(found):
-        kept.append(value)
-    return any(found)
+
+
+def _own(result: Any, is_new: bool, depth: int, *, is_shared: bool = False) -> Any:
+    kept: list[Any] = []
+    return (
+        snapshot(result, UNSENT, kept=kept) if _needs_copy(result, is_new, kept, depth, is_shared) else result
+    )
+
+
+def _needs_copy(value: Any, is_new: bool, kept: list[Any], depth: int, is_shared: bool) -> bool:
+    """Return whether a value is a buffer, or a new object that has one or is shared. Add other objects to `kept`."""
+    numpy = sys.modules.get("numpy")
+    arrays = getattr(numpy, "ndarray", ()), getattr(numpy, "void", ())
+    if isinstance(value, (memoryview, bytearray, array.array, *arrays)):
+        return True
+    if is_new and depth < _MAX_DEPTH:
+        if copier_of(Any)[type(value)] is None:
+            _replace_buffers(getattr(value, "__dict__", None), depth + 1)
+        else:
+            parts = _parts(value)
+            pairs = zip(parts, _are_new(parts), strict=True) if parts else ()
+            if sum(_needs_copy(*pair, kept, depth + 1, is_shared) for pair in pairs) or is_shared:
+                return True
+    kept.append(value)
+    return False
+
+
+def _replace_buffers(state: Any, depth: int) -> None:
+    """Replace the buffers in the attributes of a new object that cannot be copied."""
+    if type(state) is dict:
+        parts = [*state.values()]
+        for name, part, is_new in zip([*state], parts, _are_new(parts), strict=True):
+            state[name] = _own(part, is_new, depth)
 
 
 def _parts(value: Any) -> list[Any]:
     parts: Any = value.values() if isinstance(value, dict) else value
     if not isinstance(value, dict | list | tuple):
-        if copier_of(Any)[type(value)] is None:
-            return []
         slots = (
             getattr(value, slot.__name__, None)
             for slot in slots_of(type(value))

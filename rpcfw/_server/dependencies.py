@@ -31,7 +31,7 @@ from rpcfw._core.interface.dependencies import (
 )
 from rpcfw._core.interface.guards import Check, checks_of, report_skipped, unguarded
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE, markers_of, unconsumed
-from rpcfw._core.results import detach, prepare
+from rpcfw._core.results import prepare, run_detached
 from rpcfw._server.executors import Executors
 from rpcfw._server.offload import run_in_thread, thread_items
 from rpcfw.errors import InterfaceError
@@ -278,10 +278,6 @@ class _Dependencies(CallScope):
         return value
 
 
-def _detached(call: Call, work: Callable[[], Any]) -> Any:
-    return detach(call, work())
-
-
 def _adopt(context: contextvars.Context) -> None:
     """Copy the context variables that a thread has set to the current task."""
     for variable, value in context.items():
@@ -353,7 +349,7 @@ def dependency_handler(
                 return thread_items(await scope.own_thread(), start, call)
             else:
                 result = await scope.in_thread(
-                    _detached, call, functools.partial(function, *arguments, **keywords)
+                    run_detached, call, functools.partial(function, *arguments, **keywords)
                 )
             if type(result) is CoroutineType or inspect.isawaitable(result):
                 result = await result

@@ -30,7 +30,7 @@ from rpcfw._core.hints import annotations_of
 from rpcfw._core.interface import MethodSpec, Offload, blocking_of, is_async, mark_blocking
 from rpcfw._core.interface.decorated import is_blocking_generator
 from rpcfw._core.items import aclosing
-from rpcfw._core.results import context_of, detach
+from rpcfw._core.results import context_of, run_detached
 from rpcfw._core.runtime.exits import EXITS, ordinary
 from rpcfw._server.executors import Executors, wait_for_abandoned
 from rpcfw.errors import InterfaceError
@@ -168,9 +168,7 @@ def thread_handler(call_it: Callable[..., Any], executors: Executors) -> Handler
     """Return a handler that runs a function in a thread."""
 
     async def handle_in_thread(call: Call) -> Any:
-        work = functools.partial(
-            contextvars.copy_context().run, lambda: detach(call, call_it(*call.arguments))
-        )
+        work = functools.partial(contextvars.copy_context().run, run_detached, call, call_it, *call.arguments)
         result = await run_in_thread(executors.threads(), work)
         # A decorator may have hidden a coroutine function.
         return await result if isinstance(result, Awaitable) else result
@@ -212,8 +210,7 @@ async def thread_items(
         return iter(items)
 
     def next_item() -> Any:
-        item = next(source, _END)
-        return item if call is None else detach(call, item)
+        return next(source, _END) if call is None else run_detached(call, next, source, _END)
 
     try:
         source = await run_in_thread(thread, functools.partial(context.run, begin))

@@ -41,3 +41,9 @@ def test_the_default_sample_combines_each_feature_with_each_ending():
 @pytest.mark.parametrize("seed", [1124, 1540, 4140, 4272, 4885])
 def test_rare_combinations_with_a_wrong_field_have_no_effect(seed):
     assert not run_seed(seed).faults
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [2204, 2735, 4475])
+def test_background_work_of_a_failed_cached_call_does_not_keep_its_proxies(seed):
+    assert not run_seed(seed).faults

@@ -5,6 +5,9 @@ import asyncio
 import collections
 import contextlib
 import dataclasses
+import gc
+import logging
+import threading
 import types
 import typing
 from collections.abc import AsyncIterator
@@ -639,3 +642,109 @@ async def test_an_object_is_released_after_the_wrapper_without_hooks_that_replac
     async with in_memory(service, middleware=[wrap]) as client:
         await (await client.stub(type(service)).run()).read()
     assert opened.closed == 1
+
+
+class Prediction:
+    def __init__(self, scores):
+        self.scores = scores
+
+
+async def batch_of_two(results):
+    class Model:
+        @rpcfw.batched(max_size=2, max_wait_s=60)
+        async def run(self, keys):
+            return results()
+
+    return await asyncio.gather(*map(Model().run, range(2)), return_exceptions=True)
+
+
+@pytest.mark.parametrize(
+    ("wrap", "read"),
+    [
+        (memoryview, lambda view: view[0]),
+        (Prediction, lambda result: result.scores[0]),
+        (lambda row: [Prediction({"top": row})], lambda result: result[0].scores["top"][0]),
+        (lambda row: row.view([("score", "f8")])[0], lambda row: row["score"]),
+    ],
+)
+async def test_a_batch_copies_each_view_of_a_reused_array(wrap, read):
+    buffer = np.array([[1.5], [2.5]])
+    results = await batch_of_two(lambda: [*map(wrap, buffer)])
+    buffer[:] = 0
+    assert [*map(read, results)] == [1.5, 2.5]
+
+
+async def test_two_callers_of_a_batch_do_not_share_a_new_object():
+    kept = []
+    first, second = await batch_of_two(lambda: [{"tags": [], "kept": kept}] * 2)
+    first["tags"].append(1)
+    assert (second["tags"], second["kept"] is kept) == ([], True)
+
+
+@pytest.mark.parametrize("cls", [httpx.Headers, collections.UserDict])
+async def test_the_copy_of_an_error_keeps_the_classes_of_its_collections(cls):
+    errors = await batch_of_two(lambda: [Missing([cls({"Retry-After": "1"})])] * 2)
+    assert [type(error.keys[0]) for error in errors] == [cls] * 2
+
+
+@pytest.mark.parametrize("name", ["alone", "with_dependency"])
+async def test_the_details_of_an_error_are_fixed_in_the_thread_that_raises_it(name):
+    scratch, caught = [1], []
+
+    def observe(handler):
+        async def handle(call):
+            try:
+                return await handler(call)
+            except rpcfw.RpcError as error:
+                caught.append(error.details["ids"].thread)
+                raise rpcfw.RpcError(error.code, "invalid") from None
+
+        return handle
+
+    class Ids(set):
+        def __copy__(self):
+            new = Ids(self)
+            new.thread = getattr(self, "thread", threading.current_thread())
+            return new
+
+    @rpcfw.service
+    class Checker:
+        @rpcfw.in_thread
+        def alone(self) -> None:
+            raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, "invalid", {"ids": Ids(scratch)})
+
+        @rpcfw.in_thread
+        def with_dependency(self, limit: int = rpcfw.Depends(lambda: 1)) -> None:
+            raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, "invalid", {"ids": Ids(scratch)})
+
+    async with (
+        rpcfw.serve(Checker(), middleware=[observe]) as server,
+        rpcfw.connect(server.endpoint) as client,
+    ):
+        with pytest.raises(rpcfw.RpcError, match="invalid"):
+            await getattr(client.stub(Checker), name)()
+    assert caught[0] is not threading.current_thread()
+
+
+async def test_a_wrong_result_does_not_leave_a_proxy_to_the_cycle_collector(monkeypatch):
+    monkeypatch.setattr(logging.getLogger("rpcfw"), "propagate", False)  # a log record would keep the proxy
+    released = asyncio.Event()
+
+    class Listener(Handle):
+        @rpcfw.on_release
+        async def close(self):
+            released.set()
+
+    @rpcfw.service
+    class Wrong:
+        async def run(self, listener: rpcfw.Ref[Handle]) -> int:
+            return "text"
+
+    gc.disable()
+    try:
+        async with rpcfw.serve(Wrong()) as server, rpcfw.connect(server.endpoint) as client:
+            with pytest.raises(rpcfw.RpcError, match="declared type"):
+                await client.stub(Wrong).run(Listener())
+            await asyncio.wait_for(released.wait(), 20)
+    finally:
+        gc.enable()

@@ -211,7 +211,10 @@ def _explained(declared: Any, validate: Convert) -> Convert:
             return validate(value)
         except ValueError as error:
             problem = explain_conversion(error, value, declared, has_secrets=holds_secrets(declared))
-        raise problem  # outside of the handler, because the original error may show a secret
+        try:
+            raise problem  # outside of the handler, because the original error may show a secret
+        finally:
+            del problem  # its traceback refers to this frame
 
     return convert
 

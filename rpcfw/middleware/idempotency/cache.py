@@ -207,8 +207,8 @@ class IdempotencyCache:
                 raise unreadable(method, problem) from problem
         reserved.set_result(None)
         found: Found = []
-        early: list[Any] = [..., b""]
-        before_exit.set(functools.partial(_encode_before_exit, call, early))
+        early: list[Any] = [call, ..., b""]
+        before_exit.set(functools.partial(_encode_before_exit, early))
         try:
             result = detach(call, await handler(call), found)
         except asyncio.CancelledError:
@@ -232,15 +232,17 @@ class IdempotencyCache:
             else:
                 await self._keep(identity, method, Outcome(error=error_to_keep(method, error)))
             raise
+        finally:
+            _, encoded, encoding = early
+            early[:] = None, ..., b""  # work that the handler has started still refers to this list
         try:
-            outcome = Outcome(early[1] if early[0] is result else encode_copy(method.result, result))
+            outcome = Outcome(encoding if encoded is result else encode_copy(method.result, result))
         except Exception as problem:  # the server reports this error to the first caller itself
             code, why = Code.INTERNAL, f"failed to serialize the result: {problem}"
             if holds_references(method.result):
                 code = Code.FAILED_PRECONDITION
                 why = "the call has already run, but a result with references cannot be replayed; return an ID instead"
             outcome = Outcome(error=RpcError(code, f"{method.path}: {why}", executed=True))
-        early[:] = ..., b""  # tasks that the handler has started still refer to this list
         is_valid = outcome.error is None or holds_references(method.result)
         if is_valid and not has_unflushed_rows(found):
             is_valid = _encode_replies(call, self._running.get(key), result)
@@ -325,10 +327,11 @@ class _Run:
             return  # `wait()` cancels the handler and re-raises the first cancellation
 
 
-def _encode_before_exit(call: Call, early: list[Any], result: Any) -> None:
-    if early[0] is not result and getattr(context_of(call), "prepared_reply", None) is not INSPECTED:
+def _encode_before_exit(early: list[Any], result: Any) -> None:
+    call, encoded, _ = early
+    if call and encoded is not result and getattr(context_of(call), "prepared_reply", None) is not INSPECTED:
         with suppress(Exception):  # the cache tries again, and stores the error
-            early[:] = result, encode_copy(call.method.result, result)
+            early[1:] = result, encode_copy(call.method.result, result)
 
 
 def _encode_replies(first: Call, run: _Run | None, result: Any) -> bool:
