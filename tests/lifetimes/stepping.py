@@ -11,6 +11,7 @@ import functools
 import random
 import selectors
 import threading
+import weakref
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from unittest import mock
 
@@ -82,7 +83,7 @@ class SteppedLoop(asyncio.SelectorEventLoop):
 
     def _counting(self, submit):
         def submit_and_count(executor, *args, **kwargs):
-            job = submit(executor, *args, **kwargs)
+            job = submit(executor, work := functools.partial(*args, **kwargs))
             add_callback = job.add_done_callback
             self._jobs[executor] += 1
             unfinished = 0
@@ -99,6 +100,10 @@ class SteppedLoop(asyncio.SelectorEventLoop):
                     lambda job: (callback(job), self.is_closed() or self.call_soon_threadsafe(finish))
                 )
 
+            if isinstance(executor, ThreadPoolExecutor):  # the thread keeps the outcome until it drops `work`
+                unfinished += 1
+                work.marker = set()  # it is freed after the arguments
+                weakref.finalize(work.marker, lambda: self.is_closed() or self.call_soon_threadsafe(finish))
             job.add_done_callback = add_counted_callback
             add_counted_callback(lambda job: None)
             self.call_soon(delattr, job, "add_done_callback")  # a cycle would keep the result alive
