@@ -251,9 +251,8 @@ async def run_in_thread(
         return await asyncio.shield(future)
     except asyncio.CancelledError:
         given_up = may_skip
+        future.add_done_callback(lambda done: done.cancelled() or done.exception())
         await wait_for_abandoned(future)
-        if not future.cancelled():
-            future.exception()
         raise
     finally:
         del future  # it may hold an error whose traceback refers to this frame

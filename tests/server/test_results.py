@@ -748,3 +748,26 @@ async def test_a_wrong_result_does_not_leave_a_proxy_to_the_cycle_collector(monk
             await asyncio.wait_for(released.wait(), 20)
     finally:
         gc.enable()
+
+
+async def test_the_error_of_a_thread_whose_call_was_cancelled_twice_is_not_reported_as_unhandled():
+    loop, started, resume, reports = asyncio.get_running_loop(), asyncio.Event(), threading.Event(), []
+
+    @rpcfw.in_thread
+    def fail():
+        loop.call_soon_threadsafe(started.set)
+        resume.wait(60)
+        raise KeyError
+
+    loop.set_exception_handler(lambda _, context: reports.append(context))
+    task = asyncio.create_task(fail())
+    await started.wait()
+    for _ in range(2):
+        task.cancel()
+        await asyncio.sleep(0.001)
+    resume.set()
+    await asyncio.wait([task])
+    del task
+    await asyncio.sleep(0.001)
+    gc.collect()
+    assert not [each for each in reports if isinstance(each.get("exception"), KeyError)]
