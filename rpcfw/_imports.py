@@ -11,7 +11,12 @@ _KEPT_PREFIXES = ("google.protobuf", "google._upb")
 # These modules must be reloaded together with the libraries that they share with the application.
 _RELOADED_PREFIXES = (
     "rpcfw._protocols.http.pydantic_schema",
+    "rpcfw.auth.jwt_tokens",
+    "rpcfw.auth.keys",
     "rpcfw.config",
+    "rpcfw.registry.redis",
+    "rpcfw.registry.zeroconf",
+    "rpcfw.registry.zookeeper",
     "rpcfw.telemetry.opentelemetry_metrics",
     "rpcfw.telemetry.page",
     "rpcfw.telemetry.prometheus",

@@ -200,10 +200,13 @@ def test_modules_use_the_libraries_of_the_application_after_sys_modules_is_reset
 import sys, rpcfw
 from unittest import mock
 with mock.patch.dict(sys.modules):
-    import rpcfw.telemetry.tracing, rpcfw.config
+    import rpcfw.auth.jwt_tokens, rpcfw.registry.redis.store, rpcfw.telemetry.tracing, rpcfw.config
 import rpcfw.telemetry.tracing, rpcfw.config, opentelemetry.trace, pydantic
 rpcfw.config.Config(pydantic.create_model("Settings"))
 assert rpcfw.telemetry.tracing.trace is opentelemetry.trace
+import rpcfw.auth.jwt_tokens, rpcfw.registry.redis.store, jwt, redis
+assert rpcfw.auth.jwt_tokens.jwt is rpcfw.auth.keys.jwt is jwt
+assert rpcfw.registry.redis.store.RedisError is redis.RedisError
 """)
 
 
