@@ -65,6 +65,11 @@ class PoolProcess(SpawnProcess):
             sys.stdout.reconfigure(line_buffering=True)
         # If a forked child kept the call queue open, the server's write would block after this process is killed.
         os.register_at_fork(after_in_child=self._args[0]._reader.close)  # type: ignore[attr-defined]
+        os.register_at_fork(  # a child must not lose a signal that arrives before its handler is reset
+            before=lambda: signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS),
+            after_in_parent=lambda: signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS),
+            after_in_child=_allow_termination,
+        )
         super().run()
         faulthandler.dump_traceback_later(_EXIT_S, file=2, exit=True)
 
@@ -139,6 +144,12 @@ def at_exit(method: Callable[[], None]) -> None:
 
 def _ignore(number: int, frame: FrameType | None) -> None:
     """A signal handler that ignores the signal."""
+
+
+def _allow_termination() -> None:
+    if signal.getsignal(signal.SIGTERM) is _ignore:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
 
 
 def _end_with_parent() -> None:

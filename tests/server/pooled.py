@@ -86,6 +86,15 @@ class Work:
         os.wait()
 
     @rpcfw.in_process
+    def terminate_child(self, folder: str) -> int:
+        if not (child := os.fork()):
+            work(folder)
+            os._exit(0)
+        os.kill(child, signal.SIGTERM)
+        Path(folder, "gate").touch()
+        return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+
+    @rpcfw.in_process
     def die_while_replying(self) -> None:
         def send_part(connection: Connection, data: bytes) -> None:
             os.write(connection.fileno(), data[:-1])

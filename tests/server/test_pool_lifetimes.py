@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import signal
 import subprocess
 import sys
 import time
@@ -230,3 +231,9 @@ asyncio.run(main(*sys.argv[1:]))
 def test_the_pipes_of_a_killed_process_do_not_block_the_pool(kind, folder):
     command = [sys.executable, "-c", BROKEN_PIPES, folder, kind]
     subprocess.run(command, cwd=Path(__file__).parents[2], timeout=40, check=True)
+
+
+@pytest.mark.slow
+async def test_a_pool_process_can_terminate_its_forked_child(folder):
+    async with in_memory(Work(), limits=ONE, timeout_s=60) as client:
+        assert await client.stub(Work).terminate_child(str(folder)) == -signal.SIGTERM
