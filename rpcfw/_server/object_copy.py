@@ -22,6 +22,7 @@ from collections.abc import Collection, Hashable, Mapping
 from typing import Any, NamedTuple, NoReturn
 
 from rpcfw._core.text.logs import get_logger
+from rpcfw._server.worker_state import start_hooks
 
 logger = get_logger("rpcfw")
 
@@ -44,6 +45,10 @@ _DIFFERS = "may differ between the server and a worker process, because"
 
 class MissingAttributes(Exception):
     """The arguments name large attributes that must be copied, because the constructor creates other values."""
+
+    def __init__(self, *names: str, default: object) -> None:
+        super().__init__(*names)
+        self.default = default  # the constructed instance, for the next `restore`
 
 
 class Snapshot:
@@ -149,9 +154,9 @@ class ObjectCopy(NamedTuple):
         large = frozenset(name for name in omitted if _can_pickle(_attributes(served)[name]))
         return cls(kind.__module__, kind.__qualname__, attributes, left_out, digests, large=large)
 
-    def restore(self) -> Any:
+    def restore(self, default: object = None) -> Any:
         """Recreate the object in the current process. Raises MissingAttributes if that requires more data."""
-        made = self._create()
+        made = self._create(default)
         for name, value in _class_data(made).items():
             if name not in self.attributes and self.digests.get(name) not in (None, _digest(value)):
                 self._warn(name, f"{_DIFFERS} class attributes are not copied")
@@ -161,25 +166,30 @@ class ObjectCopy(NamedTuple):
         fix = "if an @rpcfw.in_process method uses it, create it in an @rpcfw.on_process_start method instead"
         logger.warning("%s.%s %s; %s", self.qualname, name, problem, fix)
 
-    def _create(self) -> Any:
+    def _create(self, default: object) -> Any:
         if self.whole is not None:
             return pickle.loads(self.whole)
         kind: Any = importlib.import_module(self.module)
         for part in self.qualname.split("."):
             kind = getattr(kind, part)
         values: dict[str, Any] = {}
+        readers: dict[str, _Unpickler] = {}
         for name, data in self.attributes.items():
             with contextlib.suppress(Exception):  # on failure, treat it as unpicklable
                 if data is not None:
-                    values[name] = pickle.loads(data)
+                    readers[name] = _Unpickler(io.BytesIO(data))
+                    values[name] = readers[name].load()
         missing = self.attributes.keys() - values.keys()
         if _has_parameters(kind) and (_requires_arguments(kind) or not (missing or _generators(values))):
             made = kind.__new__(kind)
         else:
-            made = kind()
+            made = kind() if default is None else default
             values, missing = self._differences(made, values, missing)
             for name in _attributes(made).keys() - self.attributes.keys():
                 object.__delattr__(made, name)
+        for name in values if start_hooks(made) else ():
+            if _full_name(kind) in readers[name].names:
+                self._warn(name, "contains a separate copy of the service, whose start hooks do not run")
         for name in missing:
             values[name] = _Unavailable(f"{self.qualname}.{name}")
         for name, value in values.items():
@@ -196,18 +206,25 @@ class ObjectCopy(NamedTuple):
         """
         own, pickled, digests = _attributes(default), _pickled_attributes(default), _digests(default)
         differing = {name for name in self.attributes if digests.get(name) != self.digests[name]}
+        # A copy of an equal attribute would lose its links to the service and to other attributes.
+        same = {name for name in self.attributes.keys() - differing if not digests[name].has_generator}
         varying: set[str] = set()
         changed = {
             name
             for name, value in values.items()
             if pickled.get(name) != self.attributes[name] and not (name in own and _equal(own[name], value))
-        }
+        } - same
         outlines = _outlines(default, pickled)
         changed |= {name for name, outline in self.outlines.items() if outlines.get(name) != outline}
         suspects = (changed | (differing & (values.keys() | self.large)) - self.loaded) & own.keys()
         if suspects - self.requested:
             # Values that differ between two default instances, such as random generators, are not configuration.
-            other = type(default)()
+            try:
+                other = type(default)()
+            except Exception:  # it only works once per process, for example because it registers a metric
+                if any(self.digests[name].has_generator for name in changed - self.requested):
+                    raise
+                other = default
             second = _pickled_attributes(other)
             changed -= {name for name, _ in pickled.items() ^ second.items()}
             changed -= {name for name, _ in outlines.items() ^ _outlines(other, second).items()}
@@ -221,15 +238,15 @@ class ObjectCopy(NamedTuple):
         if unexplained and not _has_parameters(kind) and (elsewhere := _digests_elsewhere(kind)):
             varying |= {name for name in unexplained if elsewhere.get(name) != digests[name]}
         if needed := (differing - varying) & self.large:
-            raise MissingAttributes(*needed)
-        replaced = {name for name in missing if name not in own or pickled[name] is not None}
+            raise MissingAttributes(*needed, default=default)
+        replaced = {name for name in missing - same if name not in own or pickled[name] is not None}
         has_parameters = _has_parameters(type(default))
         if has_parameters and (changed | replaced) & own.keys():
             # With other arguments, the constructor might have built the missing attributes differently.
             return values, missing
         copied = changed | (values.keys() - _generators(values) if has_parameters else set())
         large = {name for name in changed & own.keys() if pickled[name] is None}
-        for name in values.keys() & ((differing - varying) | self.loaded) - (copied - large):
+        for name in values.keys() & ((differing - varying) | (self.loaded - same)) - (copied - large):
             copied.add(name)
             if self.digests[name].has_generator and self.attributes[name] != pickled.get(name):
                 self._warn(name, "is copied, so all worker processes draw the same random numbers from it")
@@ -274,6 +291,16 @@ class _Pickler(pickle.Pickler):
         return (_new_lock, (_REENTRANT[type(value)],)) if type(value) in _REENTRANT else NotImplemented
 
 
+class _Unpickler(pickle.Unpickler):
+    names: frozenset[str] = frozenset()
+
+    def find_class(self, module: str, name: str, /) -> Any:
+        """Return a class or function, and record its name."""
+        found = super().find_class(module, name)
+        self.names |= {_full_name(found, name)}
+        return found
+
+
 class _Digest(NamedTuple):
     size: int
     sha256: bytes
@@ -298,28 +325,29 @@ class _DigestPickler(pickle.Pickler):
             is_simple = is_set and {str, int}.issuperset(map(type, value))
             items = sorted(value, key=repr if is_simple else _sort_key) if is_set else None
             if is_simple and len(value) <= _FEW_ITEMS:
-                return repr(items)
+                return f"{kind.__name__}{items}"
             if table := _table_digest(items or value):
                 self.table_bytes += table.size
-            self.substitutes[id(value)] = value, table.sha256 if table else items
+            parts = [table.sha256] if table else items
+            self.substitutes[id(value)] = value, parts and [kind.__name__, *parts]
         return self.substitutes[id(value)][1]
 
     def reducer_override(self, value: Any, /) -> Any:
         """Substitute the type's name for the service, a random number generator or a part that cannot be pickled."""
         if value is str:
             return NotImplemented
-        # The module is left out, because a script's module has another name in a pool process.
         if isinstance(value, (type, types.FunctionType)):
             cells = (
                 (value.__closure__, value.__defaults__, value.__kwdefaults__)
                 if not isinstance(value, type) and "<locals>" in value.__qualname__
                 else None
             )
-            return str, (value.__qualname__ + _outline(value, int(not isinstance(value, type))),), cells
+            return str, (_full_name(value) + _outline(value, int(not isinstance(value, type))),), cells
         if type(value).__name__ == "ndarray":
             self.is_mapped |= _is_mapped(value)
         if type(value).__name__ == "memmap" and value.mode in ("r", "r+", "w+"):  # processes share the file
-            return str, (f"{value.filename} {value.offset} {value.shape} {value.dtype}",)
+            start = value.offset + value.ctypes.data - getattr(value.base, "ctypes", value.ctypes).data
+            return str, (f"{value.filename} {start} {value.strides} {value.shape} {value.dtype}",)
         if type(value) is types.MappingProxyType:
             return str, (), dict(value)
         if type(value) is defaultdict:  # as a dict, it can be a table
@@ -333,8 +361,17 @@ class _DigestPickler(pickle.Pickler):
             with contextlib.suppress(Exception):
                 reduce = copyreg.dispatch_table.get(type(value))
                 parts = reduce(value) if reduce else value.__reduce_ex__(5)
-                return (str, (parts,)) if isinstance(parts, str) else (str, (parts[:2],), *parts[2:])
+                if isinstance(parts, str):
+                    return str, (_full_name(value, parts),)
+                return str, (parts[:2],), *parts[2:]
         return str, (type(value).__qualname__,)
+
+
+def _full_name(value: Any, name: str = "") -> str:
+    """Return the name of a class or function in the server. A script's module has another name in a pool process."""
+    return f"{getattr(value, '__module__', '')}.{name or value.__qualname__}".replace(
+        "__mp_main__", "__main__"
+    )
 
 
 def _sort_key(value: Any, depth: int = 3) -> str:
@@ -363,9 +400,10 @@ def _unpack_records(table: Any) -> object:
     kind = kinds.pop()
     if not kinds and kind.__reduce__ is object.__reduce__ and kind.__reduce_ex__ is object.__reduce_ex__:
         if kind.__new__ is object.__new__:
-            return kind.__qualname__, [*keys], [*map(kind.__getstate__, rows)]
+            next(iter(rows)).__reduce_ex__(5)  # raises TypeError if the class keeps its state in C
+            return _full_name(kind), [*keys], [*map(kind.__getstate__, rows)]
         if kind.__base__ is tuple and not kind.__dictoffset__:  # a named tuple
-            return kind.__qualname__, [*keys], [*map(tuple, rows)]
+            return _full_name(kind), [*keys], [*map(tuple, rows)]
     return table
 
 

@@ -208,6 +208,8 @@ class _RemoteTraceback(Exception):
 
 _restored: dict[int, Any] = {}
 """The service instances that have been recreated in this worker process, by key."""
+_incomplete: dict[int, tuple[tuple[str, ...], object]] = {}
+"""The missing attributes and the default instance of each service, because the call that started to load it may end."""
 
 
 def _start_process(services: list[_Where]) -> tuple[int, _Outcome] | None:
@@ -225,17 +227,20 @@ def _restore(where: _Where) -> _Outcome | None:
     """Recreate a service in a pool process and run its hooks. Return an outcome only if that fails."""
     if where.key in _restored:
         return None
+    needs, default = _incomplete.get(where.key, ((), None))
     if where.copy is None:
-        return _Outcome(needs=())
+        return _Outcome(needs=needs)
     if module := changed_module(where.sources):
         text = f"the module {module} has changed since the server started, so a new worker process cannot load it"
         return _Outcome(text=f"{text}; restart the server", changed=True)
     hook = ""
+    _incomplete.pop(where.key, None)
     try:
-        worker = where.copy.restore()
+        worker = where.copy.restore(default)
         for hook in start_hooks(worker):
             getattr(worker, hook)()
     except MissingAttributes as error:
+        _incomplete[where.key] = error.args, error.default
         return _Outcome(needs=error.args)
     except BaseException as error:
         trace = "".join(traceback.format_exception(error))

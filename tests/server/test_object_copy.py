@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import cmath
 import collections
 import dataclasses
 import functools
+import math
 import mmap
 import random
+import re
 import sqlite3
 import threading
 import types
@@ -15,7 +18,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from rpcfw._server import object_copy
+import rpcfw
+from rpcfw._server import object_copy, process_calls
 from rpcfw._server.object_copy import MissingAttributes, ObjectCopy, Snapshot
 
 
@@ -385,3 +389,83 @@ def test_a_requested_attribute_needs_only_one_more_instance(monkeypatch):
     (served := Network()).layer[0] = 7
     assert Snapshot(served).copy(["layer"]).restore().layer[0] == 7
     assert len(instances) == 2
+
+
+@pytest.mark.parametrize("has_lifespan", [False, True])
+def test_loading_continues_after_an_abandoned_call_with_the_same_instance(has_lifespan, monkeypatch):
+    monkeypatch.setattr(process_calls, "_restored", {})
+    monkeypatch.setattr(Network, "create", [np.zeros(200_000), np.zeros(200_000)].pop)  # a third call fails
+    snapshot, where = Snapshot(served := Network()), process_calls._Where(-1, "", "")
+    if has_lifespan:
+        snapshot.before_lifespan()
+    served.layer[0] = 7
+    process_calls._restore(where._replace(copy=snapshot.copy()))
+    request: Any = process_calls._restore(where)
+    assert process_calls._restore(where._replace(copy=snapshot.copy(request.needs))) is None
+    assert process_calls._restored[-1].layer[0] == 7
+
+
+class Buffered:
+    def __init__(self) -> None:
+        self.weights, self.operations = b"", [self.reset]
+        self.reset()
+
+    def reset(self) -> None:
+        self.buffer = np.zeros(4)
+        self.head = self.buffer[:2]
+
+
+@pytest.mark.parametrize("size", [1, 2 << 20])
+def test_attributes_that_equal_those_of_the_constructor_stay_linked(size):
+    (snapshot := Snapshot(served := Buffered())).before_lifespan()
+    served.reset()
+    served.weights = bytes(size)
+    copy = restored(snapshot)
+    assert copy.head.base is copy.buffer
+    assert copy.operations[0].__self__ is copy
+    assert len(copy.weights) == size
+
+
+@pytest.mark.parametrize("count", [1, 2000])
+def test_classes_with_the_same_name_are_compared_by_module(count):
+    def digest(module):
+        return object_copy._digest([type("Model", (), {"__module__": module})()] * count)
+
+    assert digest("v1") != digest("v2")
+    assert digest("__main__") == digest("__mp_main__")
+
+
+def test_another_slice_of_a_mapped_file_is_reported(monkeypatch, tmp_path, caplog):
+    table = np.memmap(tmp_path / "table", mode="w+", shape=(2, 2 << 20))
+    monkeypatch.setattr(Network, "create", lambda: table[0])
+    copied(served := Network())
+    assert not caplog.text
+    served.layer = table[1]
+    copied(served)
+    assert "Network.layer may differ" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "pair",
+    [
+        (math.sqrt, cmath.sqrt),
+        (set(), frozenset()),
+        ({0.5}, frozenset({0.5})),
+        ([re.compile("a")] * 2000, [re.compile("b")] * 2000),
+    ],
+)
+def test_similar_values_have_different_digests(pair):
+    assert len({*map(object_copy._digest, pair)}) == 2
+
+
+class Prepared(Buffered):
+    def __init__(self, path: str) -> None:
+        super().__init__()
+
+    @rpcfw.on_process_start
+    def load(self) -> None: ...
+
+
+def test_an_attribute_that_misses_the_start_hook_is_reported(caplog):
+    copied(Prepared("model"))
+    assert [message.split()[0] for message in caplog.messages] == ["Prepared.operations"]
