@@ -11,8 +11,10 @@ import collections
 import contextlib
 import copy
 import functools
+import inspect
 import io
 import sys
+import weakref
 from collections.abc import Iterable, Iterator, Mapping, MappingView
 from types import MappingProxyType, MemberDescriptorType, SimpleNamespace
 from typing import Annotated, Any, Final, TypeVar, get_origin
@@ -81,7 +83,7 @@ class Copier(dict[type, Any]):
         rule = self[cls] = self._rule(cls)
         return rule
 
-    def _interface_of(self, value: Any) -> Any:
+    def interface_of(self, value: Any) -> Any:
         """Return the remote interface that a class or an object implements, or None."""
         for interface in (each.interface for each in self.references):
             names = [method.attribute for method in spec_of(interface).methods.values()]
@@ -91,9 +93,9 @@ class Copier(dict[type, Any]):
         return None
 
     def _rule(self, cls: Any) -> Any:
-        if cls.__module__ != "builtins" and (interface := self._interface_of(cls)):
+        if cls.__module__ != "builtins" and (interface := self.interface_of(cls)):
             return functools.partial(_share, interface)
-        if hasattr(cls, "_sa_class_manager"):
+        if hasattr(cls, "_sa_class_manager") or cls in weakref.ProxyTypes:
             return functools.partial(_share, ROW)
         if issubclass(cls, getattr(sys.modules.get("numpy"), "void", ())):  # a view of one row
             return lambda rules, found, value: value.copy()
@@ -115,6 +117,11 @@ class Copier(dict[type, Any]):
             return _copy_container
         if cls is SimpleNamespace:
             return lambda rules, found, value: cls(**rules.visit(rules, found, vars(value)))
+        members = (inspect.getattr_static(cls, name, None) for name in self.attributes)
+        if cls.__eq__ is object.__eq__ and any(
+            inspect.isdatadescriptor(each) and not _is_standard(type(each)) for each in members
+        ):  # a descriptor may store its values by the identity of the object
+            return functools.partial(_share, ROW)
         is_row = self._reads_attributes and not (_is_standard(cls) or hasattr(cls, "__getattr__"))
         is_plain = (sort or is_row) and cls.__new__ is object.__new__
         rule = self._fields(cls) if sort == "struct" or is_plain else None
@@ -169,7 +176,7 @@ class _CarefulCopier(Copier):
         if self.references and cls in (set, frozenset):
             self._visit(found, [*value])
         elif (cls is SimpleNamespace or sort_of(cls) or type(self[cls]) is tuple) and (
-            interface := self._interface_of(value)
+            interface := self.interface_of(value)
         ):
             return _share(interface, self, found, value)
         return _copy(self, found, value)
@@ -254,19 +261,24 @@ def _is_standard(cls: type) -> bool:
 def _copy_container(rules: Copier, found: Found, value: Any) -> Any:
     cls: Any = type(value)
     if isinstance(value, memoryview):
-        view: Any = memoryview(bytes(value))
+        view: Any = memoryview(bytes(value) if value.readonly else bytearray(value))
         with contextlib.suppress(TypeError, ValueError):  # it is empty, or its format is not native
             return view.cast(value.format, value.shape)
         return view
     if isinstance(value, _FLAT):
         return copy.copy(value)
     base: Any = dict if isinstance(value, Mapping) else list
-    items = rules.visit(rules, found, base(value))
+    is_ordered = isinstance(value, collections.OrderedDict)
+    # Like the encoder, ignore the methods that a subclass of dict overrides.
+    stored = dict.items(value) if isinstance(value, dict) and not is_ordered else value
+    items = rules.visit(rules, found, base(stored))
     if isinstance(value, tuple):
         return tuple.__new__(cls, items) if cls is tuple or sort_of(cls) else value
     if cls is MappingProxyType:
         return cls(items)
-    if not isinstance(value, list | dict | collections.deque) or getattr(value, "__dict__", None):
+    has_state = getattr(value, "__dict__", None) or getattr(cls, "__slots__", None)
+    converts = is_ordered and cls.__setitem__ is not collections.OrderedDict.__setitem__
+    if not isinstance(value, list | dict | collections.deque) or has_state or converts:
         # Its other state, such as an index, cannot be copied. A message class may read that state.
         is_opaque = rules.attributes and not (_is_standard(cls) or isinstance(value, Iterator))
         return _share(ROW, rules, found, value) if is_opaque or rules.keeps_classes else items
@@ -308,7 +320,9 @@ def copy_error(error: E, *, with_trace: bool = False) -> E:
     )
     try:
         if isinstance(error, BaseExceptionGroup):
-            new = built_in.__new__(cls, error.message, [*map(copy_error, error.exceptions)])
+            new = built_in.__new__(
+                cls, error.message, [copy_error(each, with_trace=with_trace) for each in error.exceptions]
+            )
         else:
             new = built_in.__new__(cls)
     except TypeError:  # a compiled class, such as pydantic's ValidationError, has its own way to be copied

@@ -19,13 +19,13 @@ from rpcfw._core.call import Call, current_principals, serving
 from rpcfw._core.hints import signature_of
 from rpcfw._core.interface import blocking_of, is_async
 from rpcfw._core.interface.decorated import BATCHED
-from rpcfw._core.interface.dependencies import report_hidden
+from rpcfw._core.interface.dependencies import report_hidden, warn_once
 from rpcfw._core.interface.guards import checks_of
 from rpcfw._core.principal import Principal, acting_for
-from rpcfw._core.results import context_of, detach
+from rpcfw._core.results import context_of
 from rpcfw._core.runtime.exits import EXITS, ends_process, ordinary
-from rpcfw._core.snapshot import copy_error
-from rpcfw._server.batch_results import with_own_buffers
+from rpcfw._core.snapshot import ROW, Found, copy_error, snapshot
+from rpcfw._server.batch_results import BatchResults
 from rpcfw._server.executors import wait_for_abandoned
 from rpcfw._server.offload import run_in_thread
 from rpcfw.errors import Code, InterfaceError, RpcError
@@ -141,14 +141,15 @@ class _Queue:
         self._calls[future] = call = serving()
         self._schedule()
         try:
-            return await future
+            return (await future)[0]
         except asyncio.CancelledError:
             future.cancel()
             if self._waiting.pop(future, None):
                 del self._calls[future]
                 self._schedule()
             elif not future.cancelled():
-                _discard(call, future.exception() or future.result())
+                if future.exception() is None:
+                    _discard(call, *future.result())
             elif (task := self._task) and future in self._batch:
                 if not task.cancelling() and all(each.done() for each in self._batch):
                     task.cancel()
@@ -202,35 +203,41 @@ class _Queue:
     async def _run(self, items: dict[asyncio.Future[Any], object]) -> None:
         if self._task is None:  # an eager task factory has started this before `_start` returned
             await asyncio.sleep(0)
-        results: Sequence[Any]
         futures = [future for future in items if not future.done()]
         if not futures:
             return
         returned: list[Any] = []
         try:
-            results = await self._results([items[future] for future in futures], returned)
+            results = self._split(
+                futures, await self._results([items[future] for future in futures], returned)
+            )
         except asyncio.CancelledError:
-            if not returned or not isinstance(results := returned[0], list | tuple):
+            if not returned or not isinstance(returned[0], list | tuple):
                 raise
+            results = self._split(futures, returned[0])
         except BaseException as error:
             if isinstance(error, GeneratorExit) or ends_process(error):
                 raise
-            results = [error] * len(futures)
+            results = self._split(futures, [error] * len(futures))
         self._deliver(futures, results)
         del items, futures, results  # the traceback of an error refers to this frame
 
-    def _deliver(self, futures: list[asyncio.Future[Any]], results: Sequence[Any]) -> None:
-        for future, result in zip(futures, results, strict=False):
+    def _split(self, futures: list[asyncio.Future[Any]], results: Any) -> BatchResults:
+        declared = (call.method.result for future in futures if (call := self._calls[future]))
+        return BatchResults(results, [not future.done() for future in futures], declared)
+
+    def _deliver(self, futures: list[asyncio.Future[Any]], results: BatchResults) -> None:
+        for future, result in zip(futures, results.items, strict=False):
             if future.done():
-                _discard(self._calls[future], result)
+                _discard(self._calls[future], result, results.disposable)
             elif isinstance(result, BaseException):
                 future.set_exception(
                     ordinary(result) if isinstance(result, EXITS) else copy_error(result, with_trace=True)
                 )
             else:
-                future.set_result(result)
+                future.set_result((result, results.disposable))
 
-    async def _results(self, items: list[object], returned: list[Any]) -> list[Any]:
+    async def _results(self, items: list[object], returned: list[Any]) -> Any:
         """Run the method. Its return value is also added to `returned`, because a thread outlasts cancellation."""
         count = len(items)  # the method may modify the list
 
@@ -249,7 +256,7 @@ class _Queue:
         elif len(results) != count:
             got = f"a list of {len(results)}"
         else:
-            return with_own_buffers(results)
+            return results
         raise RpcError(
             Code.INTERNAL,
             f"{self._method.__qualname__} returned {got} for a batch of {count}; return a list with one result "
@@ -257,7 +264,14 @@ class _Queue:
         )
 
 
-def _discard(call: Call | None, result: Any) -> None:
-    """Release the remote objects in a result whose caller has gone."""
-    if call is not None:
-        detach(call, result)
+def _discard(call: Call | None, result: Any, disposable: set[int]) -> None:
+    """Release the remote objects in a result whose caller has gone, unless other code also holds them."""
+    if call is not None and (context := context_of(call)) is not None:
+        found: Found = []
+        snapshot(result, call.method.result, found)
+        context.adopt_objects([each for each in found if id(each[0]) in disposable], result)
+        if any(kind is not ROW and id(each) not in disposable for each, kind in found):
+            warn_once(
+                f"{call.method.path} was cancelled during its batch, whose result has other holders and is not "
+                "released; if each call needs its own cleanup, create the remote object after the batch"
+            )

@@ -88,6 +88,7 @@ class ServerExchange(ServerContext, eq=False):
         context: the `contextvars` context of the handler. It is only set for observed calls that the C extension runs.
         cleanups: release the remote objects that the call uses, when it has ended.
         unsent: the exports of the remote objects that the method has returned, by `id()`.
+        dropped: the exports that were released at once, because the call had already ended.
     """
 
     connection: Connection
@@ -100,6 +101,7 @@ class ServerExchange(ServerContext, eq=False):
     context: Context | None = None
     cleanups: list[Callable[[], None]] | None = None
     unsent: dict[int, Any] | None = None
+    dropped: dict[int, Any] | None = None
 
     @property
     def exported_objects(self) -> Any:
@@ -150,10 +152,12 @@ class ServerExchange(ServerContext, eq=False):
         objects: Any = self.exported_objects
         self.unsent = self.unsent or {}
         for target, interface in found:
-            if id(target) not in self.unsent:
+            if id(target) not in self.unsent and id(target) not in (self.dropped or ()):
                 with contextlib.suppress(InterfaceError):  # the encoder reports it
                     exported, _ = objects.acquire(target, interface, self.connection.session.context.copy())
                     self.unsent[id(target)] = exported
+        if self.ended:
+            self.dropped = (self.dropped or {}) | self.unsent
         while self.ended and self.unsent:
             self.exported_objects.release(self.unsent.popitem()[1])
 
