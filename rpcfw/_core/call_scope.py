@@ -54,12 +54,12 @@ class CallScope:
         context: Any = self.call.server_context
         can_shield = hasattr(context, "shielded")  # a middleware may have replaced the `ServerContext`
         if can_shield:
-            context.shielded = True
+            context.shielded += 1  # scopes overlap if the handler outlives its call
         try:
             await self._exit(error)
         finally:
             if can_shield:
-                context.shielded = False
+                context.shielded -= 1
 
     async def _exit(self, error: BaseException | None) -> None:
         while self.exits:

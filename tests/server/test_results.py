@@ -771,3 +771,69 @@ async def test_the_error_of_a_thread_whose_call_was_cancelled_twice_is_not_repor
     await asyncio.sleep(0.001)
     gc.collect()
     assert not [each for each in reports if isinstance(each.get("exception"), KeyError)]
+
+
+class Stripped(pydantic.BaseModel):
+    name: typing.Annotated[str, pydantic.AfterValidator(lambda text: text.strip())]
+
+
+@pytest.mark.parametrize(
+    ("declared", "valid", "wrong"),
+    [
+        (bytes, b"data", "text"),
+        (list[Stripped], [Stripped(name="a")], [None]),
+        (dict[int, Stripped], {1: Stripped(name="a")}, {1: None}),
+    ],
+)
+async def test_an_item_that_the_encoder_does_not_check_fails_before_the_commit(declared, valid, wrong):
+    commits = []
+
+    async def commit():
+        yield
+        commits.append(1)
+
+    @rpcfw.service
+    class Export:
+        async def run(self, is_valid: bool, _=rpcfw.Depends(commit)) -> AsyncIterator[declared]:
+            yield valid if is_valid else wrong
+
+    async with in_memory(Export()) as client:
+        assert [item async for item in client.stub(Export).run(True)] == [valid]
+        with pytest.raises(rpcfw.RpcError):
+            await anext(client.stub(Export).run(False))
+    assert commits == [1]
+
+
+def test_the_exit_of_an_outer_scope_does_not_unshield_a_commit_that_a_retry_waits_for():
+    commits = []
+
+    async def commit():
+        yield
+        await asyncio.sleep(3)
+        commits.append(1)
+
+    @around
+    async def audit(call):
+        try:
+            yield
+        finally:
+            await asyncio.sleep(2)
+
+    @rpcfw.service
+    class Orders:
+        async def place(self, _=rpcfw.Depends(commit)) -> None:
+            await asyncio.sleep(2)
+
+    async def scenario():
+        async with in_memory(Orders(), middleware=[audit, IdempotencyCache()]) as client:
+            stub = rpcfw.with_options(client.stub(Orders), metadata={":key": "one"})
+
+            async def attempt(delay_s, timeout_s):
+                await asyncio.sleep(delay_s)
+                await rpcfw.with_options(stub, timeout_s=timeout_s).place()
+
+            await asyncio.gather(attempt(0, 1), attempt(0.5, 3.5), return_exceptions=True)
+            await asyncio.sleep(10)
+
+    simulate(lambda *_: scenario())
+    assert commits == [1]

@@ -69,7 +69,7 @@ class ServerContext(msgspec.Struct, kw_only=True, eq=False):
         orphaned: whether the caller's connection was lost. The caller may retry with the same idempotency key.
         observation: the record of this call for observers.
         log_id: the call's ID in the access log, assigned on first use.
-        shielded: whether the exit code of a dependency is running. Only the end of the grace period cancels it.
+        shielded: the number of scopes whose exit code is running. Only the end of the grace period cancels it.
         served_by: the dispatcher, if the call was started by `Dispatcher.dispatch`.
         after_reply: the work that the handler has passed to `rpcfw.after_reply`.
         prepared_reply: the result, and the return value of `prepare_reply` for it.
@@ -85,7 +85,7 @@ class ServerContext(msgspec.Struct, kw_only=True, eq=False):
     orphaned: bool = False
     observation: Observation | None = None
     log_id: str = ""
-    shielded: bool = False
+    shielded: int = False
     served_by: Any = None  # the dispatcher imports this module
     after_reply: AfterReply | None = None
     prepared_reply: tuple[Any, Any] | None = None

@@ -24,6 +24,8 @@ from rpcfw._core.references import current_scope
 from rpcfw._core.snapshot import Found
 from rpcfw._protocols.dispatcher.result_error import result_error
 
+_Message = dict[Any, msgspec.Raw] | list[msgspec.Raw]
+
 
 class Rehearsal:
     """A `ReferenceScope` that checks the objects in a result without giving the peer access to them."""
@@ -91,8 +93,9 @@ def _needs_decoding(declared: Any) -> bool:
 
 @remembered
 def _outline(declared: Any) -> Any:
-    """Return a type that only requires a message in each place of a list of messages, or `Any` for other types."""
-    (item,) = get_args(declared) if get_origin(declared) is list and get_args(declared) else (Any,)
+    """Return a type that only requires a message in each place of a list or dict of them, or else `Any`."""
+    origin = get_origin(declared)
+    item = get_args(declared)[-1] if origin in (list, dict) and get_args(declared) else Any
     if (
         sort_of(item) not in ("model", "dataclass")
         or custom_of(item)
@@ -100,13 +103,13 @@ def _outline(declared: Any) -> Any:
         or shape_of(item).is_wrapper
     ):
         return Any
-    return list[dict[Any, msgspec.Raw] | list[msgspec.Raw]]
+    return list[_Message] if origin is list else dict[Any, _Message]
 
 
 def check_fields(codec: MethodCodec, source: Any, body: Encoded) -> None:
     """Raise RpcError if the client would reject a result or item. The encoder only checks the classes of messages."""
-    is_whole = _needs_decoding(codec.spec.result)
-    if not is_whole and (codec.items_out or _outline(codec.spec.result) is Any):
+    is_whole = _needs_decoding(codec.spec.result) or (codec.items_out and codec.spec.result is bytes)
+    if not is_whole and _outline(codec.spec.result) is Any:
         return
     plan, data = codec.items_out or codec.result, body if isinstance(body, bytes) else b"".join(body)
     data = data if codec.items_out is None else b"\x91" + data  # items are decoded in batches
@@ -115,7 +118,7 @@ def check_fields(codec: MethodCodec, source: Any, body: Encoded) -> None:
         if is_whole:
             plan.decode_stored(data)
         else:
-            msgspec.msgpack.decode(data, type=_outline(codec.spec.result))
+            msgspec.msgpack.decode(data[1:] if codec.items_out else data, type=_outline(codec.spec.result))
     except Exception as error:
         raise result_error(codec, source, plan.decoding_error(error, data)) from None
     finally:
