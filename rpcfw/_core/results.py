@@ -34,8 +34,10 @@ def detach(call: Call, result: Any, found: Found | None = None) -> Any:
     context, found = context_of(call), [] if found is None else found
     if context is not None and context.prepared_reply is not None and context.prepared_reply[0] is result:
         return result
-    result = snapshot(result, call.method.result, found)
+    original, result = result, snapshot(result, call.method.result, found)
     if found and context is not None:
+        if any(kind is ROW for _, kind in found):  # each layer of a call may copy an item once
+            context.copied_results = (*context.copied_results[-3:], original)
         context.adopt_objects(found, result)
     return result
 

@@ -10,14 +10,17 @@ import array
 import contextlib
 import functools
 import inspect
+import itertools
 import sys
 import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from numbers import Number
+from types import MappingProxyType
 from typing import Any
 
 from rpcfw._core.interface.declare import RELEASE_HOOK
+from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._core.snapshot import SCALARS, UNSENT, copier_of, slots_of, snapshot
 
@@ -47,6 +50,9 @@ class BatchResults:
         self._users: dict[int, set[int]] = {}
         self._classes: set[type] = set()
         self._find_new(items := [*results])
+        for item in items:
+            if id(item) not in self._new or type(item) is MappingProxyType:
+                self._report_views(item)
         has_buffers = any(issubclass(cls, self._buffers) for cls in self._classes)
         if not has_buffers and all(self._links[key] == 1 for key in self._new):
             self.items, self.disposable = items, set(self._new)
@@ -75,6 +81,17 @@ class BatchResults:
             }
             if not level:
                 break
+
+    def _report_views(self, value: Any) -> None:
+        """Warn if a result that is returned unchanged has an attribute that views another buffer."""
+        state = value if type(value) is MappingProxyType else getattr(value, "__dict__", {})
+        parts = [*itertools.islice(state.values(), 100)]
+        if any(issubclass(type(each), self._buffers) and _base_of(each) is not None for each in parts):
+            warn_once(
+                f"a batched method returned a {type(value).__qualname__} with a view of a buffer, which is not copied "
+                "because the object is kept elsewhere or is in a reference cycle; if the method reuses that buffer, "
+                "store a copy instead"
+            )
 
     def _parts(self, value: Any) -> _Parts:
         cls: Any = type(value)

@@ -10,6 +10,7 @@ import logging
 import threading
 import types
 import typing
+import weakref
 from collections.abc import AsyncIterator
 
 import httpx
@@ -837,3 +838,36 @@ def test_the_exit_of_an_outer_scope_does_not_unshield_a_commit_that_a_retry_wait
 
     simulate(lambda *_: scenario())
     assert commits == [1]
+
+
+async def test_a_copied_result_keeps_the_target_of_its_weak_references_alive():
+    class Line:
+        id = property(lambda self: self.parent().id)
+
+    class Parent:
+        def __init__(self):
+            self.id, self.line = 1, Line()
+            self.line.parent = weakref.ref(self)
+
+    class LineOut(pydantic.BaseModel, from_attributes=True):
+        id: int
+
+    class ParentOut(LineOut):
+        line: LineOut
+
+    @rpcfw.service
+    class Reader:
+        def read(self) -> ParentOut:
+            return Parent()
+
+    async with in_memory(Reader()) as client:
+        assert (await client.stub(Reader).read()).line.id == 1
+
+
+async def test_a_batch_warns_about_a_view_that_it_cannot_copy(caplog):
+    class Cyclic:
+        def __init__(self, scores):
+            self.scores, self.root = scores, self
+
+    await batch_of_two(lambda: [*map(Cyclic, np.ones((2, 1)))])
+    assert "Cyclic with a view" in caplog.text

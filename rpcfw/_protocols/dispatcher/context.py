@@ -89,6 +89,7 @@ class ServerContext(msgspec.Struct, kw_only=True, eq=False):
     served_by: Any = None  # the dispatcher imports this module
     after_reply: AfterReply | None = None
     prepared_reply: tuple[Any, Any] | None = None
+    copied_results: tuple[Any, ...] = ()  # their copies may have weak references to them
 
     @property
     def ended(self) -> bool:
