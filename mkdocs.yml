@@ -111,15 +111,12 @@ nav:
       - data/tcc.md
       - data/outbox.md
       - data/transactions-operations.md
-      - data/transaction-schemes.md
-      - data/transactions-own.md
-      - data/transactions-coordinators.md
-      - data/transactions-messages.md
       - Examples:
           - examples/consensus/store/README.md
           - examples/consensus/paxos/README.md
           - examples/replication/README.md
           - examples/consistency/README.md
+          - examples/transactions/README.md
   - Reference:
       - reference/api.md
       - reference/command-line.md
