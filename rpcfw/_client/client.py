@@ -10,9 +10,9 @@ import random
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Any, Self, TypeVar
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, UnsetType, structs
 
 from rpcfw._client.callbacks import Callbacks
 from rpcfw._client.channels import channel_to
@@ -23,7 +23,8 @@ from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.replicated import ReplicatedCaller, is_replicated
 from rpcfw._client.rules import RuleProvider, subscribe
 from rpcfw._client.waiting_channel import MAX_BACKOFF_S, WaitingChannel
-from rpcfw._core.call import Handler, Middleware, chain, check_timeout
+from rpcfw._core.call import Call, Handler, Middleware, Recover, RetryableHandler, chain, check_timeout
+from rpcfw._core.call_route import CallRoute
 from rpcfw._core.checks.arguments import (
     check_instance,
     check_mapping,
@@ -138,6 +139,8 @@ class Client:
                 wait_for_ready=wait_for_ready,
             )
             bottom = self._cluster
+        if middleware and hasattr(type(middleware[0]), "send_to_node"):
+            bottom = self._sending_with(middleware[0].send_to_node, bottom)  # type: ignore[attr-defined]
         if retry is UNSET and middleware is None:
             retry = Retry(rng=rng)
         bottom = around_attempts(bottom, self)
@@ -158,6 +161,22 @@ class Client:
         self._context = contextvars.Context()
         self._closed = False
         self.is_callers = True
+
+    def _sending_with(self, send_to_node: Callable[..., Any], bottom: Handler) -> Handler:
+        """Pass each attempt to a function once its server is selected, so that transactions can log that server."""
+        if (cluster := self._cluster) is None:
+            return functools.partial(send_to_node, bottom, self.channels[0].endpoint.address)
+        cluster.send_to_node = send_to_node
+        return _Routed(cluster)
+
+    async def _servers(self, service: str) -> dict[str, bool]:
+        """Return the address of each server of a service, and whether it may be up."""
+        self.attach()
+        return (
+            await self._cluster.servers(service)
+            if self._cluster
+            else {self.channels[0].endpoint.address: True}
+        )
 
     def __del__(self) -> None:
         loop: asyncio.AbstractEventLoop | None = getattr(self, "_loop", None)  # __init__ may have failed
@@ -319,6 +338,17 @@ class Client:
                     f"supported schemes: {known}"
                 )
         return endpoints
+
+
+class _Routed(RetryableHandler):
+    """Sends calls to a cluster without its fast path, which skips `send_to_node`."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+
+    def attempt(self, call: Call, recover: Recover | None = None) -> Any:
+        routed = call if call.route is not None else structs.replace(call, route=CallRoute())
+        return self._cluster.call_with_routing(routed, recover)
 
 
 def _stack(

@@ -83,4 +83,10 @@ class CallRoute:
         )
 
 
+class ExactRoute(CallRoute):
+    """A pinned route that routers cannot exclude, because only its node has the data for the call."""
+
+    __slots__ = ()
+
+
 Route = CallRoute  # the older name

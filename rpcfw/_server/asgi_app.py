@@ -61,7 +61,10 @@ class AsgiApp:
     def _create(self) -> tuple[Server, Http]:
         http = copy.copy(self._http)
         options = {"listen": [], **self._options, "protocols": [http, *self._options.get("protocols", ())]}
-        return serve(*self._implementations, **options), http
+        transactions = options.pop("transactions", None)
+        return (serve if transactions is None else transactions.serve)(
+            *self._implementations, **options
+        ), http
 
     async def _started(self) -> tuple[Server, Http]:
         """Return the running server. A mounted application receives no lifespan events, so start it if necessary."""
@@ -123,7 +126,7 @@ def asgi(*implementations: Any, http: Http | None = None, **options: Any) -> Asg
         implementations: Instances of `@rpcfw.service` classes or of generated skeletons.
         http: The HTTP settings, such as ``Http(cors_origins=[...])``.
         options: Arguments for `rpcfw.serve`, such as `middleware`, `limits` and `lifespan`. Pass `listen` to also serve
-            the native protocol.
+            the native protocol, and `transactions` to run a `Transactions` object and the steps of the services.
 
     Raises:
         InterfaceError: An implementation or one of its routes is invalid.

@@ -64,6 +64,7 @@ __all__ = ["Limits", "Server", "serve"]
 
 CALLBACK_TIMEOUT_S = 10.0
 """The default timeout for a unary call on a reference from a client."""
+LOCAL_URL = "mem://local"
 _LAG_INTERVAL_S = 0.5
 _MAX_UNHEALTHY = 64
 """The maximum number of unhealthy services listed in a heartbeat. Clients ignore any beyond this."""
@@ -176,6 +177,7 @@ class Server:
             self._report_load,
             self._host.connections,
         )
+        self._local_transport: Transport | None = None
         self._callback_middleware = tuple(callback_middleware)
         self._references = References(
             ExportedObjects(self.middleware, self._executors, self.limits.connection),
@@ -367,6 +369,8 @@ class Server:
         try:
             await start_pool(self._executors)
             self._check_not_ended()
+            if self._local_transport is not None:
+                await self._connections.listen_locally(Endpoint.parse(LOCAL_URL), self._local_transport)
             for endpoint in self._listen:
                 if endpoint.scheme in self._transports:
                     accept = self._host.detect(endpoint, self._connections.accept)
@@ -380,6 +384,7 @@ class Server:
         except BaseException:
             self._executors.kill_processes()
             self._connections.hang_up()
+            self._connections.close_local()
             self._datagrams.close()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(ENDING_S):

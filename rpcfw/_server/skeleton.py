@@ -25,7 +25,7 @@ from rpcfw._server.offload import thread_handler, thread_stream_handler, with_ke
 from rpcfw._server.process_calls import process_handler
 from rpcfw.errors import Code, InterfaceError, RpcError
 
-_allows_missing = contextvars.ContextVar("rpcfw_allows_missing_methods", default=False)
+allows_missing = contextvars.ContextVar("rpcfw_allows_missing_methods", default=False)
 
 
 class Skeleton(abc.ABC):
@@ -46,11 +46,11 @@ class Skeleton(abc.ABC):
 @contextlib.contextmanager
 def allow_missing_methods() -> Iterator[None]:
     """Let servers that are created in the block accept incomplete services. Missing methods answer UNIMPLEMENTED."""
-    token = _allows_missing.set(True)
+    token = allows_missing.set(True)
     try:
         yield
     finally:
-        _allows_missing.reset(token)
+        allows_missing.reset(token)
 
 
 def handlers_of(implementation: Any, spec: ServiceSpec, executors: Executors) -> Mapping[MethodSpec, Handler]:
@@ -83,7 +83,7 @@ def handler_of(implementation: Any, method: MethodSpec, executors: Executors) ->
     try:
         _check_implemented(implementation, function, method)
     except InterfaceError as error:
-        if not _allows_missing.get():
+        if not allows_missing.get():
             raise
         return _unimplemented_handler(str(error))
     dependencies = dependencies_of(function, [parameter.name for parameter in method.parameters])

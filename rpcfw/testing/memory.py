@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec import UNSET, UnsetType
 
@@ -17,6 +17,9 @@ from rpcfw._server.skeleton import allow_missing_methods
 from rpcfw.middleware import Retry
 from rpcfw.transport import MemoryTransport
 
+if TYPE_CHECKING:
+    from rpcfw.transactions import Store, Transactions
+
 __all__ = ["in_memory"]
 
 _QUIET = rpcfw.Limits(block_threshold_s=None)
@@ -24,7 +27,7 @@ _QUIET = rpcfw.Limits(block_threshold_s=None)
 
 
 @contextlib.asynccontextmanager
-async def in_memory(
+async def in_memory(  # noqa: PLR0913  # independent options
     *implementations: Any,
     middleware: Sequence[rpcfw.Middleware] = (),
     client_middleware: Sequence[rpcfw.Middleware] | None = None,
@@ -32,6 +35,8 @@ async def in_memory(
     limits: rpcfw.Limits = _QUIET,
     timeout_s: float | None = 10.0,
     observers: Sequence[rpcfw.Observer] = (),
+    transactions: Transactions | None = None,
+    store: Store | None = None,
 ) -> AsyncIterator[rpcfw.Client]:
     """Start an in-memory server for the given services, and yield a client that is connected to it.
 
@@ -46,6 +51,8 @@ async def in_memory(
         limits: the server limits. By default, the watchdog is disabled.
         timeout_s: the default timeout for unary calls, in seconds.
         observers: observers that are attached to both the server and the client.
+        transactions: runs sagas, steps and the outbox. All its stubs call the given services, whatever their URLs.
+        store: replaces the database of `transactions`.
 
     Example:
         ```python
@@ -54,17 +61,22 @@ async def in_memory(
         ```
     """
     transports = {"mem": MemoryTransport()}
-    with allow_missing_methods():
-        server = rpcfw.serve(
-            *implementations,
-            listen="mem://test",
-            middleware=middleware,
-            limits=limits,
-            dev=True,
-            transports=transports,
-            observers=observers,
-        )
-    async with server:
+    if store is not None and transactions is None:
+        raise TypeError("store replaces the database of a Transactions object; also pass transactions=...")
+    async with contextlib.AsyncExitStack() as stack:
+        if transactions is not None:
+            stack.enter_context(transactions._in_memory(store))
+        with allow_missing_methods():
+            server = (rpcfw.serve if transactions is None else transactions.serve)(
+                *implementations,
+                listen="mem://test",
+                middleware=middleware,
+                limits=limits,
+                dev=True,
+                transports=transports,
+                observers=observers,
+            )
+        await stack.enter_async_context(server)
         client = rpcfw.connect(
             server.endpoint,
             timeout_s=timeout_s,

@@ -4,35 +4,46 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Self, TypeVar
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
-from rpcfw._client.client import Client, connect
+from rpcfw._client.client import connect
 from rpcfw._core.call import Call, Handler, outside_call
 from rpcfw._core.checks.arguments import check_function, check_number, check_object
-from rpcfw._core.interface import spec_of
+from rpcfw._core.interface import spec_of, specs_of
 from rpcfw._core.runtime.backoff import Backoff
-from rpcfw._protocols.calls.stub import with_options
 from rpcfw._server.lifespan import check_lifespan, entered
 from rpcfw._server.served_methods import services_of
 from rpcfw._server.server import Server, serve
 from rpcfw.errors import Code, RpcError
-from rpcfw.transactions._block import enlist, run_block
+from rpcfw.transactions._block import run_block
 from rpcfw.transactions._branches import branches_of
+from rpcfw.transactions._enlisting import Place
 from rpcfw.transactions._instance import Instance
+from rpcfw.transactions._link import Link
 from rpcfw.transactions._log import Status, statuses
-from rpcfw.transactions._markers import Step
-from rpcfw.transactions._outbox import Sink, Topic
+from rpcfw.transactions._markers import Step, guard_implementations
+from rpcfw.transactions._outbox import Outbox, Route, Sink, Topic
 from rpcfw.transactions._participant import Participant
-from rpcfw.transactions._store import Store, check_name
+from rpcfw.transactions._store import Reserved, Store, check_name, fetch, time_limit
 from rpcfw.transactions.coordinator.delivery import RETRY_S
 from rpcfw.transactions.coordinator.machine import Message
+from rpcfw.transport import MemoryTransport
 
 T = TypeVar("T")
 
-_MAX_CONCURRENT_ACTIONS = 64
+P = ParamSpec("P")
+
+
+def _typed_like_connect(
+    _: Callable[P, Any],
+) -> Callable[[Any], Callable[Concatenate[Any, Callable[..., T], P], T]]:
+    return lambda method: method
+
+
+def _typed_like(_: Callable[P, T]) -> Callable[[Any], Callable[Concatenate[Any, P], T]]:
+    return lambda method: method
 
 
 class Transactions:
@@ -70,27 +81,49 @@ class Transactions:
         check_object(store, "store", "is_transient", 'SqlAlchemyStore("sqlite:///app.db")')
         for option, value in {"retry_s": retry_s, "keep_s": keep_s, "lease_s": lease_s}.items():
             check_number(value, option)
-        self.name, self._store, self._role = name, store, role
+        self.name, self._role = name, role
         keys = [keep_metadata] if isinstance(keep_metadata, str) else keep_metadata
-        self._participant = Participant(store, keep_s, [key.lower() for key in keys])
-        self._instance = Instance(store, name, self._act, retry_s=retry_s, keep_s=keep_s, lease_s=lease_s)
-        self._clients: dict[str, Client] = {}
-        self._limits: dict[str, asyncio.Semaphore] = {}
+        self._keep_metadata = [key.lower() for key in keys]
+        self._times = {"retry_s": retry_s, "keep_s": keep_s, "lease_s": lease_s}
+        self._links: dict[str, Link] = {}
+        self._routes: dict[str, list[Route]] = {}
+        self._local, self._served, self._is_in_memory = MemoryTransport(), set[str](), False
         self._running: contextlib.AsyncExitStack | None = None
+        self._use(store)
 
+    def _use(self, store: Store) -> None:
+        self._store = store
+        self._participant = Participant(store, self._times["keep_s"], self._keep_metadata)
+        self._instance = Instance(store, Outbox(store, self.name, self._routes), self._act, **self._times)
+
+    @contextlib.contextmanager
+    def _in_memory(self, store: Store | None) -> Iterator[None]:
+        """Connect all stubs to this object's own server, for a test."""
+        self._check_stopped()
+        before = self._store, self._participant, self._instance, False
+        self._use(store or self._store)
+        self._is_in_memory = True
+        try:
+            yield
+        finally:
+            self._store, self._participant, self._instance, self._is_in_memory = before
+
+    @_typed_like_connect(connect)
     def stub(self, interface: Callable[..., T], *servers: Any, **options: Any) -> T:
         """Return a stub whose steps take part in transactions. The other arguments are those of `rpcfw.connect`.
 
-        Call this once for each service, before the application starts. Recovery reaches the service the same way.
+        Without servers, it calls the service that you pass to `serve`. Call this once for each service, before the
+        application starts. Recovery reaches the service the same way.
         """
         name = spec_of(interface).name
-        if name in self._clients:
+        if name in self._links and self._links[name].name == name:
             raise ValueError(f"there is already a stub for {name}; use that one")
-        middleware = [functools.partial(enlist, self), *(options.pop("middleware", None) or ())]
-        client = connect(*servers, middleware=middleware, **options)
-        self._clients[name] = client
-        return client.stub(interface)
+        link = Link(self, () if self._is_in_memory else servers, options, self._local)
+        stub: T = link.stub(interface)
+        self._links = {**{spec.name: link for spec in specs_of(interface)}, **self._links, name: link}
+        return stub
 
+    @_typed_like(serve)
     def serve(self, *services: Any, **options: Any) -> Server:
         """Create a server that runs this object and the steps of the services. It takes the options of `rpcfw.serve`.
 
@@ -109,6 +142,7 @@ class Transactions:
         for service, spec in services_of(services):
             for method in spec.methods.values():
                 if (step := method.marker(Step)) is not None:
+                    guard_implementations(type(service), method)
                     self._participant.add(service, method, step)
                     if step.kind != "inbox":
                         role = self._role if has_login else None
@@ -116,11 +150,14 @@ class Transactions:
 
         @contextlib.asynccontextmanager
         async def running() -> AsyncIterator[None]:
+            self._check_stopped()
+            self._served = {spec.name for spec in server.specs}
             async with entered(lifespan, lambda: server.grace_s or 1.0), self:
                 yield
 
         middleware.append(_Steps(self.name, self._participant, self._instance))
         server = serve(*services, *branches.values(), middleware=middleware, lifespan=running, **options)
+        server._local_transport = self._local
         return server
 
     def saga(self, *, id: str | None = None, timeout_s: float = 30.0) -> AbstractAsyncContextManager[str]:
@@ -147,7 +184,7 @@ class Transactions:
 
     async def status(self, id: str) -> Status | None:
         """Return the status of a transaction, or None if it has not started or has been pruned."""
-        found = await statuses(self._store, "id = :id AND application = :name", id=id, name=self.name)
+        found = await statuses(self._reader, "id = :id AND application = :name", id=id, name=self.name)
         return found[0] if found else None
 
     async def wait(self, id: str) -> Status:
@@ -159,14 +196,36 @@ class Transactions:
             await asyncio.sleep(backoff.next_s())
         raise LookupError(f"the transaction {id!r} has not started, or has been pruned")
 
+    async def wait_idle(self, timeout_s: float = 10.0) -> None:
+        """Wait until all transactions have finished and the outbox is empty. Use this in tests.
+
+        Raises:
+            TimeoutError: Work remains after `timeout_s`. The message lists its errors.
+        """
+        query = """SELECT id, error FROM rpcfw_transactions WHERE application = :name AND delete_at IS NULL
+            UNION ALL SELECT topic, error FROM rpcfw_outbox WHERE application = :name ORDER BY error DESC LIMIT 5"""
+        backoff, now = Backoff(0.01, 0.2), asyncio.get_running_loop().time
+        deadline = now() + timeout_s
+        while rows := await fetch(self._reader, query, name=self.name):
+            if now() >= deadline:
+                remaining = "; ".join(f"{name}: {error or 'in progress'}" for name, error in rows)
+                raise TimeoutError(f"work remains after {timeout_s:g} s: {remaining}")
+            await asyncio.sleep(backoff.next_s())
+
+    @property
+    def _reader(self) -> Store | Reserved:
+        return self._store if self._running is None else self._instance.pools.other
+
     @contextlib.asynccontextmanager
     async def begin(self) -> AsyncIterator[Any]:
-        """Yield a session for a local transaction, which commits when the block ends."""
+        """Yield a session for a local transaction, which commits when the block ends or you call `commit()`."""
         async with self._store.transaction() as connection:
             if self._store.dialect == "sqlite":  # the driver only begins a transaction before a plain write
                 await connection.execute("DELETE FROM rpcfw_outbox_keys WHERE 0", {})
-            yield connection.session
-            await connection.fetch("SELECT 1", {})  # PostgreSQL would silently roll back after a caught error
+            with getattr(connection, "allowing_commits", contextlib.nullcontext)():
+                yield connection.session
+            async with time_limit():  # PostgreSQL would silently roll back after a caught error
+                await connection.fetch("SELECT 1", {})
 
     async def send(self, session: Any, topic: Topic[T], message: T, *, key: str | None = None) -> str:
         """Add a message to the outbox, and return its ID. It is delivered if the session commits.
@@ -177,29 +236,40 @@ class Transactions:
             message: The message.
             key: Messages with the same key are delivered one at a time, in the order of their commits.
         """
-        return await self._instance.outbox.send(session, topic, message, key)
+        async with time_limit():
+            return await self._instance.outbox.send(session, topic, message, key)
 
     def route(self, topic: Topic[T], sink: Sink[T]) -> None:
         """Deliver a topic's messages to a stub's method or another async function. A topic can have several sinks."""
         check_function(sink, "sink", "a message", "a method of transactions.stub(...)")
-        self._instance.outbox.routes.setdefault(topic.name, (topic, []))[1].append(sink)
+        self._routes.setdefault(topic.name, []).append(Route(topic, sink))
 
     async def is_new(self, session: Any, message_id: str, *, consumer: str = "") -> bool:
         """Record a message from a broker in the session's transaction. Return False if it was already processed."""
-        connection = await self._store.join(session)
-        return await self._participant.claim_message(connection, f"{self.name}/{consumer}", message_id)
+        async with time_limit():
+            connection = await self._store.join(session)
+            return await self._participant.claim_message(connection, f"{self.name}/{consumer}", message_id)
 
     async def __aenter__(self) -> Self:
         """Open the store, and start the coordinator and the relay."""
-        if self._running is not None:
-            raise RuntimeError("already started; a server from transactions.serve(...) starts it for you")
+        self._check_stopped()
+        served, self._served = self._served, set()
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(self._store.close)
-            stack.callback(self._participant.executors.close)
+            stack.callback(self._participant.close)
             stack.push_async_callback(self._close_clients)
-            await self._store.open()
+            for link in [*self._links.values()]:
+                if not (link.servers or link.name in served or self._is_in_memory):
+                    raise ValueError(
+                        f"the stub for {link.name} has no server; pass a URL to transactions.stub(...), or pass the "
+                        "service to transactions.serve(...)"
+                    )
+                await link.open(is_local=self._is_in_memory or not link.servers)
+            async with time_limit():
+                await self._store.open()
             with outside_call():
                 await stack.enter_async_context(self._instance.running())
+            await self._participant.open(self._instance.pools.other)
             self._running = stack.pop_all()
         return self
 
@@ -209,20 +279,21 @@ class Transactions:
         if running is not None:
             await running.aclose()
 
-    async def _close_clients(self) -> None:
-        for client in self._clients.values():
-            await client.close()
+    def _check_stopped(self) -> None:
+        if self._running is not None:
+            raise RuntimeError("already started; a server from transactions.serve(...) starts it for you")
 
-    async def _act(self, message: Message, timeout_s: float) -> str:
+    async def _close_clients(self) -> None:
+        for link in self._links.values():
+            await link.client.close()
+
+    async def _act(self, message: Message, place: Place, timeout_s: float) -> str:
         name = message.method.partition("/")[0]
-        if name not in self._clients:
+        if name not in self._links:
             raise RpcError(
                 Code.FAILED_PRECONDITION, f"{name} is unknown; call transactions.stub(...) for it at startup"
             )
-        limit = self._limits.setdefault(message.method, asyncio.Semaphore(_MAX_CONCURRENT_ACTIONS))
-        branches = with_options(self._clients[name].stub(branches_of(name)), timeout_s=timeout_s)
-        async with limit:
-            return await branches.act(message.gid, message.branch, message.method, message.action)
+        return await self._links[name].act(message, place, timeout_s)
 
 
 class _Steps:

@@ -1,38 +1,34 @@
-"""The caller's side of a transaction: the ``async with`` block, and the middleware that enlists its calls."""
+"""The caller's side of a transaction: the ``async with`` block."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterator, Sequence
-from typing import Any
 
 from msgspec.structs import replace
 
-from rpcfw._core.call import Call, Handler, current_call
+from rpcfw._core.call import current_call
+from rpcfw._core.text.logs import get_logger
 from rpcfw.crash_points import crash_point
-from rpcfw.errors import Code, RpcError
+from rpcfw.errors import Code, Origin, RpcError, ServiceError
 from rpcfw.transactions._context import (
-    MESSAGE_KEY,
-    STEP_KEY,
     TRANSACTION_KEY,
     Aborted,
     AlreadyStarted,
     OutcomeUnknown,
-    current,
     current_block,
-    delivery_calls,
     setting,
 )
 from rpcfw.transactions._log import SqlLog
-from rpcfw.transactions._markers import Step
 from rpcfw.transactions._methods import COMPLETE, UNDO
 from rpcfw.transactions._store import describe, new_id
 from rpcfw.transactions.coordinator import machine
 from rpcfw.transactions.coordinator.active import ActiveTransactions
-from rpcfw.transactions.coordinator.machine import Decide, Enlist, Event, Message, Outcome, State
+from rpcfw.transactions.coordinator.machine import Decide, Event, Lock, Message, Outcome, State
 
 _ABORT_S = 1.0
+_logger = get_logger("rpcfw.transactions")
 
 
 class Scheme:
@@ -41,6 +37,11 @@ class Scheme:
     @staticmethod
     def step(state: State, event: Event) -> State:
         """Return the state after an event."""
+        if isinstance(event, Lock) and state.outcome == "open":  # it replaces the place of a step
+            steps = (
+                replace(one, rows=event.rows) if one.name == event.branch else one for one in state.branches
+            )
+            return replace(state, branches=tuple(steps))
         after = machine.decide(state, event, commit=COMPLETE, abort=UNDO)
         if (state.outcome, after.outcome) != ("open", "committed"):
             return after
@@ -61,12 +62,14 @@ class Block:
     Attributes:
         owner: The `Transactions` object that started it.
         is_closed: Whether it accepts no more calls.
+        before_abort: Events that only need to be logged if it aborts.
     """
 
     def __init__(self, owner: object, active: ActiveTransactions, id: str) -> None:
         self.owner, self.active, self.id = owner, active, id
         self.is_closed = False
-        self._failure = ""
+        self.before_abort: list[Event] = []
+        self._failure: BaseException | None = None
         self._running = 0
         self._idle = asyncio.Event()
 
@@ -78,7 +81,7 @@ class Block:
         try:
             yield
         except BaseException as error:
-            self._failure = self._failure or describe(error)
+            self._failure = self._failure or error
             raise
         finally:
             self._running -= 1
@@ -91,7 +94,7 @@ class Block:
         while self._running:
             await self._idle.wait()
         if self._failure:
-            raise Aborted(self.id, self._failure)
+            raise _aborted(self.id, self._failure) from self._failure
 
 
 @contextlib.asynccontextmanager
@@ -108,7 +111,7 @@ async def run_block(
                 )
             yield outer.id
         return
-    if (remote := _callers_transaction()) is not None:
+    if (remote := callers_transaction()) is not None:
         raise RuntimeError(
             f"this call is part of the transaction {remote!r}, so it cannot start another one, which would survive "
             "an abort; call all steps from the outer block"
@@ -126,16 +129,32 @@ async def run_block(
                 await block.finish()
     except BaseException as error:
         block.is_closed = True
-        await asyncio.wait([active.post(block.id, Decide(False))], timeout=_ABORT_S)
+        await asyncio.wait(
+            [active.post(block.id, each) for each in (*block.before_abort, Decide(False))], timeout=_ABORT_S
+        )
         if isinstance(error, TimeoutError) and timeout.expired():
-            raise Aborted(block.id, f"it was open for longer than {timeout_s:g} s") from error
+            raise Aborted(block.id, f"it was open for longer than {timeout_s:g} s", is_outage=True) from error
         if isinstance(error, RpcError):
-            raise Aborted(block.id, describe(error)) from error
+            raise _aborted(block.id, error) from error
         raise
     block.is_closed = True
     crash_point("transaction is to commit")
     if await _commit(active, log, state) != "committed":
-        raise Aborted(block.id, "it timed out, or the database was unavailable")
+        raise Aborted(block.id, "it timed out, or the database was unavailable", is_outage=True)
+
+
+def _aborted(id: str, error: BaseException) -> Aborted:
+    """Return the error for a failed block. It may reach outside callers, so internal details are only logged."""
+    cause, is_outage = describe(error), isinstance(error, TimeoutError | ConnectionError)
+    if isinstance(error, RpcError):
+        is_outage = error.code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED)
+        if error.names_nodes or error.origin is Origin.CONNECTION or "://" in cause:
+            cause = f"{error.code.name}: a downstream call failed; see the server's log for details"
+    elif not isinstance(error, ServiceError):
+        cause = f"{type(error).__name__}; see the server's log for details"
+    if cause != describe(error):
+        _logger.warning("%r was aborted: %s", id, describe(error))
+    return Aborted(id, cause, is_outage=is_outage)
 
 
 async def _claim(active: ActiveTransactions, log: SqlLog, state: State) -> None:
@@ -164,58 +183,10 @@ async def _commit(active: ActiveTransactions, log: SqlLog, state: State) -> Outc
     raise OutcomeUnknown(state.gid)
 
 
-def _callers_transaction() -> str | bytes | None:
+def callers_transaction() -> str | bytes | None:
+    """Return the ID of the transaction that the current call is part of, or None."""
     try:
         call = current_call()
     except LookupError:
         return None
     return None if call.is_over else call.metadata.get(TRANSACTION_KEY)
-
-
-def enlist(owner: object, handler: Handler) -> Handler:
-    """Wrap a client's handler so that it logs each step before calling it, and identifies outbox messages."""
-
-    async def enlisted(call: Call) -> Any:
-        block: Block | None = current_block.get()
-        step, path = call.method.marker(Step), call.method.path
-        if step is None or step.kind == "inbox":
-            id = block.id if block is not None and not block.is_closed else _callers_transaction()
-            call, acknowledged = (
-                call if id is None else call.with_metadata({TRANSACTION_KEY: id}),
-                delivery_calls.get(),
-            )
-            return await (handler(call) if acknowledged is None else _deliver(call, handler, acknowledged))
-        if block is None or block.is_closed or block.owner is not owner:
-            problem = (
-                f"{path} must be called inside `async with transactions.saga()`, and not by another step"
-            )
-            raise RpcError(Code.FAILED_PRECONDITION, problem, executed=False)
-        with block.part():
-            branch = new_id()
-            state = await block.active.post(block.id, Enlist(branch, path, step.kind))
-            if state.outcome != "open":
-                raise RpcError(Code.ABORTED, f"the transaction {block.id!r} has been aborted", executed=False)
-            return await handler(
-                call.with_metadata({TRANSACTION_KEY: block.id, STEP_KEY: f"{step.kind} {branch}"})
-            )
-
-    return enlisted
-
-
-async def _deliver(call: Call, handler: Handler, acknowledged: set[str]) -> Any:
-    """Make a call from a sink, with the ID of the message."""
-    path = call.method.path
-    if call.method.oneway:
-        raise TypeError(f"{path} is one-way, so it cannot acknowledge a message")
-    if MESSAGE_KEY in call.metadata:
-        return await handler(call)
-    if path in acknowledged and call.method.marker(Step) is not None:
-        raise RuntimeError(
-            f"{path} would skip a second call for a message; give each call its own {MESSAGE_KEY!r}"
-        )
-    acknowledged.add(path)
-    try:
-        return await handler(call.with_metadata({MESSAGE_KEY: current().id}))
-    except BaseException:
-        acknowledged.discard(path)
-        raise

@@ -11,7 +11,8 @@ from rpcfw._core.call import current_call
 from rpcfw._core.interface import method, service
 from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
-from rpcfw.transactions._participant import Participant
+from rpcfw.transactions._context import DATABASE_KEY
+from rpcfw.transactions._participant import ABSENT, ELSEWHERE, FOUND, Participant
 from rpcfw.transactions._store import describe
 
 _logger = get_logger("rpcfw.transactions")
@@ -24,6 +25,11 @@ class Branches:
         self._participant, self._role = participant, role
 
     @method(idempotent=True)
+    async def database(self) -> str:
+        """Return the random ID of the database that stores this server's steps."""
+        return self._participant.database
+
+    @method(idempotent=True)
     async def act(
         self,
         id: str,
@@ -31,15 +37,21 @@ class Branches:
         step: str,
         action: Annotated[str, msgspec.Meta(pattern="^(complete|undo)$")],
     ) -> str:
-        """Run a step's follow-up. Return "" on success, or the reason why it can never succeed."""
+        """Run a step's follow-up. Return "" on success, or the reason why it can never succeed.
+
+        With the metadata `saga-database`, the result is "found", "absent" or "elsewhere" instead of "".
+        """
         call = current_call()
         if self._role is not None and self._role not in call.principal.roles:
             raise RpcError(
                 Code.PERMISSION_DENIED,
                 f"{call.method.path} requires the role {self._role!r}, which {call.principal.name!r} does not have",
             )
+        if (database := call.metadata.get(DATABASE_KEY)) and database != self._participant.database:
+            return ELSEWHERE
         try:
-            return await self._participant.act(call, id, branch, step, action)
+            reply = await self._participant.act(call, id, branch, step, action)
+            return "" if database is None and reply in (FOUND, ABSENT) else reply
         except Exception as error:
             _logger.warning(
                 "%r: %s of %r failed", id, action, step, exc_info=not isinstance(error, TimeoutError)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import sys
 from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any, TypeVar
@@ -14,13 +15,22 @@ from rpcfw.errors import Code, ServiceError
 T = TypeVar("T")
 
 TRANSACTION_KEY, STEP_KEY, MESSAGE_KEY = "saga-id", "saga-step", "message-id"
+DATABASE_KEY = "saga-database"
 
 
 class Aborted(ServiceError, code=Code.ABORTED):
-    """The transaction did not commit. Its steps are being undone."""
+    """The transaction did not commit. Its steps are being undone.
+
+    `is_outage` is true if a service or database was unavailable or too slow. The HTTP status is then 503, not 409.
+    """
 
     id: str
     cause: str
+    is_outage: bool = dataclasses.field(default=False, kw_only=True)
+
+    @property
+    def _rpcfw_http_status(self) -> int | None:
+        return 503 if self.is_outage else None
 
 
 class OutcomeUnknown(ServiceError, http_status=500):
@@ -90,3 +100,26 @@ def setting(variable: ContextVar[T], value: T) -> Iterator[None]:
         yield
     finally:
         variable.reset(token)
+
+
+def current_trace() -> str:
+    """Return the W3C `traceparent` and `tracestate` of the current OpenTelemetry span, or ""."""
+    trace = sys.modules.get("opentelemetry.trace")
+    if trace is None or not (span := trace.get_current_span().get_span_context()).is_valid:
+        return ""
+    return (
+        f"00-{span.trace_id:032x}-{span.span_id:016x}-{span.trace_flags:02x} {span.trace_state.to_header()}"
+    )
+
+
+def in_trace(stored: str) -> contextlib.AbstractContextManager[Any]:
+    """Return a context manager that continues a trace from `current_trace`."""
+    trace = sys.modules.get("opentelemetry.trace")
+    if trace is None or not stored:
+        return contextlib.nullcontext()
+    parent, _, state = stored.partition(" ")
+    _, trace_id, span_id, flags = (int(part, 16) for part in parent.split("-"))
+    span = trace.SpanContext(
+        trace_id, span_id, True, trace.TraceFlags(flags), trace.TraceState.from_header([state])
+    )
+    return trace.use_span(trace.NonRecordingSpan(span))  # type: ignore[no-any-return]

@@ -9,15 +9,18 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 from rpcfw._core.text.logs import get_logger
 from rpcfw.transactions._block import Scheme
-from rpcfw.transactions._log import SqlLog
-from rpcfw.transactions._outbox import Outbox
-from rpcfw.transactions._store import Store, describe, fetch, now_ms
+from rpcfw.transactions._enlisting import Place
+from rpcfw.transactions._log import Pools, SqlLog
+from rpcfw.transactions._outbox import PARKED, Outbox
+from rpcfw.transactions._relay import Relay
+from rpcfw.transactions._store import Reserved, Store, describe, fetch, now_ms
 from rpcfw.transactions.coordinator.active import ActiveTransactions, Superseded
 from rpcfw.transactions.coordinator.delivery import deliver
 from rpcfw.transactions.coordinator.machine import Decide, Message
 
 _logger = get_logger("rpcfw.transactions")
 _FIRST_TIMEOUT_S = 30.0
+_TERM_S = 5.0
 
 
 class Instance:
@@ -29,43 +32,64 @@ class Instance:
 
     active: ActiveTransactions
     log: SqlLog
+    pools: Pools
+    _relay: Relay
 
     def __init__(
         self,
         store: Store,
-        name: str,
-        send: Callable[[Message, float], Awaitable[str]],
+        outbox: Outbox,
+        send: Callable[[Message, Place, float], Awaitable[str]],
         *,
         retry_s: float,
         keep_s: float,
         lease_s: float,
     ) -> None:
-        self.outbox = Outbox(store, name)
+        self.outbox = outbox
         self.gauges: list[tuple[str, str, str, float]] = []
-        self._store, self._name, self._send = store, name, send
+        self._store, self._name, self._send = store, outbox.application, send
         self._retry_s, self._keep_s, self._lease_s = retry_s, keep_s, lease_s
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Run the background work until the block ends."""
-        await self._start()
+        self.pools = Pools(*(Reserved(self._store, self._lease_s, count) for count in (1, 1, 3)))
+        self._relay = Relay(self.outbox, self.pools.other)
+        async with contextlib.AsyncExitStack() as stack:
+            for pool in self.pools:
+                stack.push_async_callback(pool.aclose)
+            await self._relay.register_types()
+            await self._start()
+            stack.push_async_callback(self._stop)
+            if self.outbox.routes and await self.log.has_older_release():
+                await asyncio.sleep(min(self._lease_s / 3, 1.5))  # until it notices this instance
+            async with self._working():
+                yield
+
+    @contextlib.asynccontextmanager
+    async def _working(self) -> AsyncIterator[None]:
         interval_s = min(self._lease_s / 5, 1.0)
         jobs = [(self._renew, interval_s), (self._adopt, interval_s), (self._measure, 5 * interval_s)]
         tasks = [
-            asyncio.create_task(each) for each in (self.outbox.relay(), *(self._repeat(*job) for job in jobs))
+            asyncio.create_task(each) for each in (self._relay.run(), *(self._repeat(*job) for job in jobs))
         ]
         try:
             yield
         finally:
+            self._relay.term = None
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-            await self.active.__aexit__(None, None, None)
-            with contextlib.suppress(Exception):  # the lease will expire
-                await asyncio.wait_for(self.log.release(), 2.0)
+
+    async def _stop(self) -> None:
+        await self.active.__aexit__(None, None, None)
+        with contextlib.suppress(Exception):  # the lease will expire
+            async with asyncio.timeout(2.0):
+                await self._relay.record()
+                await self.log.release()
 
     async def _start(self) -> None:
-        log = SqlLog(self._store, self._name, self._lease_s, self._keep_s, bool(self.outbox.routes))
+        log = SqlLog(self.pools, self._name, self._lease_s, self._keep_s, bool(self.outbox.routes))
         active = ActiveTransactions(log, lambda _: Scheme, functools.partial(self._tell, log), self._keep_s)
         self.active, self.log = await active.__aenter__(), log
 
@@ -74,7 +98,9 @@ class Instance:
             with contextlib.suppress(Exception):  # it is also in the log
                 await log.report(message.gid, error)
 
-        send = functools.partial(self._send, message)
+        steps = active.states[message.gid].branches if message.gid in active.states else ()
+        rows = next((step.rows for step in steps if step.name == message.branch), ())
+        send = functools.partial(self._send, message, Place(*rows[: len(Place._fields)]))
         await deliver(message, active, send, timeout_s=_FIRST_TIMEOUT_S, retry_s=self._retry_s, report=report)
 
     async def _repeat(self, job: Callable[[], Awaitable[None]], interval_s: float) -> None:
@@ -93,12 +119,25 @@ class Instance:
             await asyncio.sleep(interval_s)
 
     async def _renew(self) -> None:
+        relay = self._relay
         if self.active.has_stopped:
+            relay.term = None
             await self._start()
+        until, term = now_ms(0.8 * self._lease_s), relay.term  # the margin allows for clocks that differ
+        # Another instance may have a newer type or route for a message.
+        is_leaving = (
+            term is not None and term.has_unreadable and self.log.has_peers and term.since < now_ms(-_TERM_S)
+        )
+        if term is not None and is_leaving:
+            term.until = 0
+            relay.term = None if relay.is_idle else term
         try:
-            self.outbox.is_relay = await self.log.renew()
+            if not await self.log.renew(hands_over=is_leaving and relay.term is None):
+                relay.term = None
+            elif not is_leaving or relay.term is None:
+                relay.extend(until)
         except Superseded:
-            self.outbox.is_relay = False
+            relay.term = None
             self.active.give_up()
 
     async def _adopt(self) -> None:
@@ -116,14 +155,16 @@ class Instance:
     async def _measure(self) -> None:
         own = "WHERE application = :name"
         [(unfinished, failing, started_at)] = await fetch(
-            self._store,
+            self.pools.other,
             f"SELECT COUNT(*), COUNT(NULLIF(error, '')), MIN(started_at) FROM rpcfw_transactions {own} "
             "AND delete_at IS NULL",
             name=self._name,
         )
         [(waiting, sent_at)] = await fetch(
-            self._store, f"SELECT COUNT(*), MIN(sent_at) FROM rpcfw_outbox {own}", name=self._name
+            self.pools.other, f"SELECT COUNT(*), MIN(sent_at) FROM rpcfw_outbox {own}", name=self._name
         )
+        query = f"SELECT COUNT(*) FROM rpcfw_outbox {own}"
+        [(parked,)] = await fetch(self.pools.other, query, name=PARKED + self._name)
         now = now_ms()
         self.gauges = [
             ("transactions.unfinished", "", "Transactions that have not finished.", unfinished),
@@ -135,6 +176,7 @@ class Instance:
                 (now - (started_at or now)) / 1000,
             ),
             ("outbox.messages", "", "Messages that have not been delivered.", waiting),
+            ("outbox.parked", "", "Messages that an operator has parked.", parked),
             (
                 "outbox.oldest_age",
                 "s",

@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import hashlib
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
+from rpcfw._core.runtime.rng import new_rng
 from rpcfw.transactions._store import (
     FORMAT,
     Connection,
+    Reserved,
     Store,
     check_format,
     execute,
@@ -57,7 +60,7 @@ class Status:
     steps: tuple[Branch, ...]
 
 
-async def statuses(store: Store, condition: str, **values: Any) -> list[Status]:
+async def statuses(store: Store | Reserved, condition: str, **values: Any) -> list[Status]:
     """Return up to 1,000 transactions that match a constant SQL condition. Those with errors come first."""
     query = f"""SELECT format, state, application, error, started_at FROM rpcfw_transactions WHERE {condition}
         ORDER BY error = '', started_at LIMIT 1000"""
@@ -77,21 +80,32 @@ async def request(store: Store, status: Status, event: Resume | Abandon) -> None
     await execute(store, update, request=text, id=status.id, application=status.application)
 
 
+class Pools(NamedTuple):
+    """The connections of an instance. The lease and the log do not wait for its other work."""
+
+    lease: Reserved
+    log: Reserved
+    other: Reserved
+
+
 class SqlLog:
     """The log of one instance, from its start until it loses its lease.
 
     Attributes:
         new: The IDs of transactions that are about to be written for the first time, and need not be read.
+        has_peers: Whether another instance could relay the outbox.
     """
 
     def __init__(
-        self, store: Store, application: str, lease_s: float, keep_s: float, has_routes: bool
+        self, pools: Pools, application: str, lease_s: float, keep_s: float, has_routes: bool
     ) -> None:
         self.new: set[str] = set()
-        self._store, self._lease_s, self._keep_s = store, lease_s, keep_s
-        # The instance with the lowest ID relays the outbox.
-        self._own = {"application": application, "instance": f"{int(not has_routes)}-{new_id()}"}
-        self._is_registered = False
+        self._pools, self._store, self._lease_s, self._keep_s = pools, pools.other, lease_s, keep_s
+        # An instance of release 0.3.0 relays if it has the lowest ID, which the zeros prevent.
+        self._own = {"application": application, "instance": f"{int(not has_routes)}-00{new_id()}"}
+        # The row with this ID has the relay's instance in the column `application`.
+        self._relay = f"relay-{hashlib.sha256(application.encode()).hexdigest()}"
+        self._is_registered = self.has_peers = False
 
     async def start(self) -> tuple[None, list[State]]:
         """Take the lease on first use, and return this instance's unfinished transactions."""
@@ -110,7 +124,7 @@ class SqlLog:
                 _decode(*row) for row in await connection.fetch(f"SELECT format, state {_MINE}", self._own)
             ]
 
-        return None, await transact(self._store, read)
+        return None, await transact(self._pools.log, read)
 
     async def write(self, changes: Sequence[tuple[State, Event | None]]) -> None:
         """Store the latest state of each transaction. Raises Superseded if the lease is lost."""
@@ -125,7 +139,7 @@ class SqlLog:
             await self._renew(connection)
             await connection.execute(upsert, rows[0] if len(rows) == 1 else [*rows])
 
-        await transact(self._store, write)
+        await transact(self._pools.log, write)
 
     async def claim(self, state: State) -> bool:
         """Store a transaction whose ID the caller chose. Return False if the ID is in use."""
@@ -147,13 +161,41 @@ class SqlLog:
         update = "UPDATE rpcfw_transactions SET error = :error WHERE id = :id AND instance = :instance"
         await execute(self._store, f"{update} AND delete_at IS NULL", error=error, id=id, **self._own)
 
-    async def renew(self) -> bool:
-        """Renew the lease, and return whether this instance relays the outbox. Raises Superseded."""
-        await transact(self._store, self._renew)
-        query = "SELECT MIN(id) FROM rpcfw_instances WHERE application = :application AND expires_at > :now"
-        return bool(
-            (await fetch(self._store, query, now=now_ms(), **self._own))[0][0] == self._own["instance"]
-        )
+    async def renew(self, *, hands_over: bool = False) -> bool:
+        """Renew the lease, and return whether this instance relays the outbox. Raises Superseded.
+
+        The relay keeps its role until its lease is deleted, or until it hands it over to another instance.
+        """
+        own, row = self._own["instance"], {"id": self._relay, "application": "", "expires_at": 0}
+
+        async def renew(connection: Connection) -> bool:
+            await self._renew(connection)
+            query = (
+                "SELECT id, application FROM rpcfw_instances WHERE application = :application OR id = :relay"
+            )
+            rows = {
+                row[0]: row[1] for row in await connection.fetch(query, {"relay": self._relay, **self._own})
+            }
+            if (holder := rows.pop(self._relay, None)) is None:
+                await connection.execute(insert(self._store, "rpcfw_instances", row), row)
+            able = sorted(id for id in rows if id.startswith(f"{min(rows)[0]}-00"))
+            self.has_peers = len(able) > 1
+            if own not in able or (holder in able and not (hands_over and holder == own)):
+                return holder == own and own in able
+            heir = own if holder != own else able[-1] if own != able[-1] else new_rng().choice(able)
+            update = "UPDATE rpcfw_instances SET application = :heir WHERE id = :id AND application = :holder"
+            return (
+                bool(await connection.execute(update, {**row, "heir": heir, "holder": holder or ""}))
+                and heir == own
+            )
+
+        return await transact(self._pools.lease, renew)
+
+    async def has_older_release(self) -> bool:
+        """Return whether an instance of release 0.3.0 may be relaying the outbox."""
+        query = "SELECT id FROM rpcfw_instances WHERE application = :application AND expires_at > :now"
+        ids = [id for (id,) in await fetch(self._store, query, now=now_ms(), **self._own)]
+        return any(id.startswith("0-") and not id.startswith("0-00") for id in ids)
 
     async def release(self) -> None:
         """Give up the lease, so that another instance can take over immediately."""
@@ -179,7 +221,10 @@ class SqlLog:
                 "UPDATE rpcfw_transactions SET instance = :instance WHERE id = :id AND instance = :orphan"
             )
             ids = [
-                id for (id,) in await connection.fetch(f"SELECT id {_MINE} ORDER BY id", {"instance": orphan})
+                id
+                for (id,) in await connection.fetch(
+                    f"SELECT id {_MINE} ORDER BY id LIMIT 1000", {"instance": orphan}
+                )
             ]
             return [
                 id

@@ -20,6 +20,7 @@ Kind = Literal["step", "reservation", "after_commit", "inbox"]
 FOLLOWS = "__rpcfw_follows__"
 """The attribute of a follow-up that holds its decorator's name and the attribute name of its step."""
 FOLLOW_UPS: dict[str, tuple[str, ...]] = {"step": ("compensate",), "reservation": ("confirm", "cancel")}
+STEP_TIMEOUT_S = 30.0
 _KIND = "__rpcfw_step__"
 
 
@@ -43,7 +44,7 @@ class Step(Marker, middleware="transactions.serve(...)"):
 
 
 def step(
-    *, external: bool = False, timeout_s: float = 30.0, formerly: Sequence[str] = ()
+    *, external: bool = False, timeout_s: float = STEP_TIMEOUT_S, formerly: Sequence[str] = ()
 ) -> Callable[[F], F]:
     """Declare a saga step. It takes effect immediately, and needs a method with `@compensate` to undo it.
 
@@ -51,6 +52,7 @@ def step(
         external: Whether the step has effects outside the store, such as a payment. It is recorded before it runs, and
             compensated even if it fails. Otherwise, it must make all its changes through `session`.
         timeout_s: The time limit of an external step. If the step is interrupted, its compensation waits this long.
+            A stub waits at least this long for the reply, unless you set its timeout.
         formerly: The method's earlier names, which unfinished transactions may still refer to.
 
     Example:
@@ -63,7 +65,7 @@ def step(
 
 
 def reservation(
-    *, external: bool = False, timeout_s: float = 30.0, formerly: Sequence[str] = ()
+    *, external: bool = False, timeout_s: float = STEP_TIMEOUT_S, formerly: Sequence[str] = ()
 ) -> Callable[[F], F]:
     """Declare the try phase of TCC. It needs methods with `@confirm` and `@cancel`. See `step` for the options."""
     return _declare("reservation", external, timeout_s, formerly)
@@ -112,20 +114,39 @@ def _declare(kind: Kind, external: bool, timeout_s: float, formerly: Sequence[st
 
     def declare(function: F) -> F:
         check_async(function)
-
-        @functools.wraps(function)
-        async def guarded(*arguments: Any, **keywords: Any) -> Any:
-            if current_block.get() is not None:
-                raise RuntimeError(
-                    f"{function.__qualname__} was called directly, so it would not be part of the transaction; call "
-                    "it through transactions.stub(...)"
-                )
-            return await function(*arguments, **keywords)
-
-        setattr(guarded, _KIND, kind)
-        return marker(cast(F, guarded))
+        return marker(cast(F, _guarded(function, kind)))
 
     return declare
+
+
+def _guarded(function: Callable[..., Any], kind: Kind) -> Callable[..., Any]:
+    @functools.wraps(function)
+    async def guarded(*arguments: Any, **keywords: Any) -> Any:
+        if current_block.get() is not None:
+            raise RuntimeError(
+                f"{function.__qualname__} was called directly, so it would not be part of the transaction; call "
+                "it through transactions.stub(...)"
+            )
+        return await function(*arguments, **keywords)
+
+    setattr(guarded, _KIND, kind)
+    return guarded
+
+
+def guard_implementations(cls: type, method: MethodSpec) -> None:
+    """Make the undecorated implementations of a step in a class and its subclasses reject direct calls in a saga."""
+    step, function = method.marker(Step), inspect.getattr_static(cls, method.attribute, None)
+    if step is None or step.kind == "inbox":
+        return
+    if (
+        inspect.isfunction(function)
+        and inspect.iscoroutinefunction(function)
+        and not hasattr(function, _KIND)
+    ):
+        owner = next(base for base in cls.__mro__ if method.attribute in vars(base))
+        setattr(owner, method.attribute, _guarded(function, step.kind))
+    for subclass in type.__subclasses__(cls):
+        guard_implementations(subclass, method)
 
 
 def _follow(name: str, step: Callable[..., Any]) -> Callable[[F], F]:

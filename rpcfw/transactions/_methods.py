@@ -11,10 +11,12 @@ from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface import CallKind, MethodSpec, Parameter
 from rpcfw._core.interface.dependencies import dependencies_of
 from rpcfw._core.interface.guards import unguarded
+from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._core.interface.spec import Inherited
 from rpcfw._core.method_codec import codec_of
 from rpcfw._server.dependencies import dependency_handler
 from rpcfw._server.executors import Executors
+from rpcfw._server.skeleton import allows_missing
 from rpcfw.errors import InterfaceError
 from rpcfw.transactions._context import session
 from rpcfw.transactions._markers import FOLLOW_UPS, FOLLOWS, Step, check_async, received_by
@@ -36,10 +38,16 @@ def follow_ups_of(
     service: object, method: MethodSpec, step: Step, executors: Executors
 ) -> dict[str, FollowUp]:
     """Return a step's follow-ups by action. Raises InterfaceError if the step could not be completed or undone."""
-    _check_step(service, method, step)
+    is_fake = allows_missing.get() and SERVICE_ATTRIBUTE not in vars(type(service))
+    _check_step(service, method, step, is_fake=is_fake)
     specs = {COMPLETE: method} if step.kind == "after_commit" else {}
     for name in FOLLOW_UPS.get(step.kind, ()):
-        attribute = _find(type(service), name, method)
+        if not (attribute := _find(type(service), name, method)):
+            if is_fake:
+                continue
+            raise InterfaceError(
+                f"{method.path} needs a method with @{name}({method.attribute}) in {type(service).__qualname__}"
+            )
         check_async(getattr(service, attribute))
         if unguarded(follow_up := getattr(service, attribute)) is not follow_up:
             raise InterfaceError(
@@ -59,7 +67,7 @@ def follow_ups_of(
     return follow_ups
 
 
-def _check_step(service: object, method: MethodSpec, step: Step) -> None:
+def _check_step(service: object, method: MethodSpec, step: Step, *, is_fake: bool) -> None:
     function, problem = getattr(service, method.attribute), ""
     check_async(function)
     if method.kind is not CallKind.UNARY or method.oneway or codec_of(method).has_references:
@@ -68,7 +76,7 @@ def _check_step(service: object, method: MethodSpec, step: Step) -> None:
         problem = "" if method.result is type(None) else "runs later, so it must return None"
     elif step.external and _uses_session(function, method):
         problem = "is external, so it has no session; move the database changes to a separate step"
-    elif not step.external and not _uses_session(function, method):
+    elif not (step.external or is_fake or _uses_session(function, method)):
         problem = "must make its changes through `session: AsyncSession = rpcfw.Depends(tx.session)`"
         problem += "" if step.kind == "inbox" else "; if they are outside the store, pass external=True"
     if problem:
@@ -76,7 +84,7 @@ def _check_step(service: object, method: MethodSpec, step: Step) -> None:
 
 
 def _find(service: type, name: str, method: MethodSpec) -> str:
-    """Return the attribute name of a follow-up. A subclass can replace the follow-up of its base class."""
+    """Return the attribute name of a follow-up, or "". A subclass can replace the follow-up of its base class."""
     for cls in service.__mro__:
         found = [
             key for key, value in vars(cls).items() if (name, method.attribute) in getattr(value, FOLLOWS, ())
@@ -87,9 +95,7 @@ def _find(service: type, name: str, method: MethodSpec) -> str:
             )
         if found:
             return found[0]
-    raise InterfaceError(
-        f"{method.path} needs a method with @{name}({method.attribute}) in {service.__qualname__}"
-    )
+    return ""
 
 
 def _uses_session(function: Callable[..., Any], method: MethodSpec | None = None) -> bool:

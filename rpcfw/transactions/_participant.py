@@ -27,6 +27,7 @@ from rpcfw._server.executors import Executors
 from rpcfw.crash_points import crash_point
 from rpcfw.errors import Code, RpcError
 from rpcfw.transactions._context import (
+    DATABASE_KEY,
     MESSAGE_KEY,
     STEP_KEY,
     TRANSACTION_KEY,
@@ -41,14 +42,20 @@ from rpcfw.transactions._store import (
     FORMAT,
     MAX_NAME_CHARS,
     Connection,
+    Reserved,
     Store,
     check_format,
     execute,
+    fetch,
     insert,
+    new_id,
     now_ms,
     transact,
 )
 
+FOUND, ABSENT, ELSEWHERE = "found", "absent", "elsewhere"
+"""The replies to an action: it is done; the step never ran here and now cannot; this is another database."""
+NO_RECORD = "the step has no record; it may have been pruned, so check its effects manually"
 _logger = get_logger("rpcfw.transactions")
 _FINAL = {COMPLETE: "completed", UNDO: "undone"}
 _FINISH = "UPDATE rpcfw_steps SET state = :state, delete_at = :delete_at WHERE id = :id"
@@ -73,6 +80,20 @@ class Participant:
         self.executors = Executors(8, 1)  # for the sync dependencies of follow-ups
         self._store, self._keep_s, self._keep_metadata = store, keep_s, keep_metadata
         self._steps: dict[str, tuple[MethodSpec, dict[str, FollowUp]]] = {}
+        self.database = ""
+
+    async def open(self, store: Reserved) -> None:
+        """Read the ID of the database, which the first instance creates."""
+        row = {"id": "database", "application": new_id(), "expires_at": 0}
+        await execute(store, insert(store, "rpcfw_instances", row), **row)
+        [(self.database,)] = await fetch(
+            store, "SELECT application FROM rpcfw_instances WHERE id = 'database'"
+        )
+
+    def close(self) -> None:
+        """Close the threads. The steps of the next server get new ones."""
+        self.executors.close()
+        self.executors = Executors(8, 1)
 
     def add(self, service: object, method: MethodSpec, step: Step) -> None:
         """Check and register a step. Raises InterfaceError."""
@@ -111,10 +132,20 @@ class Participant:
             crash_point("step is to commit")
             return result
 
-        with setting(current_context, context):
-            if step.external:
-                return await self._call_external(call, step, handler, context, row)
-            result = await transact(self._store, run)
+        try:
+            with setting(current_context, context):
+                if step.external:
+                    return await self._call_external(call, step, handler, context, row)
+                result = await transact(self._store, run)
+        except Exception as error:
+            is_outage = getattr(self._store, "_is_outage", self._store.is_transient)
+            if isinstance(error, method.raises) or not (isinstance(error, TimeoutError) or is_outage(error)):
+                raise
+            _logger.error("%r: %s failed", context.id, method.path, exc_info=error)
+            code = Code.DEADLINE_EXCEEDED if isinstance(error, TimeoutError) else Code.UNAVAILABLE
+            raise RpcError(
+                code, f"{method.path} failed with {type(error).__name__}; see the server's log"
+            ) from error
         crash_point("step has committed")
         return result
 
@@ -124,7 +155,7 @@ class Participant:
         return bool(await connection.execute(insert(self._store, "rpcfw_steps", row), row))
 
     async def act(self, call: Call, id: str, branch: str, path: str, action: str) -> str:
-        """Complete or undo a step. Return "" on success, or the reason why that is impossible."""
+        """Complete or undo a step. Return FOUND, ABSENT, or the reason why that is impossible."""
         if path not in self._steps:  # raised, because another instance may be newer
             raise LookupError(f"{path} is not a step; if you renamed it, add formerly=[...] to its decorator")
         method, follow_ups = self._steps[path]
@@ -155,11 +186,13 @@ class Participant:
         async def begin(connection: Connection) -> str | _Row:
             if action == COMPLETE or self._age_s(branch) > 0.9 * self._keep_s:
                 if (row := await self._read(connection, branch)) is None:
-                    return "the step has no record; it may have been pruned, so check its effects manually"
+                    return NO_RECORD
             elif (row := await self._claim(connection, self._new_row(Context(id, branch), "undone"))) is None:
-                return ""
+                return ABSENT
+            if row.arguments is None:  # an earlier undo has inserted it
+                return ABSENT if action == UNDO else NO_RECORD
             if row.state in _FINAL.values():
-                return "" if row.state == _FINAL[action] else f"the step is already {row.state}"
+                return FOUND if row.state == _FINAL[action] else f"the step is already {row.state}"
             if row.busy_until > now_ms():
                 raise TimeoutError("the step was interrupted, and its timeout_s has not passed yet")
             if follow_up is not None and not follow_up.uses_session:
@@ -171,13 +204,13 @@ class Participant:
                 with setting(current_connection, connection):
                     await run(row)
                 await _seal(connection, "format = format", branch, _FINAL[action])
-            return ""
+            return FOUND
 
         if isinstance(pending := await transact(self._store, begin), str):
             return pending
         await run(pending)
         await execute(self._store, _FINISH, **final)
-        return ""
+        return FOUND
 
     async def _call_external(
         self, call: Call, step: Step, handler: Handler, context: Context, row: dict[str, Any]
@@ -232,6 +265,9 @@ class Participant:
             match = re.fullmatch(r"(\w+) ([0-9a-f]{32})", sent) if isinstance(sent, str) else None
             if match is None or not isinstance(id, str):
                 problem = "must be called in `async with transactions.saga()`, through transactions.stub(...)"
+            elif (database := metadata.get(DATABASE_KEY)) and database != self.database:
+                problem = f"{path} reached another database than expected; give each shard its own address"
+                raise RpcError(Code.FAILED_PRECONDITION, problem, {DATABASE_KEY: database}, executed=False)
             elif match[1] != step.kind:
                 problem = f"has {step!r} on the server, but @{match[1]:.20}() in the caller's interface"
             elif abs(self._age_s(match[2])) > self._keep_s / 20 + 60:

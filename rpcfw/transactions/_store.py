@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Literal, Protocol, TypeVar
 
 from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._core.runtime.clock import wall_clock
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.text.logs import get_logger
 
 T = TypeVar("T")
 Values = Mapping[str, Any]
@@ -17,6 +19,8 @@ Values = Mapping[str, Any]
 FORMAT = 1
 """The format version that is stored in each row."""
 MAX_NAME_CHARS = 200
+TIMEOUT_S = 60.0
+"""The longest time for which the library waits for the database."""
 _ATTEMPTS = 10
 
 
@@ -64,8 +68,68 @@ class Store(Protocol):
         """Release the store's resources."""
 
 
-async def transact(store: Store, work: Callable[[Connection], Awaitable[T]]) -> T:
+class Reserved:
+    """Connections for the library's own transactions. User code cannot exhaust them, and silent ones are replaced."""
+
+    def __init__(self, store: Store, lease_s: float, connections: int = 1) -> None:
+        self.dialect, self._shared = store.dialect, store
+        self._store: Store = getattr(store, "_reserve", lambda _: store)(max(lease_s / 2, 1.0))
+        self._first_timeout_s = min(max(lease_s / 3, 1.0), 3.0)
+        self._turn, self._tasks = asyncio.Semaphore(connections), set[asyncio.Task[Any]]()
+
+    async def transact(self, work: Callable[[Connection], Awaitable[T]]) -> T:
+        """Run an idempotent function in a transaction. Retry it with more time if the database does not reply."""
+        if self.dialect == "sqlite":  # it has no network, and its locks have their own timeouts
+            return await transact(self._store, work)
+        timeout_s = self._first_timeout_s
+        async with time_limit(), self._turn:
+            while True:
+                self._tasks.add(task := asyncio.create_task(transact(self._store, work)))
+                task.add_done_callback(self._tasks.discard)
+                task.add_done_callback(lambda done: done.cancelled() or done.exception())
+                try:
+                    if (await asyncio.wait([task], timeout=timeout_s))[0]:
+                        return task.result()
+                finally:
+                    _keep_cancelling(task)
+                get_logger("rpcfw.transactions").warning(
+                    "the database did not reply in %.0f s; retrying", timeout_s
+                )
+                timeout_s *= 3
+
+    async def aclose(self) -> None:
+        """Close the connections."""
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=0.5)
+        if self._store is not self._shared:
+            await self._store.close()
+
+
+def _keep_cancelling(task: asyncio.Task[Any]) -> None:
+    """Cancel a task until it ends, because a driver's cleanup also waits for a silent connection."""
+    if task.cancel():
+        task.get_loop().call_later(1.0, _keep_cancelling, task)
+
+
+@contextlib.asynccontextmanager
+async def time_limit() -> AsyncIterator[asyncio.Timeout]:
+    """Raise TimeoutError if a block waits too long for the database."""
+    limit = asyncio.timeout(TIMEOUT_S)
+    try:
+        async with limit:
+            yield limit
+    except TimeoutError as error:
+        if not limit.expired():
+            raise
+        raise TimeoutError(
+            f"the database did not reply in {TIMEOUT_S:g} s; check its locks and network"
+        ) from error
+
+
+async def transact(store: Store | Reserved, work: Callable[[Connection], Awaitable[T]]) -> T:
     """Run a function in a transaction, and retry it after a transient error. The function must be idempotent."""
+    if isinstance(store, Reserved):
+        return await store.transact(work)
     attempt = 0
     while True:
         try:
@@ -78,17 +142,19 @@ async def transact(store: Store, work: Callable[[Connection], Awaitable[T]]) -> 
         await asyncio.sleep(new_rng().uniform(0, Backoff(0.002).delay_s(attempt)))
 
 
-async def fetch(store: Store, query: str, **values: Any) -> Sequence[Sequence[Any]]:
+async def fetch(store: Store | Reserved, query: str, **values: Any) -> Sequence[Sequence[Any]]:
     """Run a query in its own transaction."""
     return await transact(store, lambda connection: connection.fetch(query, values))
 
 
-async def execute(store: Store, statement: str, **values: Any) -> int:
+async def execute(store: Store | Reserved, statement: str, **values: Any) -> int:
     """Run an idempotent statement in its own transaction."""
     return await transact(store, lambda connection: connection.execute(statement, values))
 
 
-def insert(store: Store, table: str, row: Values, *, key: str = "id", update: Sequence[str] = ()) -> str:
+def insert(
+    store: Store | Reserved, table: str, row: Values, *, key: str = "id", update: Sequence[str] = ()
+) -> str:
     """Return a statement that inserts a row. If the row exists, it sets the columns in `update`, if there are any."""
     into = f"INTO {table} ({', '.join(row)}) VALUES ({', '.join(f':{name}' for name in row)})"
     if store.dialect == "mysql":

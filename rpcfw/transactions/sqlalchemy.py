@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import functools
-from collections.abc import AsyncIterator, Sequence
+import re
+from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any, Literal
 
+import sqlalchemy
 from sqlalchemy import (
     BigInteger,
     Column,
@@ -32,8 +35,10 @@ from sqlalchemy.ext.asyncio import (
     create_async_engine,
 )
 from sqlalchemy.orm import Session
+from sqlalchemy.util import greenlet_spawn
 
-from rpcfw.transactions._store import MAX_NAME_CHARS, Connection, Values
+from rpcfw._core.interface.dependencies import warn_once
+from rpcfw.transactions._store import MAX_NAME_CHARS, TIMEOUT_S, Connection, Values, time_limit
 
 __all__ = ["SqlAlchemyStore", "metadata"]
 
@@ -105,7 +110,25 @@ _TRANSIENT: dict[str, set[object]] = {
     "sqlite": {5, 261, 517},  # SQLITE_BUSY and its extended codes
 }
 _LOCK_TIMEOUT_S = 30.0
-_statement = functools.lru_cache(maxsize=256)(text)
+_TABLES = re.compile(rf"\b(?:INTO|FROM|JOIN|UPDATE) (?=(?:{'|'.join(metadata.tables)})\b)")
+_SCHEMA = {
+    "postgresql": "SELECT nspname FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace "
+    "WHERE pg_class.oid = to_regclass('rpcfw_outbox')",
+    "mysql": "SELECT DATABASE()",
+}
+_ENDED = (
+    "the method ended its own transaction; raise an error instead of rolling back, or use "
+    "`async with session.begin_nested()` for statements that may fail"
+)
+_POOLER = (
+    "behind pgbouncer, pass a URL to the store, or set psycopg's connect_args={'prepare_threshold': None}"
+)
+
+
+@functools.lru_cache(maxsize=256)
+def _statement(sql: str, prefix: str | None) -> sqlalchemy.TextClause:
+    """Return a statement that names the schema of the library's tables, so that no `search_path` redirects it."""
+    return text(_TABLES.sub(lambda found: found[0] + (prefix or ""), sql))
 
 
 class SqlAlchemyStore:
@@ -152,30 +175,95 @@ class SqlAlchemyStore:
                 "a step can only use one connection; pass sessions without `binds` or `get_bind`"
             )
         # SQLite has one writer, and its busy handler is not fair.
-        self._turn = asyncio.Lock() if self.dialect == "sqlite" else None
+        self._turns: dict[object, asyncio.Lock] = {}
+        self._prefix: str | None = None
+        self._pool: sqlalchemy.Pool | None = None
+        self._first_statement = ""
 
     @contextlib.asynccontextmanager
     async def transaction(self) -> AsyncIterator[Connection]:
         """Begin a transaction that commits when the block ends, or rolls back if it raises."""
-        async with self._take_turn(), self.engine.connect() as connection, connection.begin() as transaction:
-            current = _Connection(connection, self._sessions)
-            try:
-                yield current
-                if transaction.is_active:
-                    await current.commit()
-                if not transaction.is_active:
-                    raise RuntimeError(
-                        "the method ended its own transaction; raise an error instead of rolling back, or use "
-                        "`async with session.begin_nested()` for statements that may fail"
-                    )
-            finally:
-                await current.close()
+        try:
+            async with self._take_turn(), time_limit() as limit:
+                connection = await self._connect()
+                current = _Connection(connection, self._sessions, self._prefix)
+                try:
+                    current.transaction = (await connection.begin()).sync_transaction
+                    if self._prefix is None:
+                        current.prefix = self._prefix = await self._find_tables(connection)
+                    if self._first_statement:
+                        await connection.exec_driver_sql(self._first_statement)
+                    limit.reschedule(None)
+                    try:
+                        yield current
+                        await current.finish_session()
+                    finally:
+                        limit.reschedule(asyncio.get_running_loop().time() + TIMEOUT_S)
+                    await connection.commit()
+                finally:
+                    await asyncio.shield(current.close())
+        except DBAPIError as error:
+            if getattr(error.orig, "sqlstate", None) in (
+                "42P05",
+                "26000",
+            ):  # errors about prepared statements
+                error.add_detail(_POOLER)
+            raise
+
+    def _reserve(self, idle_s: float) -> SqlAlchemyStore:
+        """Return a store with its own pool. The database ends its transactions if they are idle for `idle_s`."""
+        own = copy.copy(self)
+        own._pool = self.engine.pool.recreate()
+        if self.dialect == "postgresql":
+            own._first_statement = (
+                f"SET LOCAL idle_in_transaction_session_timeout = {min(idle_s, 3600) * 1000:.0f}"
+            )
+        elif getattr(self.engine.dialect, "is_mariadb", False):
+            own._first_statement = f"SET SESSION idle_transaction_timeout = {min(idle_s, 3600):.0f}"
+        return own
+
+    async def _connect(self) -> AsyncConnection:
+        if self._pool is None:
+            return await self.engine.connect()
+        failure = self.engine.dialect.loaded_dbapi.Error
+        try:
+            raw = await greenlet_spawn(self._pool.connect)
+        except failure as error:
+            raise DBAPIError.instance(None, None, error, failure) from error
+        return AsyncConnection(
+            self.engine, await greenlet_spawn(sqlalchemy.Connection, self.engine.sync_engine, raw)
+        )
+
+    async def _find_tables(self, connection: AsyncConnection) -> str | None:
+        """Return the schema of the library's tables as a prefix, or None if they do not exist yet."""
+        schema = (self.engine.get_execution_options().get("schema_translate_map") or {}).get(None)
+        if schema is None and self.dialect == "sqlite":
+            return ""
+        schema = schema or await connection.scalar(text(_SCHEMA[self.dialect]))
+        return schema and f"{self.engine.dialect.identifier_preparer.quote_schema(schema)}."
 
     async def join(self, session: Any) -> Connection:
         """Return the transaction of an `AsyncSession`."""
         if not isinstance(session, AsyncSession):
             raise TypeError(f"expected an AsyncSession, got {type(session).__name__}")
-        return _Connection(await session.connection(), self._sessions)
+        if self._prefix is None:  # the store was not opened, and the session may have another search path
+            own = self._reserve(TIMEOUT_S)
+            async with contextlib.AsyncExitStack() as stack:
+                stack.push_async_callback(own.close)
+                stack.push_async_callback((clean := await own._connect()).close)
+                self._prefix = await self._find_tables(clean)
+        connection = await session.connection()
+        if self.dialect != "mysql" and (name := connection.engine.url.database) != self.engine.url.database:
+            warn_once(
+                f"a session uses the database {name!r}, but this application only relays the messages in "
+                f"{self.engine.url.database!r}; create a Transactions object for each database"
+            )
+        return _Connection(connection, self._sessions, self._prefix)
+
+    def _is_outage(self, error: Exception) -> bool:
+        """Return whether the database is unreachable or overloaded."""
+        is_unreachable = isinstance(error, sqlalchemy.exc.OperationalError) and error.statement is None
+        return is_unreachable or isinstance(error, sqlalchemy.exc.TimeoutError) or self.is_transient(error)
 
     def is_transient(self, error: Exception) -> bool:
         """Return whether an error is a deadlock, a serialization failure or a lost connection."""
@@ -203,26 +291,31 @@ class SqlAlchemyStore:
                 await asyncio.sleep(0.1)
         probe = {"id": f"probe-{id(self)}"}
         async with self.engine.connect() as connection:
-            await connection.execute(text("INSERT INTO rpcfw_outbox_keys VALUES (:id, 0)"), probe)
+            self._prefix = await self._find_tables(connection)
+            tables = _Connection(connection, self._sessions, self._prefix)
+            await tables.execute("INSERT INTO rpcfw_outbox_keys VALUES (:id, 0)", probe)
             await connection.rollback()
-            if (
-                await connection.execute(text("DELETE FROM rpcfw_outbox_keys WHERE id = :id"), probe)
-            ).rowcount:
+            if await tables.execute("DELETE FROM rpcfw_outbox_keys WHERE id = :id", probe):
                 raise ValueError("the database does not roll back; do not use AUTOCOMMIT or MyISAM tables")
 
     async def close(self) -> None:
         """Close the engine if the store created it."""
-        if self._owns_engine:
+        if self._pool is not None:
+            await greenlet_spawn(self._pool.dispose)
+        elif self._owns_engine:
             await self.engine.dispose()
 
     @contextlib.asynccontextmanager
     async def _take_turn(self) -> AsyncIterator[None]:
-        if self._turn is None:
+        if self.dialect != "sqlite":
             yield
             return
+        if (loop := asyncio.get_running_loop()) not in self._turns:
+            self._turns.clear()
+        turn = self._turns.setdefault(loop, asyncio.Lock())
         try:
             async with asyncio.timeout(_LOCK_TIMEOUT_S):
-                await self._turn.acquire()
+                await turn.acquire()
         except TimeoutError:
             raise TimeoutError(
                 "SQLite allows one transaction at a time, and another one is still open; do not start a saga or a "
@@ -231,12 +324,15 @@ class SqlAlchemyStore:
         try:
             yield
         finally:
-            self._turn.release()
+            turn.release()
 
 
 class _Connection:
-    def __init__(self, connection: AsyncConnection, sessions: async_sessionmaker[Any]) -> None:
-        self._connection, self._sessions = connection, sessions
+    def __init__(
+        self, connection: AsyncConnection, sessions: async_sessionmaker[Any], prefix: str | None
+    ) -> None:
+        self._connection, self._sessions, self.prefix = connection, sessions, prefix
+        self.transaction: Any = None
         self._session: AsyncSession | None = None
 
     @property
@@ -250,22 +346,51 @@ class _Connection:
 
     async def execute(self, statement: str, values: Values | list[Values]) -> int:
         await self.flush()
-        return (await self._connection.execute(_statement(statement), values)).rowcount
+        return (await self._connection.execute(_statement(statement, self.prefix), values)).rowcount
 
     async def fetch(self, query: str, values: Values) -> Sequence[Sequence[Any]]:
-        return (await self._connection.execute(_statement(query), values)).all()
+        return (await self._connection.execute(_statement(query, self.prefix), values)).all()
 
     async def flush(self) -> None:
         if self._session is not None:
             await self._session.flush()
 
-    async def commit(self) -> None:
-        if self._session is not None:  # this releases its savepoints and runs its event handlers
-            await self._session.commit()
+    @contextlib.contextmanager
+    def allowing_commits(self) -> Iterator[None]:
+        """Make the session's `commit` durable until the block ends. A new transaction begins after each commit."""
+        session, connection = self.session.sync_session, self._connection.sync_connection
+
+        def commit(_: Session) -> None:
+            if connection is None or session.in_nested_transaction():
+                return
+            if not self.transaction.is_active:
+                raise RuntimeError(_ENDED)
+            connection.exec_driver_sql("SELECT 1")  # PostgreSQL would silently roll back after a caught error
+            connection.commit()
+            self.transaction = connection.begin()
+            if (
+                connection.dialect.name == "sqlite"
+            ):  # the driver only begins a transaction before a plain write
+                connection.execute(_statement("DELETE FROM rpcfw_outbox_keys WHERE 0", self.prefix))
+
+        event.listen(session, "after_commit", commit)
+        try:
+            yield
+        finally:
+            event.remove(session, "after_commit", commit)
+
+    async def finish_session(self) -> None:
+        if self._session is not None and self.transaction.is_active:
+            await self._session.commit()  # this releases its savepoints and runs its event handlers
+        if not self.transaction.is_active:
+            raise RuntimeError(_ENDED)
 
     async def close(self) -> None:
-        if self._session is not None:
-            await self._session.close()
+        try:
+            if self._session is not None:
+                await self._session.close()
+        finally:
+            await self._connection.close()
 
 
 def _create_engine(url: str) -> AsyncEngine:
@@ -281,5 +406,15 @@ def _create_engine(url: str) -> AsyncEngine:
             cursor = connection.cursor()
             for pragma in ("journal_mode = WAL", "synchronous = FULL", "foreign_keys = ON"):
                 cursor.execute(f"PRAGMA {pragma}")
+
+    elif engine.dialect.driver == "psycopg":
+
+        @event.listens_for(engine.sync_engine, "connect")
+        def detect_pooler(connection: Any, _: object) -> None:
+            # A pooler invents the process ID in its handshake, and may not support prepared statements.
+            (cursor := connection.cursor()).execute("SELECT pg_backend_pid()")
+            if cursor.fetchone()[0] != connection.driver_connection.info.backend_pid:
+                connection.driver_connection.prepare_threshold = None
+            connection.rollback()
 
     return engine

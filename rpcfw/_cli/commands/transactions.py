@@ -15,6 +15,7 @@ from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, Group
 from rpcfw._cli.options import JsonOption
 from rpcfw._cli.output import CommandError, put, put_table, reporting, to_json
 from rpcfw.transactions._log import Status, request, statuses
+from rpcfw.transactions._outbox import PARKED, change_messages
 from rpcfw.transactions._store import Store, describe, fetch
 from rpcfw.transactions.coordinator.machine import Abandon, Resume
 
@@ -81,15 +82,47 @@ def abandon(
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)
-def outbox(database: Database, as_json: JsonOption = False) -> None:
-    """List up to 1,000 undelivered messages, starting with those that have errors."""
-    names = ["id", "application", "topic", "key", "error"]
-    query = """SELECT id, application, topic, message_key, error FROM rpcfw_outbox
-        ORDER BY error = '', number LIMIT 1000"""
+def outbox(
+    database: Database,
+    action: Annotated[str | None, typer.Argument(metavar="[retry|park|discard]", help="What to do.")] = None,
+    ids: Annotated[
+        list[str] | None, typer.Argument(metavar="[ID]...", help="The IDs of the messages.")
+    ] = None,
+    may_drop: Annotated[
+        bool,
+        typer.Option("--drop-unknown-fields", help="Retry without the fields that the topic's type lacks."),
+    ] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """List up to 1,000 undelivered messages, or retry, park or discard some.
+
+    A parked message no longer delays its key, and is kept until you retry or discard it.
+    """
+    done = {"retry": "Queued", "park": "Parked", "discard": "Discarded"}
     with reporting(as_json=as_json):
-        rows = [[*row] for row in _run(database, lambda store: fetch(store, query))]
-        data = [dict(zip(names, row, strict=True)) for row in rows]
-        _show(as_json, data, ["ID", "Application", "Topic", "Key", "Error"], rows)
+        if may_drop and action != "retry":
+            raise CommandError("--drop-unknown-fields only applies to `outbox retry ID`")
+        if action is None:
+            _list_messages(database, as_json)
+            return
+        if action not in done or not ids:
+            raise CommandError(f"expected retry, park or discard, followed by message IDs, got {action!r}")
+        try:
+            _run(database, lambda store: change_messages(store, action, ids, may_drop=may_drop))
+        except LookupError as error:
+            raise CommandError(str(error)) from None
+        put(to_json({"action": action, "ids": ids}) if as_json else f"{done[action]} {', '.join(ids)}.")
+
+
+def _list_messages(database: str, as_json: bool) -> None:
+    query = f"""SELECT id, application, topic, message_key, error FROM rpcfw_outbox
+        ORDER BY error = '', substr(application, 1, 1) = '{PARKED}', number LIMIT 1000"""
+    rows = [
+        [id, name.removeprefix(PARKED), topic, key, "parked" if name.startswith(PARKED) else "waiting", error]
+        for id, name, topic, key, error in _run(database, lambda store: fetch(store, query))
+    ]
+    headers = ["ID", "Application", "Topic", "Key", "State", "Error"]
+    _show(as_json, [dict(zip(map(str.lower, headers), row, strict=True)) for row in rows], headers, rows)
 
 
 def _request(database: str, id: str, application: str | None, event: Resume | Abandon, as_json: bool) -> None:

@@ -70,6 +70,7 @@ class Cluster(RetryableHandler):
         if getattr(source, "authoritative", False):  # an optional attribute of registries
             options = dataclasses.replace(options, stale_node_grace_s=0.0)
         self.wait_for_ready = wait_for_ready
+        self.send_to_node: Callable[..., Any] = lambda send, address, call: send(call)
         self.options = options
         self.balancer = balancer
         self._source = source
@@ -164,6 +165,11 @@ class Cluster(RetryableHandler):
         """Wait until at least `count` servers are available for a service."""
         self.watch(service)
         await self._pools[service].ready(count)
+
+    async def servers(self, service: str) -> dict[str, bool]:
+        """Return the address of each server of a service, and whether it is up."""
+        self.watch(service)
+        return await self._pools[service].servers()
 
     async def close(self) -> None:
         """Close all connections and stop watching the registry. Calls in progress fail with UNAVAILABLE."""

@@ -36,6 +36,7 @@ class PoolOwner(Protocol):
     balancer: Balancer
     client_id: str
     wait_for_ready: bool
+    send_to_node: Callable[..., Any]
     fast_paths: dict[str, FastPath]
 
     def acquire(self, endpoint: Endpoint) -> Peer | None:

@@ -18,7 +18,7 @@ from rpcfw._client.cluster.missing_methods import Reroute
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.priority import active_priority
 from rpcfw._core.call import Call, Recover, RuledCall
-from rpcfw._core.call_route import CallRoute, Outcomes
+from rpcfw._core.call_route import CallRoute, ExactRoute, Outcomes
 from rpcfw._core.items import Items
 from rpcfw._core.runtime.deadlines import LATE_S
 from rpcfw._protocols.calls.attempts import Abandoned, Unsent
@@ -79,7 +79,7 @@ class Pool(KnownNodes):
                 call.route.tried.append(node.address)
             reroute = Reroute(self._missing, node, call, source)
             try:
-                result = await node.handler(call)
+                result = await self._owner.send_to_node(node.handler, node.address, call)
             except RpcError as error:
                 if reroute.wait_s(error) is None:
                     raise
@@ -91,10 +91,7 @@ class Pool(KnownNodes):
 
     async def _call_every(self, call: Call) -> Outcomes:
         """Broadcast a call, and return each node's address with its result or exception."""
-        wait = Wait(self._loop, self._wait_s, call.deadline)
-        in_time = not wait.is_over()
-        while in_time and not self._all_tried() and not self._closed:
-            in_time = await self._waiting.changes_before(wait.ends_at) or not wait.is_over()
+        await self._try_all(call.deadline)
         nodes = active_priority(self.nodes.values())
         if not call.method.oneway:
             nodes = [node for node in nodes if not node.peer.one_way] or nodes
@@ -102,6 +99,20 @@ class Pool(KnownNodes):
             raise self._no_node_error()
         outcomes = await asyncio.gather(*(self._at(node, call) for node in nodes), return_exceptions=True)
         return Outcomes((node.address, outcome) for node, outcome in zip(nodes, outcomes, strict=True))
+
+    async def servers(self) -> dict[str, bool]:
+        """Return the address of each node that can reply, and whether it is up. Raises RpcError if none is up."""
+        await self._try_all(self._loop.time() + self._options.wait_s)
+        servers = {node.address: node.peer.up for node in self.nodes.values() if not node.peer.one_way}
+        if not any(servers.values()):
+            raise self._no_node_error()
+        return servers
+
+    async def _try_all(self, deadline: float) -> None:
+        wait = Wait(self._loop, self._wait_s, deadline)
+        in_time = not wait.is_over()
+        while in_time and not self._all_tried() and not self._closed:
+            in_time = await self._waiting.changes_before(wait.ends_at) or not wait.is_over()
 
     def _all_tried(self) -> bool:
         if self._owner.wait_for_ready and not any(node.peer.up for node in self.nodes.values()):
@@ -112,9 +123,11 @@ class Pool(KnownNodes):
         if not node.peer.up:
             raise unavailable(f"{node.address} cannot be reached: {node.peer.reason}", {})
         try:
-            return await node.handler(call)
+            return await self._owner.send_to_node(node.handler, node.address, call)
         except Unsent:
-            return await node.handler(call)  # retry on another connection
+            return await self._owner.send_to_node(
+                node.handler, node.address, call
+            )  # retry on another connection
 
     async def _choose(self, call: Call) -> Node:
         """Select the node for a call. Raise `RpcError` if no node becomes available before the timeout."""
@@ -133,7 +146,7 @@ class Pool(KnownNodes):
                 if in_time and any(node.peer.is_connecting for node in self.nodes.values()):
                     nodes = []
             if nodes:
-                return self._choice.narrow(nodes, call, now)
+                return nodes[0] if type(route) is ExactRoute else self._choice.narrow(nodes, call, now)
             if self._closed:
                 raise unavailable("this client was closed", {"waited_s": 0.0})
             if route is not None and route.redirects and self._is_target_unreachable(route):

@@ -197,6 +197,8 @@ def check_handled(methods: Iterable[Any], middleware: Sequence[Any]) -> None:
                     f"{method.path} has the marker {marker!r}, but the server has no middleware that handles it; "
                     + (
                         f"create the server with {marker.middleware}"
+                        + ", or pass transactions=... to asgi() or rpcfw_memory()"
+                        * marker.middleware.startswith("transactions")
                         if is_factory
                         else f"pass middleware=[{marker.middleware}] to the server"
                     )

@@ -59,7 +59,8 @@ def error_response(
     if not isinstance(error, RpcError):
         assert codec is not None
         try:
-            return status_of_declared(type(error)), JSON_HEADERS, _declared_body(error, codec)
+            status = getattr(error, "_rpcfw_http_status", None) or status_of_declared(type(error))
+            return status, JSON_HEADERS, _declared_body(error, codec)
         except MessageError as problem:
             error = unsendable(codec, error, problem)
         except Exception as problem:

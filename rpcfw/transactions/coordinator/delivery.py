@@ -37,7 +37,7 @@ async def deliver(
         message: The message.
         active: The coordinator's transactions.
         send: Makes one attempt with the given timeout. It returns "" on success, returns the reason for a permanent
-            failure, or raises RpcError.
+            failure, or raises any exception.
         timeout_s: The timeout of the first attempt. It doubles whenever it expires, so a slow action can finish.
         retry_s: How long to retry.
         report: Called with the error of each failed attempt.
@@ -48,10 +48,15 @@ async def deliver(
         reason: str | None
         try:
             error = reason = await send(timeout_s)
-        except RpcError as failure:
-            error = failure.message
+        except (Exception, asyncio.CancelledError) as failure:
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():
+                raise
+            error = (
+                isinstance(failure, RpcError) and failure.message
+            ) or f"{type(failure).__name__}: {failure}"
             reason = error if now() - start >= retry_s else None
-            if failure.code is Code.DEADLINE_EXCEEDED:
+            if isinstance(failure, RpcError) and failure.code is Code.DEADLINE_EXCEEDED:
                 timeout_s = min(2 * timeout_s, _MAX_TIMEOUT_S)
         if reason or error not in ("", logged):
             level, outlook = (logging.ERROR, "is stuck") if reason else (logging.WARNING, "will be retried")

@@ -32,7 +32,8 @@ class Branch(msgspec.Struct, frozen=True):
         trouble: why the branch is stuck. The action is resent if the transaction is resumed, but not if it is
             abandoned.
         note: scheme-specific information from the method's marker.
-        rows: the globally unique names of the rows that the branch has locked.
+        rows: the globally unique names of the rows that the branch has locked. For a saga step, the ID of its
+            database, its server, its trace, and whether it is known to have returned.
     """
 
     name: str

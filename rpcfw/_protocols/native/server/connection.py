@@ -53,7 +53,7 @@ class ServerConnection(ServerRequests):
             on_lost=self._lost,
         )
         super().__init__(session, table, dispatcher, lambda: on_closed(self))
-        self.greeted = False
+        self.greeted = self.is_local = False
         self._sent_away = False
         unexpected = self._unexpected
         self._compiled = compiled_requests(self)
@@ -101,7 +101,7 @@ class ServerConnection(ServerRequests):
             answer = dataclasses.replace(answer, compression=True)
             self.session.start_compression()
         self.session.link.write(answer.pack())
-        if self.dispatcher.draining and not self.session.is_tunnel:
+        if self.dispatcher.draining and not (self.session.is_tunnel or self.is_local):
             self.send_away("the server is shutting down")
 
     def _goaway(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:

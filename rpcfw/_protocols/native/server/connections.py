@@ -60,7 +60,8 @@ class ServerConnections:
         self.leaving: dict[ServerConnection, float] = {}
         self._emptied = asyncio.Event()
         self._sweeper: asyncio.TimerHandle | None = None
-        self._stopped = False
+        self._local: ServerConnections | None = None
+        self._stopped = self._is_local = False
         self._refused_at: float | None = None
 
     def __iter__(self) -> Iterator[ServerConnection]:
@@ -77,6 +78,21 @@ class ServerConnections:
     async def listen(self, endpoint: Endpoint, transport: Transport, accept: ReceiverFactory) -> None:
         """Listen on an additional endpoint. `accept` creates the asyncio protocol for each connection."""
         self._listeners.append(await transport.listen(endpoint, accept))
+
+    async def listen_locally(self, endpoint: Endpoint, transport: Transport) -> None:
+        """Accept the server's calls to itself. They work until `cut_off`, because running handlers may need them."""
+        local = ServerConnections(
+            self._limits, self._resources, self.table, self._dispatcher, self._report_load, ()
+        )
+        self._local, local._is_local = local, True
+        await local.listen(endpoint, transport, local.accept)
+
+    def close_local(self) -> list[ServerConnection]:
+        """Undo `listen_locally`, and return the connections."""
+        if self._local is None:
+            return []
+        self._local.hang_up()
+        return self._local.cut_off()
 
     def hang_up(self) -> None:
         """Stop listening."""
@@ -109,7 +125,7 @@ class ServerConnections:
                     connection.session.peer_name,
                 )
             connection.cut_off("the server has shut down")
-        return cut_off
+        return cut_off + self.close_local()
 
     async def wait_closed(self) -> None:
         """Wait until the listeners are closed."""
@@ -128,6 +144,7 @@ class ServerConnections:
             on_closed=self._gone,
         )
         connection.session.guard_pings(limits.min_ping_interval_s)
+        connection.is_local = self._is_local
         connection.session.wait_for_reader()
         connection.session.allows_compression = limits.compression
         connection.session.load = self._report_load

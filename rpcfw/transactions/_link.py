@@ -1,0 +1,156 @@
+"""The client of one participating service, which sends each follow-up to the database that its step used."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import functools
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+from rpcfw._client.client import DEFAULT_TIMEOUT_S, connect
+from rpcfw._client.replicated import is_replicated
+from rpcfw._core.call import MAX_TIMEOUT_S, Call, Handler
+from rpcfw._core.call_route import ExactRoute
+from rpcfw._core.interface import spec_of, specs_of
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw._protocols.calls.stub import as_coroutine_function, stub_class, with_options
+from rpcfw._server.server import LOCAL_URL
+from rpcfw.errors import Code, RpcError
+from rpcfw.transactions._branches import branches_of
+from rpcfw.transactions._context import DATABASE_KEY, in_trace
+from rpcfw.transactions._enlisting import Enlisting, Place
+from rpcfw.transactions._markers import STEP_TIMEOUT_S, Step, guard_implementations
+from rpcfw.transactions._methods import COMPLETE
+from rpcfw.transactions._participant import ABSENT, ELSEWHERE, FOUND, NO_RECORD
+from rpcfw.transactions.coordinator.machine import Message
+from rpcfw.transport import Transport
+
+_MAX_CONCURRENT_ACTIONS = 64
+
+
+class Link:
+    """The caller behind a stub. It replaces its client when the application starts again."""
+
+    def __init__(
+        self, owner: object, servers: Sequence[Any], options: dict[str, Any], local: Transport
+    ) -> None:
+        self.servers, self._owner, self._options, self._local = servers, owner, options, local
+        self._connect(is_local=not servers)
+        self.timeout_s, self.rules = self.client.timeout_s, self if self.client.rules else None
+
+    def __repr__(self) -> str:
+        return repr(self.client)
+
+    async def open(self, *, is_local: bool) -> None:
+        """Create a new client if the current one is closed, or has another destination."""
+        if self.client._closed or is_local != self._is_local:
+            await self.client.close()
+            self._connect(is_local=is_local)
+
+    def _connect(self, *, is_local: bool) -> None:
+        options = {**self._options}
+        options["middleware"] = [Enlisting(self._owner), *(options.get("middleware") or ())]
+        if is_local:
+            options.update(transports={"mem": self._local}, cluster=None, wait_for_ready=True)
+            options["rules"] = None if self.servers else options.get("rules")
+        self.client, self._is_local = connect(*[LOCAL_URL] if is_local else self.servers, **options), is_local
+        self._limits: dict[str, asyncio.Semaphore] = {}
+        self._failing: set[str] = set()
+
+    def handler(self, call: Call) -> Awaitable[Any]:
+        """Make a call with the current client."""
+        return self.client.handler(call)
+
+    def with_timeouts(self, handler: Handler) -> Handler:
+        """Wrap a handler in the traffic rules of the current client."""
+
+        def ruled(call: Call) -> Awaitable[Any]:
+            rules = self.client.rules
+            return handler(call) if rules is None else rules.with_timeouts(handler)(call)
+
+        return ruled
+
+    def attach(self) -> asyncio.AbstractEventLoop:
+        """Bind the current client to the running event loop, and return that loop."""
+        return self.client.attach()
+
+    def stub(self, interface: Any) -> Any:
+        """Return a stub whose default timeout is long enough for each step."""
+        stub, self.name = self.client.stub(interface), spec_of(interface).name
+        if is_replicated(spec_of(interface)):
+            return stub
+        base, longer = stub_class(interface), {}
+        for method in (method for spec in specs_of(interface) for method in spec.methods.values()):
+            guard_implementations(interface, method)
+            step = method.marker(Step)
+            has_limit = step is not None and (step.external or step.timeout_s != STEP_TIMEOUT_S)
+            timeout_s = min(step.timeout_s + 1, MAX_TIMEOUT_S) if step and has_limit else 0
+            if timeout_s > DEFAULT_TIMEOUT_S and "timeout_s" not in self._options:
+                longer[method.attribute] = _with_default_timeout(getattr(base, method.attribute), timeout_s)
+        return type(base.__name__, (base,), {"__doc__": base.__doc__, **longer})(self)
+
+    async def act(self, message: Message, place: Place, timeout_s: float) -> str:
+        """Run a follow-up. Return "" on success, or the reason why it cannot succeed. Raises RpcError."""
+        async with self._limits.setdefault(message.method, asyncio.Semaphore(_MAX_CONCURRENT_ACTIONS)):
+            with in_trace(place.trace):
+                return await self._search(message, place, timeout_s)
+
+    async def _search(self, message: Message, place: Place, timeout_s: float) -> str:
+        """Ask one server after another, until one has the record of the step or proves that it did not run."""
+        branches = branches_of(message.method.partition("/")[0])
+        stub = with_options(
+            self.client.stub(branches), timeout_s=timeout_s, metadata={DATABASE_KEY: place.database}
+        )
+        servers = await self.client._servers(spec_of(branches).name)
+        self._failing &= servers.keys()
+        shuffled = new_rng().sample([*servers], len(servers))
+        replies, errors = set[str](), list[RpcError]()
+        for address in sorted(shuffled, key=lambda each: (each in self._failing, each != place.server)):
+            try:
+                if not servers[address]:
+                    raise RpcError(Code.UNAVAILABLE, f"{address} cannot be reached")
+                act = with_options(stub, route=ExactRoute(pinned=address)).act
+                reply = await act(message.gid, message.branch, message.method, message.action)
+            except RpcError as error:
+                self._failing.add(address)
+                if error.code is Code.ABORTED:  # the follow-up itself has failed
+                    raise
+                errors.append(error)
+                continue
+            self._failing.discard(address)
+            # A server of release 0.3.0 replies "" to an undo, whether or not it has the record.
+            is_done = not reply or (reply == ABSENT and not place.has_run)
+            if reply == FOUND or (is_done and (address == place.server or message.action == COMPLETE)):
+                return ""
+            replies.add(reply)
+        return _conclusion(place, replies, errors)
+
+
+def _conclusion(place: Place, replies: set[str], errors: list[RpcError]) -> str:
+    """Return the outcome of a follow-up if no server has confirmed that it has the record of the step."""
+    if place.database and ABSENT in replies and not place.has_run:
+        return ""
+    if errors:
+        raise max(errors, key=lambda error: error.code is Code.DEADLINE_EXCEEDED)
+    if reasons := replies - {"", ABSENT, ELSEWHERE}:
+        return min(reasons)
+    if not place.database:
+        if "" in replies or (ABSENT in replies and not place.has_run):
+            return ""
+    elif ABSENT in replies:
+        return NO_RECORD
+    raise RpcError(
+        Code.UNAVAILABLE,
+        f"no server has the database that the step used at {place.server}; start one, with this version of rpcfw",
+    )
+
+
+def _with_default_timeout(method: Callable[..., Any], timeout_s: float) -> Callable[..., Any]:
+    @functools.wraps(method)
+    def call(stub: Any, /, *arguments: Any, **keywords: Any) -> Any:
+        stub = copy.copy(stub)
+        stub._default_timeout_s = timeout_s
+        return method(stub, *arguments, **keywords)
+
+    return as_coroutine_function(call)

@@ -1,0 +1,278 @@
+"""Delivers the messages of the outbox in order for each key, and takes turns between topics."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import inspect
+from collections import Counter
+from collections.abc import AsyncGenerator, Collection
+from typing import Any, NamedTuple
+
+from msgspec import msgpack
+
+from rpcfw._core.codec import plan_of
+from rpcfw._core.runtime.backoff import Backoff
+from rpcfw._core.text.logs import get_logger
+from rpcfw._protocols.calls.reply_stream import ReplyStream
+from rpcfw.crash_points import crash_point
+from rpcfw.transactions._context import Context, current_context, delivery_calls, in_trace, setting
+from rpcfw.transactions._outbox import MAY_DROP, Notes, Outbox, Route, save_notes
+from rpcfw.transactions._store import (
+    Connection,
+    Reserved,
+    check_format,
+    describe,
+    fetch,
+    new_id,
+    now_ms,
+    transact,
+)
+from rpcfw.transactions._versions import TypeVersion
+
+_BATCH = 100
+_TIMEOUT_S = 60.0
+_TURN_S = 1.0
+_MIN_POLL_S, _MAX_POLL_S = 0.005, 0.5
+_SAME_KEY = """SELECT 1 FROM rpcfw_outbox AS other
+    WHERE other.message_key = own.message_key AND other.application = own.application"""
+_logger = get_logger("rpcfw.transactions")
+
+_Lane = tuple[str, int]
+"""A topic, with 1 for its retries only, or 0 for all its messages."""
+
+
+class _Row(NamedTuple):
+    number: int
+    id: str
+    key: str
+    topic: str
+    format: int
+    body: bytes
+    sent_at: int
+    due_at: int
+    error: str
+    state: str | None
+    notes: bytes | None
+
+
+@dataclasses.dataclass(slots=True)
+class _Term:
+    """A period in which no other instance relays. The times are Unix timestamps in milliseconds."""
+
+    since: int
+    until: int = 0
+    has_unreadable: bool = False
+
+
+class Relay:
+    """The relay of one instance. It only delivers messages while it has a `term`."""
+
+    def __init__(self, outbox: Outbox, store: Reserved) -> None:
+        self.term: _Term | None = None
+        self._outbox, self._store, self._id = outbox, store, new_id()
+        self._wake = outbox.has_sent = asyncio.Event()
+        self._versions: dict[Route, TypeVersion] = {}
+        self._sending: dict[str, tuple[_Row, int]] = {}
+        self._results: list[tuple[_Row, Notes, str]] = []
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether all deliveries have ended, and their results are stored."""
+        return not self._sending and not self._results
+
+    def extend(self, until: int) -> None:
+        """Start or extend the term."""
+        if self.term is None:
+            self.term = _Term(now_ms())
+            self._wake.set()
+        self.term.until = until
+
+    async def register_types(self) -> None:
+        """Record the types of new routes."""
+        for route in [route for routes in self._outbox.routes.values() for route in routes]:
+            if route not in self._versions:
+                version = TypeVersion(route.topic.type)
+                await version.register(self._store, self._outbox.application, route.topic.name)
+                self._versions[route] = version
+
+    async def run(self) -> None:
+        """Deliver messages until cancelled."""
+        backoff, now = Backoff(2 * _MIN_POLL_S, _MAX_POLL_S), asyncio.get_running_loop().time
+        turns: dict[_Lane, asyncio.Task[Any]] = {}
+        skipped, search_at = set[_Lane](), 0.0
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                self._wake.clear()
+                start, term, groups, lanes = now(), self.term, dict[str, list[_Row]](), Counter[_Lane]()
+                try:
+                    groups, lanes = await self._next_batch(skipped)
+                except Exception as error:
+                    _logger.error("the outbox cannot be read: %s", describe(error))
+                    await asyncio.sleep(1.0)
+                if skipped:  # a search beyond a backlog reads all of it, so limit the share of such searches
+                    search_at = now() + 4 * (now() - start) * (not groups)
+                for lane, _ in lanes.most_common(1):
+                    skipped.add(lane)
+                    if groups:  # a slow key continues in the background
+                        self._sending.update(
+                            (key, (rows[0], now_ms(_TURN_S))) for key, rows in groups.items()
+                        )
+                        batch = [tasks.create_task(self._deliver(rows, term)) for rows in groups.values()]
+                        turns[lane] = tasks.create_task(asyncio.wait(batch, timeout=_TURN_S))
+                if lanes.total() == _BATCH and now() >= search_at:
+                    continue
+                if turns:
+                    await asyncio.wait(
+                        turns.values(), timeout=_MAX_POLL_S / 2, return_when=asyncio.FIRST_COMPLETED
+                    )
+                    backoff.reset()
+                else:
+                    await asyncio.sleep(
+                        max(_MIN_POLL_S, now() - start)
+                    )  # scanning a blocked backlog takes time
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout(backoff.next_s()):
+                            await self._wake.wait()
+                        backoff.reset()
+                turns = {lane: turn for lane, turn in turns.items() if not turn.done()}
+                skipped = {*turns}
+
+    async def record(self) -> None:
+        """Store the results so far, and hide the keys with slow sinks from the next queries."""
+        results, this = self._results[:], "WHERE number = :number AND id = :id"
+        delivered = [row for row, _, error in results if not error]
+        postponed = [
+            (row, _TURN_S, row.error) for row, slow_at in self._sending.values() if slow_at <= now_ms()
+        ]
+        postponed += [(row, _pause_s(row), error) for row, _, error in results if error]
+        changes = {
+            f"DELETE FROM rpcfw_outbox {this}": [{"number": row.number, "id": row.id} for row in delivered],
+            f"UPDATE rpcfw_outbox SET due_at = :due_at, error = :error {this}": [
+                {"number": row.number, "id": row.id, "due_at": now_ms(pause_s), "error": error}
+                for row, pause_s, error in postponed
+            ],
+            "DELETE FROM rpcfw_steps WHERE id = :id": [{"id": row.id} for row in delivered if row.state],
+        }
+        for key, (row, slow_at) in self._sending.items():
+            self._sending[key] = row, slow_at if slow_at > now_ms() else now_ms(_TURN_S / 2)
+
+        async def record(connection: Connection) -> None:
+            for statement, rows in changes.items():
+                if rows:
+                    await connection.execute(statement, [*rows])
+            for row, notes, error in results:
+                if error and notes.delivered and (data := msgpack.encode(notes)) != row.notes:
+                    await save_notes(self._store, connection, row.id, metadata=data)
+
+        if delivered or postponed:
+            await transact(self._store, record)
+            del self._results[: len(results)]
+
+    async def _next_batch(self, skipped: Collection[_Lane]) -> tuple[dict[str, list[_Row]], Counter[_Lane]]:
+        """Return the oldest due messages by key, and their number in each lane."""
+        busy = {*self._sending}
+        await self.record()
+        await self.register_types()
+        groups, lanes = dict[str, list[_Row]](), Counter[_Lane]()
+        if self._may_deliver(self.term):
+            query, topics = _due(sorted(skipped))
+            rows = await fetch(
+                self._store, query, application=self._outbox.application, now=now_ms(), **topics
+            )
+            for row in map(_Row._make, rows):
+                (group := groups.setdefault(row.key, [])).append(row)
+                lanes[group[0].topic, min(group[0].due_at, 1)] += 1
+        return {key: group for key, group in groups.items() if key not in busy}, lanes
+
+    def _may_deliver(self, term: _Term | None) -> bool:
+        return term is not None and term is self.term and now_ms() < term.until
+
+    async def _deliver(self, rows: list[_Row], term: _Term | None) -> None:
+        key, row, notes = rows[0].key, rows[0], Notes()
+        try:
+            for row in rows:
+                self._sending[key] = row, self._sending[key][1]
+                notes = msgpack.decode(row.notes, type=Notes) if row.notes else Notes()
+                with (
+                    setting(current_context, Context(row.id, row.id, message_key=key)),
+                    setting(delivery_calls, set()),
+                    in_trace(notes.trace),
+                ):
+                    async with asyncio.timeout(_TIMEOUT_S):
+                        for name, sink, message in self._calls_for(row):
+                            if not self._may_deliver(term):  # after a pause, another relay may be far ahead
+                                return
+                            if name not in notes.delivered:
+                                await _finish(sink(message))
+                                notes.delivered.append(name)
+                crash_point("message is delivered")
+                self._results.append((row, notes, ""))
+        except (Exception, asyncio.CancelledError) as error:  # a sink may await a task that was cancelled
+            if term is not self.term and isinstance(error, asyncio.CancelledError):
+                raise
+            _logger.warning("the message %s of %r will be retried: %s", row.id, row.topic, describe(error))
+            self._results.append((row, notes, describe(error)))
+        finally:
+            del self._sending[key]
+
+    def _calls_for(self, row: _Row) -> list[tuple[str, Any, Any]]:
+        """Return the name, function and argument of each sink. Raises an error if this instance cannot read a row."""
+        try:
+            check_format(row.format)
+            if not (routes := self._outbox.routes.get(row.topic)):
+                raise LookupError(f"the topic {row.topic!r} has no route; call transactions.route(...)")
+            messages = [plan_of(route.topic.type).decode_stored(row.body) for route in routes]
+            versions = [self._versions.get(route) or TypeVersion(route.topic.type) for route in routes]
+            if unknown := sorted(set.intersection(*(each.unknown_fields(row.body) for each in versions))):
+                if row.state != MAY_DROP and all(row.sent_at >= each.since for each in versions):
+                    raise ValueError(
+                        f"the topic's type lacks the fields {unknown}; deploy a version that has them, or run "
+                        f"`rpcfw transactions outbox retry {row.id} --drop-unknown-fields`"
+                    )
+                _logger.warning("the message %s of %r is delivered without %s", row.id, row.topic, unknown)
+        except Exception:
+            if self.term is not None:
+                self.term.has_unreadable = True
+            raise
+        # The position of a sink may differ in another process, so only a unique name identifies it there.
+        names = [route.name for route in routes]
+        names = [
+            name if name and names.count(name) == 1 else f"{self._id} {at}" for at, name in enumerate(names)
+        ]
+        return [*zip(names, (route.sink for route in routes), messages, strict=True)]
+
+
+async def _finish(result: Any) -> None:
+    """Run the coroutine or stream that a sink has returned."""
+    if inspect.isawaitable(result) and not isinstance(result, ReplyStream):
+        result = await result
+    while inspect.iscoroutine(result):
+        result = await result
+    if isinstance(result, ReplyStream | AsyncGenerator):
+        async for _ in result:
+            pass
+    for _ in result if inspect.isgenerator(result) else ():
+        pass
+
+
+def _pause_s(row: _Row) -> float:
+    return min(max((now_ms() - row.sent_at) / 4000, 0.1), 60.0)
+
+
+def _due(skipped: list[_Lane]) -> tuple[str, dict[str, str]]:
+    """Return the query for the next batch, and its topics. A skipped message also delays the rest of its key."""
+    own, other = (
+        " OR ".join(
+            f"{row}.topic = :topic{at} AND {row}.due_at >= {due}" for at, (_, due) in enumerate(skipped)
+        )
+        for row in ("own", "other")
+    )
+    fair = f"AND NOT ({own}) AND NOT EXISTS ({_SAME_KEY} AND other.number < own.number AND ({other}))"
+    query = f"""SELECT due.*, notes.state, notes.metadata FROM (
+        SELECT number, id, message_key, topic, format, body, sent_at, due_at, error FROM rpcfw_outbox AS own
+        WHERE application = :application {fair if skipped else ""} AND NOT EXISTS ({_SAME_KEY} AND other.due_at > :now)
+        ORDER BY number LIMIT {_BATCH}
+    ) AS due LEFT JOIN rpcfw_steps AS notes ON notes.id = due.id ORDER BY number"""
+    return query, {f"topic{at}": topic for at, (topic, _) in enumerate(skipped)}
