@@ -145,7 +145,7 @@ def guard_implementations(cls: type, method: MethodSpec) -> None:
     ):
         owner = next(base for base in cls.__mro__ if method.attribute in vars(base))
         setattr(owner, method.attribute, _guarded(function, step.kind))
-    for subclass in type.__subclasses__(cls):
+    for subclass in cast(Any, cls).__subclasses__():
         guard_implementations(subclass, method)
 
 

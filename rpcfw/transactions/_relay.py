@@ -147,7 +147,7 @@ class Relay:
             (row, _TURN_S, row.error) for row, slow_at in self._sending.values() if slow_at <= now_ms()
         ]
         postponed += [(row, _pause_s(row), error) for row, _, error in results if error]
-        changes = {
+        changes: dict[str, list[Any]] = {
             f"DELETE FROM rpcfw_outbox {this}": [{"number": row.number, "id": row.id} for row in delivered],
             f"UPDATE rpcfw_outbox SET due_at = :due_at, error = :error {this}": [
                 {"number": row.number, "id": row.id, "due_at": now_ms(pause_s), "error": error}

@@ -10,7 +10,7 @@ import re
 from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any, Literal
 
-import sqlalchemy
+import sqlalchemy.exc
 from sqlalchemy import (
     BigInteger,
     Column,

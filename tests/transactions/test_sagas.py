@@ -27,11 +27,6 @@ async def app(url, tmp_path):
         yield app
 
 
-@pytest.fixture
-def file(tmp_path):
-    return f"sqlite:///{tmp_path}/test.db"
-
-
 async def test_commit_confirms_reservations_and_runs_deferred_steps(app):
     async with app.saga() as id:
         assert (await app.stub.pay(ORDER)).total == 30
@@ -103,7 +98,8 @@ async def test_duplicate_calls_apply_once_and_return_the_same_result(url, tmp_pa
         assert await app.value() == 100
 
 
-async def test_step_that_arrives_after_its_undo_is_rejected(url, tmp_path):
+@pytest.mark.parametrize("side", ["client", "server"])
+async def test_step_that_arrives_after_its_undo_is_rejected(url, tmp_path, side):
     held = []
 
     def delay(handler):
@@ -115,7 +111,7 @@ async def test_step_that_arrives_after_its_undo_is_rejected(url, tmp_path):
 
         return call
 
-    async with App(url, tmp_path, client={"middleware": [delay]}) as app:
+    async with App(url, tmp_path, **{side: {"middleware": [delay]}}) as app:
         with pytest.raises(tx.Aborted, match="lost"):
             async with app.saga() as id:
                 await app.stub.pay(ORDER)

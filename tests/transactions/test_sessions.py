@@ -116,3 +116,46 @@ def test_sessions_that_choose_their_own_connection_are_rejected():
     )
     with pytest.raises(ValueError, match="get_bind"):
         SqlAlchemyStore(sessions)
+
+
+@pytest.mark.parametrize("savepoint", [False, True])
+async def test_commit_inside_begin_is_durable_and_later_changes_roll_back(url, tmp_path, savepoint):
+    async with App(url, tmp_path) as app:
+        with contextlib.suppress(KeyError):
+            async with app.transactions.begin() as db:
+                await add(db, 1)
+                await db.commit()
+                async with db.begin_nested() if savepoint else contextlib.nullcontext():
+                    await add(db, 10)
+                raise KeyError
+        assert await app.value() == 101
+
+
+async def test_a_saga_commits_while_user_code_holds_the_whole_pool(url):
+    engine = create_async_engine(SqlAlchemyStore(url).engine.url, pool_size=1, max_overflow=0, pool_timeout=1)
+    async with tx.Transactions("shop", SqlAlchemyStore(engine)) as app, engine.connect():
+        async with app.saga(id="order"):
+            pass
+        assert (await app.wait("order")).outcome == "committed"
+    await engine.dispose()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("schema", [None, "Own Schema"])
+async def test_a_message_of_a_tenant_reaches_the_relay(postgresql, schema):
+    engine, topic, received = SqlAlchemyStore(postgresql.new_url()).engine, tx.Topic("sold", int), []
+    async with engine.begin() as connection:
+        for name in ('"Own Schema"', "tenant"):
+            await connection.execute(text(f"CREATE SCHEMA IF NOT EXISTS {name}"))
+    await SqlAlchemyStore(engine.execution_options(schema_translate_map={None: "tenant"})).open()
+    own = engine.execution_options(schema_translate_map={None: schema})
+    app, unopened = (tx.Transactions("shop", SqlAlchemyStore(own)) for _ in range(2))
+    app.route(topic, received.append)
+    async with app:
+        async with AsyncSession(engine) as db, db.begin():
+            await db.execute(text("SET LOCAL search_path TO tenant"))
+            await app.send(db, topic, 1, key="key")
+            await unopened.send(db, topic, 2, key="key")
+        await app.wait_idle(60)
+    await engine.dispose()
+    assert received == [1, 2]

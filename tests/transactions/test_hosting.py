@@ -1,0 +1,154 @@
+"""Transactions in tests, under ASGI and in one process, and what their callers see."""
+
+import asyncio
+import contextlib
+from typing import Protocol
+
+import httpx
+import pytest
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+
+import rpcfw
+from rpcfw import transactions as tx
+from rpcfw.http import asgi
+from rpcfw.telemetry import Tracing
+from rpcfw.testing.memory import in_memory
+from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
+from tests.transactions.shop import Declined
+
+
+@rpcfw.service
+class Payments(Protocol):
+    @tx.step(external=True, timeout_s=2500)
+    @rpcfw.method(raises=[Declined])
+    async def charge(self, cents: int) -> None: ...
+
+
+class Provider(Payments):
+    def __init__(self):
+        self.events = []
+
+    async def charge(self, cents):
+        if cents > 100:
+            raise Declined
+        self.events.append(cents)
+
+    @tx.compensate(Payments.charge)
+    async def refund(self, cents):
+        self.events.append(-cents)
+        self.span = trace.get_current_span()
+
+
+@rpcfw.service
+class Orders:
+    def __init__(self, url, *servers, **options):
+        self.app = tx.Transactions("shop", SqlAlchemyStore(url))
+        self.payments = self.app.stub(Payments, *servers, **options)
+
+    @rpcfw.method(raises=[Declined, tx.Aborted])
+    async def place(self, amounts: list[int]) -> None:
+        async with self.app.saga():
+            for cents in amounts:
+                await self.payments.charge(cents)
+
+    async def place_during_shutdown(self) -> None:
+        self.started.set()
+        await rpcfw.wait_for_shutdown()
+        await self.place([1])
+
+
+@rpcfw.service
+class Stock(Protocol):
+    @tx.step()
+    async def take(self) -> int: ...
+
+    @tx.reservation()
+    async def hold(self) -> None: ...
+
+
+class FakeStock(Stock):
+    async def take(self):
+        return 7
+
+
+def test_one_application_runs_in_several_tests_with_fakes(tmp_path):
+    orders = Orders(f"sqlite:///{tmp_path}/unused.db", f"unix://{tmp_path}/nowhere")
+    stock = orders.app.stub(Stock, f"unix://{tmp_path}/nowhere")
+
+    async def scenario(name):
+        provider, store = Provider(), SqlAlchemyStore(f"sqlite:///{tmp_path}/{name}.db")
+        async with in_memory(orders, provider, FakeStock(), transactions=orders.app, store=store) as client:
+            async with orders.app.saga(id="same"):
+                assert await stock.take() == 7
+            with pytest.raises(Declined):
+                await client.stub(Orders).place([1, 2, 101])
+            await orders.app.wait_idle(60)
+        return provider.events
+
+    assert [asyncio.run(scenario(name)) for name in "ab"] == [[1, 2, -101, -2, -1]] * 2
+    assert not (tmp_path / "unused.db").exists()
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+async def test_asgi_serves_a_saga_and_reports_an_outage_without_addresses(file, tmp_path, is_down):
+    orders = Orders(file, *[f"unix://{tmp_path}/internal"] * is_down)
+    app = asgi(orders, provider := Provider(), transactions=orders.app)
+    async with app.lifespan(), httpx.AsyncClient(transport=httpx.ASGITransport(app)) as http:
+        reply = await http.post("http://localhost/Orders/place", json={"amounts": [1]})
+    assert (reply.status_code == 503, '"is_outage":true' in reply.text) == (is_down, is_down)
+    assert ("internal" in reply.text, provider.events) == (False, [] if is_down else [1])
+
+
+async def test_local_steps_work_during_a_graceful_shutdown(file):
+    orders, provider = Orders(file), Provider()
+    orders.started = asyncio.Event()
+    async with orders.app.serve(orders, provider) as server, rpcfw.connect(server.endpoint) as client:
+        call = asyncio.create_task(client.stub(Orders).place_during_shutdown())
+        await orders.started.wait()
+        await asyncio.gather(server.drain(), call)
+    assert provider.events == [1]
+
+
+async def test_a_stub_without_a_url_needs_a_local_service(file):
+    with pytest.raises(ValueError, match="the stub for Payments has no server"):
+        await Orders(file).app.__aenter__()
+
+
+async def test_the_implementation_of_a_protocol_cannot_be_called_directly(file):
+    orders, provider = Orders(file), Provider()
+    async with orders.app.serve(provider):
+        await provider.charge(1)
+        with pytest.raises(RuntimeError, match="called directly"):
+            async with orders.app.saga():
+                await provider.charge(2)
+    assert provider.events == [1]
+
+
+@pytest.mark.parametrize(("options", "expected"), [({}, 2500), ({"timeout_s": 500}, 500)])
+async def test_a_stub_waits_for_the_timeout_of_a_step(file, options, expected):
+    seen = []
+
+    def observe(handler):
+        return lambda call: seen.append(call.remaining_s(asyncio.get_running_loop())) or handler(call)
+
+    orders = Orders(file, middleware=[observe], **options)
+    async with orders.app.serve(Provider()):
+        await orders.place([1])
+    assert round(seen[0], -2) == expected
+
+
+async def test_follow_ups_and_deliveries_continue_the_trace(url):
+    tracing, topic, spans = TracerProvider(), tx.Topic("sold", int), []
+    orders, provider = Orders(url, observers=[Tracing(tracing)]), Provider()
+    orders.app.route(topic, lambda _: spans.append(trace.get_current_span()))
+    async with orders.app.serve(provider, observers=[Tracing(tracing)]):
+        with (
+            tracing.get_tracer("test").start_as_current_span("request") as request,
+            contextlib.suppress(Declined),
+        ):
+            async with orders.app.begin() as db:
+                await orders.app.send(db, topic, 1)
+            await orders.place([101])
+        await orders.app.wait_idle(60)
+    assert len({span.get_span_context().trace_id for span in (request, provider.span, spans[0])}) == 1
