@@ -214,9 +214,11 @@ class SqlAlchemyStore:
         """Return a store with its own pool. The database ends its transactions if they are idle for `idle_s`."""
         own = copy.copy(self)
         own._pool = self.engine.pool.recreate()
-        if self.dialect == "postgresql":
+        if self.dialect == "postgresql" and self._prefix:
+            schema, own._prefix = self._prefix.removesuffix(".").replace("'", "''"), ""
             own._first_statement = (
-                f"SET LOCAL idle_in_transaction_session_timeout = {min(idle_s, 3600) * 1000:.0f}"
+                f"SELECT set_config('search_path', '{schema}', true), "
+                f"set_config('idle_in_transaction_session_timeout', '{min(idle_s, 3600) * 1000:.0f}', true)"
             )
         elif getattr(self.engine.dialect, "is_mariadb", False):
             own._first_statement = f"SET SESSION idle_transaction_timeout = {min(idle_s, 3600):.0f}"

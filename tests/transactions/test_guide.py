@@ -9,14 +9,19 @@ from tests.codegen.conftest import run_tool
 from tests.docs.pages import ROOT, blocks_of
 
 GUIDE = ROOT / "docs/data/sagas.md"
+TYPOS = """
+transactions.serve(Stock(), listne="")  # type: ignore[call-arg]
+transactions.stub(Stock, timeout_s="1")  # type: ignore[arg-type]
+stock.tkae  # type: ignore[attr-defined]
+"""
 
 pytestmark = pytest.mark.integration
 
 
 @pytest.mark.time_limit(300)
 def test_the_example_passes_mypy_strict(tmp_path, monkeypatch):
-    shop, program = (block.text for block in blocks_of(GUIDE) if block.language == "python")
-    (tmp_path / "shop.py").write_text(shop)
+    shop, program, _ = (block.text for block in blocks_of(GUIDE) if block.language == "python")
+    (tmp_path / "shop.py").write_text(shop + TYPOS)
     (tmp_path / "program.py").write_text(f"async def main() -> None:\n{textwrap.indent(program, '    ')}")
     monkeypatch.setenv("MYPYPATH", str(ROOT))
     options = ["--strict", "--config-file=", "--follow-imports=silent"]
