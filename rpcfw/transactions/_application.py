@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar
 
 from rpcfw._client.client import connect
 from rpcfw._core.call import Call, Handler, outside_call
@@ -36,9 +36,11 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 
-def _typed_like_connect(
-    _: Callable[P, Any],
-) -> Callable[[Any], Callable[Concatenate[Any, Callable[..., T], P], T]]:
+class _StubMethod(Protocol[P]):
+    def __call__(self, interface: Callable[..., T], *servers: P.args, **options: P.kwargs) -> T: ...
+
+
+def _typed_like_connect(_: Callable[P, Any]) -> Callable[[Any], _StubMethod[P]]:
     return lambda method: method
 
 
