@@ -27,6 +27,7 @@ PACKAGES = {
         "nginx": "nginx",
         "node": "nodejs",
         "npm": "npm",
+        "pgbouncer": "pgbouncer",
         "postgres": "postgresql",
         "prometheus": "prometheus",
         "redis-server": "redis-server",

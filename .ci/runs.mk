@@ -44,7 +44,7 @@ faults-consensus: env-test ## kill, stop and partition a replicated store (ROUND
 	@$(RUN) tests.faults.consensus --rounds $(or $(ROUNDS),50) $(if $(HISTORY),--history $(HISTORY)) $(ARGS)
 faults-transactions: env-test ## kill the shop's servers at each crash point (ROUNDS=3)
 	@$(RUN) tests.faults.transactions --rounds $(or $(ROUNDS),3) $(ARGS)
-faults-sagas: servers env-test ## kill the services of a saga shop (KILLS=50) and PostgreSQL under load, then audit the data
+faults-sagas: servers env-test ## audit a sharded saga shop after kills (KILLS=50), pauses, a deployment and database faults (ARGS='--upgrade-from 326b8b0b' starts on that release)
 	@$(RUN) tests.faults.sagas --kills $(KILLS) $(ARGS)
 faults-coordinators: env-test ## kill or stop the leader of three transaction coordinators (FAILOVERS=100)
 	@$(RUN) tests.faults.coordinators --failovers $(FAILOVERS) $(ARGS)

@@ -1,303 +1,371 @@
-"""`make faults-sagas`: a shop on `rpcfw.transactions` and PostgreSQL, whose processes are killed under load.
+"""`make faults-sagas`: a shop on `rpcfw.transactions` and PostgreSQL, with faults under load.
 
-    python -m tests.faults.sagas [--kills 50] [--seed 0]
+    python -m tests.faults.sagas [--kills 50] [--seed 0] [--only FAULT ...] [--upgrade-from COMMIT]
 
-PostgreSQL is killed too, and halfway through, a deployment adds a parameter to a step. The audit uses only SQL.
+The shop's processes and PostgreSQL are killed at random. The other faults are:
+
+    shards       Stock and payments have two shards each, with a database per shard. One shard is down for a while.
+    pgbouncer    The services connect through pgbouncer in transaction mode, with plain URLs.
+    deploy       A rolling deployment adds a parameter to a step and a field to a message, receivers first.
+    pause        SIGSTOP pauses the relay, in the middle of a backlog, and a shard for longer than their leases.
+    pool         Application code takes all connections of a coordinator's pool for longer than its lease.
+    silence      The database connections of the relay and a coordinator go silent, and stay open.
+    silent-step  The connection of a step or compensation goes silent while it holds row locks.
+
+With --upgrade-from, the library of that commit creates the tables and leaves unfinished work in them. Both libraries
+then run side by side for half of the kills. The other faults start when only the current library is left.
+
+The audit checks the data with SQL. It also fails if a fault never took effect, or if PostgreSQL's log shows that
+pgbouncer has mixed up prepared statements.
 """
 
 import argparse
 import asyncio
+import compileall
 import contextlib
-import itertools
 import logging
 import random
+import re
+import subprocess
 import sys
+import tempfile
 import time
 from collections import Counter
-
-import psycopg
+from pathlib import Path
 
 import rpcfw
-from examples.ports import free_port
 from rpcfw import transactions as tx
-from rpcfw.auth import BearerToken
 from tests.examples.transactions.database_servers import Postgresql
-from tests.faults.processes import PATIENCE_S, Server
+from tests.faults import saga_audit
+from tests.faults.processes import ROOT, Died
 from tests.faults.report import show
-from tests.faults.saga_shop import CUSTOMER_TOKEN, POINTS, PRICES, USERS, Declined, Orders
+from tests.faults.saga_cluster import COORDINATORS, MESSAGE, NOTED_MESSAGE, SERVICES, Cluster, Stalled
+from tests.faults.saga_network import Pgbouncer
+from tests.faults.saga_shop import LEASE_S, NOTE_PREFIX, Declined
 from tests.registry.servers import owned
 
-CUSTOMERS = 8
+FAULTS = ["shards", "pgbouncer", "deploy", "pause", "pool", "silence", "silent-step"]
 KILLS_PER_RESTART = 10
-SERVICES = ["stock", "payments", "orders-1", "orders-2"]
-_MESSAGES = {"sent": "key text, total int DEFAULT 0", "received": "arrival serial, key text, position int"}
-TABLES = {
-    "orders": {"orders": "number text, name text, sku text, cents int", **_MESSAGES},
-    "stock": {
-        "units": "sku text, units int DEFAULT 0",
-        "moves": "number text, sku text, warehouse text, change int, version int",
-        "shipments": "number text",
-        **_MESSAGES,
-    },
-    "payments": {"points": "name text, free int DEFAULT 0, held int DEFAULT 0"},
-    "provider": {"ledger": "key text PRIMARY KEY, number text, cents int"},
-}
-"""The columns of each table, by database. Balances start at zero."""
-_ROWS = [
-    ("orders", "sent", USERS),
-    ("stock", "sent", PRICES),
-    ("stock", "units", PRICES),
-    ("payments", "points", USERS),
-]
-
-
-def _differences(first, second):
-    return f"(({first}) EXCEPT ALL ({second})) UNION ALL (({second}) EXCEPT ALL ({first}))"
-
-
-CHECKS = {
-    "acknowledged orders are missing": "SELECT number FROM replies WHERE reply = 'committed' "
-    "EXCEPT SELECT number FROM orders",
-    "rejected orders exist": "SELECT number FROM replies JOIN orders USING (number) WHERE reply = 'aborted'",
-    "charges differ from orders": _differences(
-        "SELECT number, cents FROM orders",
-        "SELECT number, sum(cents) FROM ledger GROUP BY 1 HAVING sum(cents) <> 0",
-    ),
-    "stock movements differ from orders": _differences(
-        "SELECT number, sku, -1 FROM orders",
-        "SELECT number, sku, sum(change) FROM moves GROUP BY 1, 2, warehouse HAVING sum(change) <> 0",
-    ),
-    "a step ran twice": "SELECT number FROM moves GROUP BY number, change HAVING count(*) > 1",
-    "stock levels differ from orders": _differences(
-        "SELECT sku, -count(*) FROM orders GROUP BY 1", "SELECT sku, units FROM units WHERE units <> 0"
-    ),
-    "points differ from orders": _differences(
-        f"SELECT name, -{POINTS} * count(*), 0 FROM orders GROUP BY 1",
-        "SELECT name, free, held FROM points WHERE free <> 0 OR held <> 0",
-    ),
-    "shipments differ from orders": _differences("SELECT number FROM orders", "SELECT number FROM shipments"),
-    "messages are lost or duplicated": _differences(
-        "SELECT key, generate_series(1, total) FROM sent", "SELECT key, position FROM received"
-    ),
-    "messages are out of order": """SELECT key, position FROM (
-        SELECT *, lag(position) OVER (PARTITION BY key ORDER BY arrival) AS previous FROM received
-    ) AS pairs WHERE position < previous""",
-    "version 2 compensated no step of version 1": """SELECT 0 WHERE NOT EXISTS (
-        SELECT FROM moves GROUP BY number HAVING min(version) < max(version))""",
-    "the new parameter was never used": "SELECT 0 WHERE NOT EXISTS (SELECT FROM moves WHERE warehouse = 'east')",
-}
-"""Queries that must return no rows."""
-_UNFINISHED = {
-    "orders": "SELECT id, error FROM rpcfw_transactions WHERE delete_at IS NULL "
-    "UNION ALL SELECT id, error FROM rpcfw_outbox",
-    "stock": "SELECT id, state FROM rpcfw_steps WHERE delete_at IS NULL "
-    "UNION ALL SELECT id, error FROM rpcfw_outbox",
-    "payments": "SELECT id, state FROM rpcfw_steps WHERE delete_at IS NULL OR state = 'running'",
-}
+_ATTEMPTS = 4
+_BACKLOG = 4
+_LOG_WRITE = b'"shop.Payments/charge"'
+"""A part of a transaction's state in the coordinator's log."""
+_STEP_WRITE = NOTE_PREFIX.encode()
+"""A value that a step or compensation writes while it holds row locks."""
+_OPEN = """SELECT id FROM rpcfw_transactions WHERE delete_at IS NULL AND state LIKE '%shop.Stock/take%'
+    AND coalesce(state::json ->> 'outcome', 'open') = 'open'"""
+_LEASES = """SELECT id FROM rpcfw_instances WHERE application = 'orders'
+    AND expires_at > 1000 * extract(epoch FROM now())"""
+_DELIVERED = "SELECT key, total - (SELECT count(*) FROM rpcfw_outbox WHERE message_key = key) FROM counters"
 
 
 class Run:
-    """The shop's processes and customers.
+    """Injects the faults into a cluster.
 
     Attributes:
-        replies: What the customer learned about each order: "committed", "aborted" or "unknown".
-        kills: The number of kills of each process.
+        effects: Whether each planned fault has been seen to take effect.
     """
 
-    def __init__(self, postgresql, seed):
-        self.replies, self.kills = {}, Counter()
-        self._postgresql, self._rng = postgresql, random.Random(seed)
-        self._database = postgresql.url.replace("/postgres?", "/{}?")
-        self._address = f"127.0.0.1:{free_port()}"
-        self._versions = dict.fromkeys(SERVICES, 1)
-        self._servers = {}
-        self._numbers = itertools.count()
-        self._committed = 0
-        self._is_closing = False
+    def __init__(self, cluster, rng, faults, release):
+        self.cluster, self._rng, self._release = cluster, rng, release
+        self.effects = dict.fromkeys([*faults, *["upgrade"] * bool(release)], False)
+        self._resumptions, self._stalls, self._turns = [], [], []
+        self._kills, self._start = 0, time.monotonic()
 
     async def play(self, kills):
         """Inject the faults under load, wait for all transactions to end, and return the problems."""
-        self._create_databases()
-        try:
-            await self._start("registry")
-            await asyncio.gather(*map(self._start, SERVICES))
-            login = BearerToken(CUSTOMER_TOKEN)
-            async with (
-                rpcfw.connect(f"rpcfw://{self._address}", middleware=[login], timeout_s=10.0) as client,
-                asyncio.TaskGroup() as tasks,
-            ):
-                for _ in range(CUSTOMERS):
-                    tasks.create_task(self._buy(client.stub(Orders), random.Random(self._rng.random())))
-                await self._disturb(kills, client.stub(Orders))
-                self._is_closing = True
-            show("waiting for the transactions and messages to finish")
-            with contextlib.suppress(TimeoutError):  # the audit reports them
-                await self._until(lambda: not self._unfinished(), "some work is unfinished")
-        finally:
-            for server in self._servers.values():
-                server.destroy()
-            await asyncio.gather(*(server.wait() for server in self._servers.values() if server.pid))
+        cluster = self.cluster
+        saga_audit.create_databases(cluster.connect)
+        if "deploy" not in self.effects and not self._release:
+            cluster.versions = dict.fromkeys(SERVICES, 2)
+        if self._release:
+            cluster.libraries = dict.fromkeys(SERVICES, self._release)
+        else:
+            self._configure()
+        async with cluster.running():
+            async with cluster.under_load():
+                try:
+                    await self._disturb(kills)
+                except (Stalled, Died) as error:
+                    self._stalls.append(str(error))
+                    show(f"{error}{cluster.logs()}")
+            self._show("waiting for the transactions and messages to finish")
+            with contextlib.suppress(Stalled):  # the audit reports them
+                await cluster.until(lambda: not any(saga_audit.unfinished(cluster.connect)), "all work ends")
+        if "pgbouncer" in self.effects:
+            pooled = map(cluster.pgbouncer.transactions, ["orders", "stock_1", "payments_1"])
+            self.effects["pgbouncer"] = all(pooled)
         return self.audit()
 
     def audit(self):
-        """Copy all tables into one session, and return the checks that fail there."""
-        with self.connect("postgres") as audit:
-            for database, tables in TABLES.items():
-                with self.connect(database) as source:
-                    for table, columns in tables.items():
-                        audit.execute(f"CREATE TEMP TABLE IF NOT EXISTS {table} ({columns})")
-                        _copy(audit, table, source.execute(f"SELECT * FROM {table}"))
-            audit.execute("CREATE TEMP TABLE replies (number text, reply text)")
-            _copy(audit, "replies", self.replies.items())
-            found = {problem: audit.execute(query).fetchall() for problem, query in CHECKS.items()}
-        found["transactions or messages are unfinished"] = self._unfinished()
-        return {problem: rows for problem, rows in found.items() if rows}
+        """Return the checks that fail, with the rows that show it."""
+        problems = saga_audit.audit(
+            self.cluster.connect,
+            replies=self.cluster.replies.items(),
+            effects=self.effects.items(),
+            resumptions=self._resumptions,
+        )
+        log = (self.cluster.postgresql.folder / "log").read_text(errors="replace")
+        problems["prepared statements failed"] = re.findall("ERROR: +(.*prepared statement.*)", log)
+        problems["the run ended early"] = self._stalls
+        return {problem: rows for problem, rows in problems.items() if rows}
 
-    def connect(self, database):
-        return psycopg.connect(self._database.format(database), autocommit=True)
+    def _configure(self):
+        self.cluster.is_sharded = "shards" in self.effects
+        self.cluster.is_pooled = "pgbouncer" in self.effects
 
-    def _create_databases(self):
-        for database, tables in TABLES.items():
-            with self.connect("postgres") as connection:
-                connection.execute(f"CREATE DATABASE {database}")
-            with self.connect(database) as connection:
-                for table, columns in tables.items():
-                    connection.execute(f"CREATE TABLE {table} ({columns})")
-        for database, table, keys in _ROWS:
-            with self.connect(database) as connection:
-                connection.execute(f"INSERT INTO {table} SELECT unnest(%s::text[])", [list(keys)])
+    def _show(self, event):
+        elapsed_s = time.monotonic() - self._start
+        show(f"{elapsed_s:4.0f} s, {self._kills} kills, {self.cluster.committed} orders: {event}")
 
-    def _unfinished(self):
-        rows = []
-        for database, query in _UNFINISHED.items():
-            with self.connect(database) as connection:
-                rows += connection.execute(query)
-        return rows
+    async def _disturb(self, kills):
+        await (self._upgrade if self._release else self._kill_until)((kills + 1) // 2)
+        injections = {
+            "deploy": self._deploy,
+            "shards": self._lose_shard,
+            "pool": self._exhaust_pool,
+            "pause": self._pause,
+            "silence": lambda: self._silence(MESSAGE, _LOG_WRITE),
+            "silent-step": lambda: self._silence(_STEP_WRITE),
+        }
+        for fault, inject in injections.items():
+            if fault in self.effects:
+                await self.cluster.wait_for_orders()
+                self.effects[fault] = await inject()
+                self._show(fault)
+        await self._kill_until(kills)
+        await self.cluster.wait_for_orders()
 
-    async def _disturb(self, kills, orders):
-        start, done, restarts, is_deployed, turns = time.monotonic(), 0, 0, False, []
-        while done < kills:
-            turns = turns or self._rng.sample(list(self._servers), len(self._servers))
-            count = min(self._rng.randint(1, 3), kills - done)
-            names, turns = turns[:count], turns[count:]
-            await self._wait_for_orders()
-            await asyncio.gather(*map(self._restart, names))
-            done += len(names)
-            if restarts * KILLS_PER_RESTART < done:
-                await self._wait_for_orders()
-                self._postgresql.kill()
-                await asyncio.sleep(self._rng.uniform(0.0, 2.0))  # some outages outlast the leases
-                await self._postgresql.start()
-                self.kills["PostgreSQL"] = restarts = restarts + 1
+    async def _kill_until(self, kills):
+        cluster, rng = self.cluster, self._rng
+        while self._kills < kills:
+            turns = self._turns or rng.sample(sorted(cluster.servers), len(cluster.servers))
+            count = min(rng.randint(1, 3), kills - self._kills)
+            names, self._turns = turns[:count], turns[count:]
+            await cluster.wait_for_orders()
+            await cluster.restart(*names)
+            self._kills += len(names)
+            if cluster.kills["PostgreSQL"] * KILLS_PER_RESTART < self._kills:
+                await cluster.wait_for_orders()
+                cluster.postgresql.kill()
+                await asyncio.sleep(rng.uniform(0.0, 2.0))  # some outages outlast the leases
+                await cluster.postgresql.start()
+                cluster.kills["PostgreSQL"] += 1
                 names.append("PostgreSQL")
-            if not is_deployed and 2 * done >= kills:
-                await self._deploy(orders)
-                is_deployed = True
-                names.append("version 1")
-            elapsed_s = time.monotonic() - start
-            show(
-                f"{elapsed_s:4.0f} s, {done}/{kills} kills, {self._committed} orders: killed {', '.join(names)}"
+            self._show(f"killed {', '.join(names)}")
+
+    async def _upgrade(self, kills):
+        """Replace the release with the current library, first in one instance of each service."""
+        cluster, first, second = self.cluster, SERVICES[::2], SERVICES[1::2]
+        await cluster.wait_for_orders()
+        await cluster.place_until(Declined, "eve", "vase")
+        async with self._backlog():
+            await self._until_rows("orders", _OPEN, "a saga is open")
+            await cluster.kill(*SERVICES)
+        sagas = cluster.query("orders", _OPEN)
+        messages = cluster.query("orders", "SELECT id FROM rpcfw_outbox")
+        self._show(f"the release left {len(sagas)} open sagas and {len(messages)} messages")
+        cluster.libraries.update(dict.fromkeys(first, ROOT))
+        await cluster.start(*first)  # the current library adopts that work
+        await cluster.start(*second)
+        for database, table in ("orders", "orders"), ("stock_1", "moves"):
+            numbers = [number for (number,) in cluster.query(database, f"SELECT number FROM {table}")]
+            both = f"SELECT 1 FROM {table} WHERE number <> ALL(%s) HAVING count(DISTINCT library) = 2"
+            await self._until_rows(database, both, "both libraries run steps", numbers)
+        await self._kill_until(kills)
+        await cluster.wait_for_orders()
+        cluster.libraries.update(dict.fromkeys(second, ROOT))
+        await cluster.restart(*second)
+        await cluster.wait_for_orders()
+        self._configure()
+        if "deploy" not in self.effects:
+            cluster.versions = dict.fromkeys(SERVICES, 2)
+        await cluster.restart(*SERVICES)
+        self.effects["upgrade"] = bool(sagas and messages)
+        self._show("upgrade")
+
+    async def _deploy(self):
+        """Deploy version 2 to one process at a time, while a step of version 1 awaits its compensation."""
+        cluster = self.cluster
+
+        async def replace(name):
+            cluster.versions[name] = 2
+            await cluster.restart(name)
+
+        def is_in_stock(query):
+            return any(cluster.query(shard, query) for shard in ("stock_1", "stock_2"))
+
+        await cluster.place_until(Declined, "eve", "vase")
+        await replace("stock-1")
+        await replace("stock-2")
+        relay = await self._relay()
+        await replace(next(name for name in COORDINATORS if name != relay))
+        seen = cluster.proxies[relay].seen
+        await cluster.until(lambda: seen[NOTED_MESSAGE], "version 1 reads a message of version 2")
+        await cluster.wait_for_orders()
+        await replace(relay)
+        compensated = "SELECT 1 FROM moves GROUP BY number HAVING min(version) < max(version)"
+        await cluster.until(lambda: is_in_stock(compensated), "version 2 compensates a step of version 1")
+        return is_in_stock("SELECT 1 FROM moves WHERE warehouse = 'east'")
+
+    async def _lose_shard(self):
+        """Keep the second shards down, with follow-ups waiting, until the first shards take over their keys."""
+        cluster, names = self.cluster, ["stock-2", "payments-2"]
+        for index in "12":
+            await self._until_rows(
+                f"stock_{index}", "SELECT 1 FROM moves WHERE change > 0", "each shard compensates"
             )
-        await self._wait_for_orders()
+            await self._until_rows(
+                f"payments_{index}", "SELECT 1 FROM holds WHERE free > 0", "each shard cancels"
+            )
+        held = "SELECT 1 FROM points WHERE held > 0"
+        for _ in range(_ATTEMPTS):
+            await self._until_rows("payments_2", held, "the second shard has an open reservation")
+            await cluster.kill(*names)
+            await cluster.wait_for_orders()
+            # About half of these keys belong to the shards that are down.
+            errors = await asyncio.gather(
+                *(cluster.place(cluster.new_number(), "ada", "tea") for _ in range(8))
+            )
+            is_waiting = cluster.query("payments_2", held)
+            await cluster.start(*names)
+            if is_waiting and not any(errors):
+                return True
+        return False
 
-    async def _deploy(self, orders):
-        """Upgrade the stock service and then its callers, while a step of version 1 awaits its compensation."""
-        await self._place_until(Declined, orders, "eve", "vase")
-        for names in (["stock"], ["orders-1", "orders-2"]):
-            self._versions.update(dict.fromkeys(names, 2))
-            await asyncio.gather(*map(self._restart, names))
-        await self._place_until(type(None), orders, "ada", "tea")
-
-    async def _place_until(self, expected, *order):
-        async with asyncio.timeout(PATIENCE_S):
-            while not isinstance(await self._place(*order), expected):
-                await asyncio.sleep(0.1)
-
-    async def _start(self, name):
-        if name == "registry":
-            command = ["-m", "rpcfw", "registry", "--listen", f"tcp://{self._address}", "--lease", "3"]
-            self._servers[name] = Server(command, "serving")
-        else:
-            service = name.partition("-")[0], str(self._versions[name])
-            command = ["-m", "tests.faults.saga_shop", *service, f"rpcfw://{self._address}", self._database]
-            self._servers[name] = Server(command, "the service is ready")
-        await self._servers[name].start()
-
-    async def _restart(self, name):
-        self._servers[name].check()
-        await self._servers[name].kill()
-        self.kills[name] += 1
-        await self._start(name)
-
-    async def _wait_for_orders(self):
-        """Wait until the shop works again, so that the next fault interrupts transactions."""
-        goal = self._committed + self._rng.randint(2, 10)
-        await self._until(lambda: self._committed >= goal, "the shop accepts no orders")
-        await asyncio.sleep(self._rng.uniform(0.0, 0.1))
-
-    async def _until(self, condition, problem):
-        deadline = time.monotonic() + PATIENCE_S
-        while not condition():
-            for server in self._servers.values():
-                server.check()
-            if time.monotonic() > deadline:
-                logs = "".join(f"\n--- {name}\n{server.said}" for name, server in self._servers.items())
-                raise TimeoutError(problem + logs)
-            await asyncio.sleep(0.1)
-
-    async def _buy(self, orders, rng):
-        while not self._is_closing:
-            [sku] = rng.choices(list(PRICES), [20, 20, 20, 1])
-            error = await self._place(orders, rng.choice(USERS), sku)
-            if not isinstance(error, Declined | None):
-                await asyncio.sleep(0.3)
-
-    async def _place(self, orders, user, sku):
-        """Place an order, and return its error or None. If the outcome is unknown, retry once with the same number."""
-        number, error, reply = f"order-{next(self._numbers)}", None, "unknown"
-        for _ in range(2):
+    async def _exhaust_pool(self):
+        """Commit a saga while its coordinator's pool is exhausted. An earlier fault may still abort an attempt."""
+        cluster, errors = self.cluster, []
+        for _ in range(_ATTEMPTS):
+            number = cluster.new_number()
             try:
-                await orders.place(number, user, sku)
-                error, reply = None, "committed"
-            except (Declined, tx.Aborted) as failure:
-                error, reply = failure, "aborted"
-            except tx.AlreadyStarted as failure:
-                error, reply = failure, failure.outcome.replace("open", "unknown")
-            except (rpcfw.RpcError, tx.OutcomeUnknown) as failure:
-                error = failure
+                was_exhausted = await cluster.orders.place_with_busy_pool(number, "ada", "tea")
+            except (rpcfw.RpcError, tx.Aborted, tx.OutcomeUnknown) as error:
+                errors.append(error)
                 continue
-            break
-        self.replies[number] = reply
-        self._committed += reply == "committed"
-        return error
+            cluster.replies[number] = "committed"
+            return was_exhausted
+        raise Stalled(f"expected that a saga commits while the pool is exhausted, got {errors}")
+
+    async def _pause(self):
+        """Pause the relay at the start of a backlog, until the other instance has delivered that backlog."""
+        for _ in range(_ATTEMPTS):
+            with contextlib.suppress(Stalled):  # the paused process may hold a lock that the other one needs
+                return await self._pause_once()
+        return False
+
+    async def _pause_once(self):
+        cluster = self.cluster
+        with contextlib.ExitStack() as paused:
+            with cluster.connect("stock_1") as journal, journal.transaction():
+                async with self._backlog() as key:
+                    relay = await self._relay()
+                    journal.execute("LOCK TABLE observed")
+                goal = dict(cluster.query("orders", "SELECT * FROM counters"))[key]
+                blocked = """SELECT 1 FROM pg_locks WHERE relation = 'observed'::regclass AND NOT granted
+                    HAVING count(*) >= %s"""
+                keys = cluster.query("orders", "SELECT DISTINCT message_key FROM rpcfw_outbox")
+                await self._until_rows("stock_1", blocked, "the relay is delivering each key", len(keys))
+                leases = set(cluster.query("orders", _LEASES))
+                for name in [relay, *["stock-2"] * cluster.is_sharded]:
+                    cluster.servers[name].stop()
+                    paused.callback(cluster.servers[name].go_on)
+            await cluster.until(lambda: leases - set(cluster.query("orders", _LEASES)), "the lease expires")
+            await cluster.until(
+                lambda: dict(cluster.query("orders", _DELIVERED))[key] >= goal,
+                "the other instance delivers the backlog",
+                patience_s=5 * LEASE_S,
+            )
+            delivered = cluster.query("orders", _DELIVERED)
+            [last_arrival] = cluster.query("stock_1", "SELECT max(arrival) FROM observed")
+            self._resumptions = [row + last_arrival for row in delivered]
+        return True
+
+    async def _silence(self, *triggers):
+        """Silence a connection for each trigger, and wait until the work that was open then ends without a restart."""
+        cluster = self.cluster
+        for trigger in triggers:
+            cluster.triggers.add(trigger)
+            await cluster.until(lambda: not cluster.triggers, "a connection goes silent")
+        work = "SELECT id FROM rpcfw_outbox UNION SELECT id FROM rpcfw_transactions WHERE delete_at IS NULL"
+        waiting = set(cluster.query("orders", work))
+        await cluster.until(
+            lambda: waiting.isdisjoint(cluster.query("orders", work)),
+            "sagas and messages finish although connections are silent",
+        )
+        return bool(waiting)
+
+    @contextlib.asynccontextmanager
+    async def _backlog(self):
+        """Reject the order service's messages until the block ends. Yield a key for which several are waiting."""
+        self.cluster.query("stock_1", "INSERT INTO outages VALUES ('backlog') RETURNING 1")
+        try:
+            query = f"SELECT message_key FROM rpcfw_outbox GROUP BY 1 HAVING count(*) >= {_BACKLOG}"
+            yield (await self._until_rows("orders", query, "messages are waiting"))[0][0]
+        finally:
+            self.cluster.query("stock_1", "DELETE FROM outages RETURNING 1")
+
+    async def _relay(self):
+        """Return the name of the next coordinator that reads messages from the outbox."""
+        proxies = self.cluster.proxies
+        for proxy in proxies.values():
+            proxy.seen.clear()
+        return await self.cluster.until(
+            lambda: next((name for name in proxies if proxies[name].seen[MESSAGE]), None), "a relay runs"
+        )
+
+    async def _until_rows(self, database, query, expectation, *values):
+        return await self.cluster.until(lambda: self.cluster.query(database, query, *values), expectation)
 
 
-def _copy(connection, table, rows):
-    with connection.cursor().copy(f"COPY {table} FROM STDIN") as copy:
-        for row in rows:
-            copy.write_row(row)
+@contextlib.contextmanager
+def _exported(commit):
+    """Yield a temporary folder with the library of a commit."""
+    with tempfile.TemporaryDirectory(prefix="rpcfw-release-") as folder:
+        archive = subprocess.check_output(["git", "archive", commit, "rpcfw"], cwd=ROOT)
+        subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+        compileall.compile_dir(folder, quiet=1)  # for faster restarts
+        yield Path(folder)
 
 
 @contextlib.asynccontextmanager
-async def shop(seed):
-    """Yield a run with its own PostgreSQL server."""
-    with owned(Postgresql()) as postgresql:
+async def shop(seed, faults=FAULTS, upgrade_from=None):
+    """Yield a run with its own PostgreSQL and pgbouncer."""
+    with (
+        _exported(upgrade_from) if upgrade_from else contextlib.nullcontext() as release,
+        owned(Postgresql("--max_connections=300")) as postgresql,
+        owned(Pgbouncer(postgresql, pool_size=50)) as pgbouncer,  # larger than the pools of both coordinators
+    ):
         await postgresql.start()
-        yield Run(postgresql, seed)
+        await pgbouncer.start()
+        rng = random.Random(seed)
+        yield Run(Cluster(postgresql, pgbouncer, rng), rng, faults, release)
 
 
 async def main():
-    parser = argparse.ArgumentParser(prog="python -m tests.faults.sagas")
-    parser.add_argument("--kills", type=int, default=50, help="not counting PostgreSQL and the deployment")
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.faults.sagas",
+        description=__doc__,
+        formatter_class=argparse.RawTextHelpFormatter,
+    )
+    parser.add_argument("--kills", type=int, default=50, help="not counting PostgreSQL and the other faults")
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument(
+        "--only", nargs="*", choices=FAULTS, default=FAULTS, metavar="FAULT", help="default: all"
+    )
+    parser.add_argument("--upgrade-from", metavar="COMMIT", help="start with the library of this commit")
     options = parser.parse_args()
-    if options.kills < 1:
-        parser.error("--kills must be at least 1")
+    if options.kills < 0:
+        parser.error("--kills must not be negative")
     logging.getLogger("rpcfw").setLevel(logging.ERROR)  # lost connections are expected
-    async with shop(options.seed) as run:
+    async with shop(options.seed, options.only, options.upgrade_from) as run:
         problems = await run.play(options.kills)
-    for title, counts in {"kills": run.kills, "orders": Counter(run.replies.values())}.items():
+    for title, counts in {
+        "kills": run.cluster.kills,
+        "orders": Counter(run.cluster.replies.values()),
+    }.items():
         print(f"{title}: {', '.join(f'{name} {count}' for name, count in sorted(counts.items()))}")
+    print(f"faults that took effect: {', '.join(filter(run.effects.get, run.effects))}")
     for problem, rows in problems.items():
         print(f"{problem}: {len(rows)} rows, such as {rows[:3]}")
     print(f"seed {options.seed}: the audit {'failed' if problems else 'balances'}")
