@@ -1,8 +1,8 @@
-"""Short samples of `make faults-sagas`."""
+"""A short sample of `make faults-sagas`."""
 
 import pytest
 
-from tests.faults.sagas import FAULTS, shop
+from tests.faults.sagas import shop
 
 DAMAGE = {
     "charges differ from orders": ("provider", "INSERT INTO ledger VALUES ('another key', 'order-0', 1)"),
@@ -14,8 +14,7 @@ DAMAGE = {
 @pytest.mark.integration
 @pytest.mark.time_limit(300)
 async def test_the_audit_balances_after_faults_and_detects_damage():
-    faults = [each for each in FAULTS if each != "silent-step"]  # that one waits for long timeouts
-    async with shop(seed=0, faults=faults) as run:
+    async with shop(seed=0, faults=["shards", "pgbouncer", "deploy", "silence"]) as run:
         assert await run.play(kills=1) == {}
         for database, statement in DAMAGE.values():
             run.cluster.query(database, f"{statement} RETURNING 1")
