@@ -12,19 +12,19 @@ from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from msgspec import UNSET, UnsetType, structs
+from msgspec import UNSET, UnsetType
 
 from rpcfw._client.callbacks import Callbacks
 from rpcfw._client.channels import channel_to
 from rpcfw._client.cluster.cluster import Cluster
 from rpcfw._client.cluster.events import EventKind
 from rpcfw._client.cluster.node import Node
+from rpcfw._client.cluster.node_hook import NodeHook
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.replicated import ReplicatedCaller, is_replicated
 from rpcfw._client.rules import RuleProvider, subscribe
 from rpcfw._client.waiting_channel import MAX_BACKOFF_S, WaitingChannel
-from rpcfw._core.call import Call, Handler, Middleware, Recover, RetryableHandler, chain, check_timeout
-from rpcfw._core.call_route import CallRoute
+from rpcfw._core.call import Handler, Middleware, chain, check_timeout
 from rpcfw._core.checks.arguments import (
     check_instance,
     check_mapping,
@@ -166,8 +166,7 @@ class Client:
         """Pass each attempt to a function once its server is selected, so that transactions can log that server."""
         if (cluster := self._cluster) is None:
             return functools.partial(send_to_node, bottom, self.channels[0].endpoint.address)
-        cluster.send_to_node = send_to_node
-        return _Routed(cluster)
+        return NodeHook(cluster, send_to_node)
 
     async def _servers(self, service: str) -> dict[str, bool]:
         """Return the address of each server of a service, and whether it may be up."""
@@ -338,17 +337,6 @@ class Client:
                     f"supported schemes: {known}"
                 )
         return endpoints
-
-
-class _Routed(RetryableHandler):
-    """Sends calls to a cluster without its fast path, which skips `send_to_node`."""
-
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
-
-    def attempt(self, call: Call, recover: Recover | None = None) -> Any:
-        routed = call if call.route is not None else structs.replace(call, route=CallRoute())
-        return self._cluster.call_with_routing(routed, recover)
 
 
 def _stack(

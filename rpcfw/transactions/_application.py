@@ -23,7 +23,7 @@ from rpcfw.transactions._enlisting import Place
 from rpcfw.transactions._instance import Instance
 from rpcfw.transactions._link import Link
 from rpcfw.transactions._log import Status, statuses
-from rpcfw.transactions._markers import Step, guard_implementations
+from rpcfw.transactions._markers import Step, guard_implementation
 from rpcfw.transactions._outbox import Outbox, Route, Sink, Topic
 from rpcfw.transactions._participant import Participant
 from rpcfw.transactions._store import Reserved, Store, check_name, fetch, time_limit
@@ -120,6 +120,8 @@ class Transactions:
         name = spec_of(interface).name
         if name in self._links and self._links[name].name == name:
             raise ValueError(f"there is already a stub for {name}; use that one")
+        if self._running is not None:
+            self._check_reachable(name, servers)
         link = Link(self, () if self._is_in_memory else servers, options, self._local)
         stub: T = link.stub(interface)
         self._links = {**{spec.name: link for spec in specs_of(interface)}, **self._links, name: link}
@@ -140,12 +142,12 @@ class Transactions:
         has_login = any(
             hasattr(each, "admit") for wrap in middleware for each in getattr(wrap, "scoped", [wrap])
         )
-        branches = {}
+        branches, steps, implemented = {}, {}, []
         for service, spec in services_of(services):
             for method in spec.methods.values():
                 if (step := method.marker(Step)) is not None:
-                    guard_implementations(type(service), method)
-                    self._participant.add(service, method, step)
+                    steps.update(self._participant.describe(service, method, step))
+                    implemented.append((type(service), method))
                     if step.kind != "inbox":
                         role = self._role if has_login else None
                         branches[spec.name] = branches_of(spec.name)(self._participant, role)
@@ -153,6 +155,7 @@ class Transactions:
         @contextlib.asynccontextmanager
         async def running() -> AsyncIterator[None]:
             self._check_stopped()
+            self._participant.steps = steps
             self._served = {spec.name for spec in server.specs}
             async with entered(lifespan, lambda: server.grace_s or 1.0), self:
                 yield
@@ -160,6 +163,8 @@ class Transactions:
         middleware.append(_Steps(self.name, self._participant, self._instance))
         server = serve(*services, *branches.values(), middleware=middleware, lifespan=running, **options)
         server._local_transport = self._local
+        for cls, method in implemented:
+            guard_implementation(cls, method)
         return server
 
     def saga(self, *, id: str | None = None, timeout_s: float = 30.0) -> AbstractAsyncContextManager[str]:
@@ -182,6 +187,8 @@ class Transactions:
             check_name(id, "id")
         if self._running is None:
             raise RuntimeError("not started; use transactions.serve(...) or `async with transactions`")
+        for link in self._links.values():
+            link.guard_new_classes()
         return run_block(self, self._instance.active, self._instance.log, id, timeout_s)
 
     async def status(self, id: str) -> Status | None:
@@ -224,8 +231,10 @@ class Transactions:
         async with self._store.transaction() as connection:
             if self._store.dialect == "sqlite":  # the driver only begins a transaction before a plain write
                 await connection.execute("DELETE FROM rpcfw_outbox_keys WHERE 0", {})
-            with getattr(connection, "allowing_commits", contextlib.nullcontext)():
-                yield connection.session
+            if committing := getattr(connection, "committing_session", None):
+                yield committing()
+                return
+            yield connection.session
             async with time_limit():  # PostgreSQL would silently roll back after a caught error
                 await connection.fetch("SELECT 1", {})
 
@@ -249,29 +258,25 @@ class Transactions:
     async def is_new(self, session: Any, message_id: str, *, consumer: str = "") -> bool:
         """Record a message from a broker in the session's transaction. Return False if it was already processed."""
         async with time_limit():
-            connection = await self._store.join(session)
+            connection = await getattr(self._store, "_join_tenant", self._store.join)(session)
             return await self._participant.claim_message(connection, f"{self.name}/{consumer}", message_id)
 
     async def __aenter__(self) -> Self:
         """Open the store, and start the coordinator and the relay."""
         self._check_stopped()
-        served, self._served = self._served, set()
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(self._store.close)
             stack.callback(self._participant.close)
+            stack.callback(self._served.clear)
             stack.push_async_callback(self._close_clients)
             for link in [*self._links.values()]:
-                if not (link.servers or link.name in served or self._is_in_memory):
-                    raise ValueError(
-                        f"the stub for {link.name} has no server; pass a URL to transactions.stub(...), or pass the "
-                        "service to transactions.serve(...)"
-                    )
+                self._check_reachable(link.name, link.servers)
                 await link.open(is_local=self._is_in_memory or not link.servers)
             async with time_limit():
                 await self._store.open()
             with outside_call():
                 await stack.enter_async_context(self._instance.running())
-            await self._participant.open(self._instance.pools.other)
+            await self._participant.open(self._instance.pools.other, getattr(self._store, "_location", ""))
             self._running = stack.pop_all()
         return self
 
@@ -280,6 +285,13 @@ class Transactions:
         running, self._running = self._running, None
         if running is not None:
             await running.aclose()
+
+    def _check_reachable(self, name: str, servers: Sequence[Any]) -> None:
+        if not (servers or name in self._served or self._is_in_memory):
+            raise ValueError(
+                f"the stub for {name} has no server; pass a URL to transactions.stub(...), or pass the service to "
+                "transactions.serve(...)"
+            )
 
     def _check_stopped(self) -> None:
         if self._running is not None:

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 from collections.abc import AsyncIterator, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from rpcfw._core.call import current_call
 from rpcfw._core.text.logs import get_logger
 from rpcfw.crash_points import crash_point
 from rpcfw.errors import Code, Origin, RpcError, ServiceError
 from rpcfw.transactions._context import (
-    TRANSACTION_KEY,
+    OUTAGE,
     Aborted,
     AlreadyStarted,
     OutcomeUnknown,
+    callers_transaction,
     current_block,
     setting,
 )
@@ -25,9 +26,11 @@ from rpcfw.transactions._methods import COMPLETE, UNDO
 from rpcfw.transactions._store import describe, new_id
 from rpcfw.transactions.coordinator import machine
 from rpcfw.transactions.coordinator.active import ActiveTransactions
-from rpcfw.transactions.coordinator.machine import Decide, Event, Lock, Message, Outcome, State
+from rpcfw.transactions.coordinator.machine import Decide, Enlist, Event, Lock, Message, Outcome, State
 
 _ABORT_S = 1.0
+_UNREACHABLE = re.compile(r" failed(?: with|:) \w*(?:Timeout|Connect|OperationalError)")
+"""Matches an undeclared error of a provider or database driver, of which a server only sends the class name."""
 _logger = get_logger("rpcfw.transactions")
 
 
@@ -43,6 +46,8 @@ class Scheme:
             )
             return replace(state, branches=tuple(steps))
         after = machine.decide(state, event, commit=COMPLETE, abort=UNDO)
+        if isinstance(event, Enlist) and after is not state:  # a later step may find its server first
+            return replace(after, branches=tuple(sorted(after.branches, key=lambda one: one.name)))
         if (state.outcome, after.outcome) != ("open", "committed"):
             return after
         return replace(
@@ -70,8 +75,13 @@ class Block:
         self.is_closed = False
         self.before_abort: list[Event] = []
         self._failure: BaseException | None = None
-        self._running = 0
+        self._running = self._last_branch = 0
         self._idle = asyncio.Event()
+
+    def new_branch(self) -> str:
+        """Return an ID for a step, which sorts after those of the earlier steps."""
+        self._last_branch = max(int(new_id(), 16), self._last_branch + 1)
+        return f"{self._last_branch:032x}"
 
     @contextlib.contextmanager
     def part(self) -> Iterator[None]:
@@ -133,14 +143,14 @@ async def run_block(
             [active.post(block.id, each) for each in (*block.before_abort, Decide(False))], timeout=_ABORT_S
         )
         if isinstance(error, TimeoutError) and timeout.expired():
-            raise Aborted(block.id, f"it was open for longer than {timeout_s:g} s", is_outage=True) from error
+            raise Aborted(block.id, f"it was open for longer than {timeout_s:g} s{OUTAGE}") from error
         if isinstance(error, RpcError):
             raise _aborted(block.id, error) from error
         raise
     block.is_closed = True
     crash_point("transaction is to commit")
     if await _commit(active, log, state) != "committed":
-        raise Aborted(block.id, "it timed out, or the database was unavailable", is_outage=True)
+        raise Aborted(block.id, f"it timed out, or the database was unavailable{OUTAGE}")
 
 
 def _aborted(id: str, error: BaseException) -> Aborted:
@@ -148,13 +158,14 @@ def _aborted(id: str, error: BaseException) -> Aborted:
     cause, is_outage = describe(error), isinstance(error, TimeoutError | ConnectionError)
     if isinstance(error, RpcError):
         is_outage = error.code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED)
+        is_outage |= error.code is Code.UNKNOWN and bool(_UNREACHABLE.search(error.message))
         if error.names_nodes or error.origin is Origin.CONNECTION or "://" in cause:
             cause = f"{error.code.name}: a downstream call failed; see the server's log for details"
     elif not isinstance(error, ServiceError):
         cause = f"{type(error).__name__}; see the server's log for details"
     if cause != describe(error):
         _logger.warning("%r was aborted: %s", id, describe(error))
-    return Aborted(id, cause, is_outage=is_outage)
+    return Aborted(id, cause + OUTAGE * is_outage)
 
 
 async def _claim(active: ActiveTransactions, log: SqlLog, state: State) -> None:
@@ -181,12 +192,3 @@ async def _commit(active: ActiveTransactions, log: SqlLog, state: State) -> Outc
                         return found.outcome
                 await asyncio.sleep(0.1)
     raise OutcomeUnknown(state.gid)
-
-
-def callers_transaction() -> str | bytes | None:
-    """Return the ID of the transaction that the current call is part of, or None."""
-    try:
-        call = current_call()
-    except LookupError:
-        return None
-    return None if call.is_over else call.metadata.get(TRANSACTION_KEY)

@@ -47,10 +47,15 @@ class Branches:
                 Code.PERMISSION_DENIED,
                 f"{call.method.path} requires the role {self._role!r}, which {call.principal.name!r} does not have",
             )
-        if (database := call.metadata.get(DATABASE_KEY)) and database != self._participant.database:
+        database, own = call.metadata.get(DATABASE_KEY), self._participant.database
+        if database and str(database).partition(".")[0] != own.partition(".")[0]:
             return ELSEWHERE
         try:
             reply = await self._participant.act(call, id, branch, step, action)
+            if (
+                reply == ABSENT and database and database != own
+            ):  # the original of this copy may have the step
+                return ELSEWHERE
             return "" if database is None and reply in (FOUND, ABSENT) else reply
         except Exception as error:
             _logger.warning(

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
+from rpcfw._core.call import current_call
 from rpcfw._core.metadata import Metadata
 from rpcfw.errors import Code, ServiceError
 
@@ -16,17 +17,20 @@ T = TypeVar("T")
 
 TRANSACTION_KEY, STEP_KEY, MESSAGE_KEY = "saga-id", "saga-step", "message-id"
 DATABASE_KEY = "saga-database"
+OUTAGE = " (outage)"
+"""The end of such an `Aborted.cause`. Another field would change the contracts that declare the error."""
 
 
 class Aborted(ServiceError, code=Code.ABORTED):
-    """The transaction did not commit. Its steps are being undone.
-
-    `is_outage` is true if a service or database was unavailable or too slow. The HTTP status is then 503, not 409.
-    """
+    """The transaction did not commit. Its steps are being undone."""
 
     id: str
     cause: str
-    is_outage: bool = dataclasses.field(default=False, kw_only=True)
+
+    @property
+    def is_outage(self) -> bool:
+        """Whether a service or database was unavailable or too slow. The HTTP status is then 503, not 409."""
+        return self.cause.endswith(OUTAGE)
 
     @property
     def _rpcfw_http_status(self) -> int | None:
@@ -123,3 +127,12 @@ def in_trace(stored: str) -> contextlib.AbstractContextManager[Any]:
         trace_id, span_id, True, trace.TraceFlags(flags), trace.TraceState.from_header([state])
     )
     return trace.use_span(trace.NonRecordingSpan(span))  # type: ignore[no-any-return]
+
+
+def callers_transaction() -> str | bytes | None:
+    """Return the ID of the transaction that the current call is part of, or None."""
+    try:
+        call = current_call()
+    except LookupError:
+        return None
+    return None if call.is_over else call.metadata.get(TRANSACTION_KEY)

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import math
+import weakref
+from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -11,23 +14,29 @@ from msgspec.structs import replace
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.interface import spec_of
 from rpcfw.errors import Code, Origin, Redirect, RpcError
-from rpcfw.transactions._block import Block, callers_transaction
+from rpcfw.transactions._block import Block
 from rpcfw.transactions._branches import branches_of
 from rpcfw.transactions._context import (
     DATABASE_KEY,
     MESSAGE_KEY,
     STEP_KEY,
     TRANSACTION_KEY,
+    callers_transaction,
     current,
     current_block,
     current_trace,
     delivery_calls,
+    setting,
 )
 from rpcfw.transactions._markers import Step
-from rpcfw.transactions._store import new_id, now_ms
+from rpcfw.transactions._participant import FOUND
+from rpcfw.transactions._store import now_ms
 from rpcfw.transactions.coordinator.machine import Enlist, Lock
 
+NEVER = "never"
+"""The `has_run` of a step that no server has accepted."""
 _MAX_SERVERS = 4096
+_outcomes: ContextVar[list[Any] | None] = ContextVar("rpcfw_follow_up_outcomes", default=None)
 
 
 class Place(NamedTuple):
@@ -43,19 +52,25 @@ class _StepCall:
     """One call of a step. All its attempts that may have run went to the same database."""
 
     def __init__(self, block: Block, path: str, kind: str) -> None:
-        self.block, self.event, self.place = block, Enlist(new_id(), path, kind), Place(trace=current_trace())
+        self.block, self.event, self.place = (
+            block,
+            Enlist(block.new_branch(), path, kind),
+            Place(trace=current_trace()),
+        )
         self.attempts, self.is_logged, self._lock = 0, False, asyncio.Lock()
+        self.send: Any = None
+        self.is_over = self.is_redirected = False
 
-    async def begin_attempt(self, database: str, server: str) -> None:
+    async def begin_attempt(self, database: str, server: str, send: Any = None) -> tuple[str, Handler]:
+        """Log the destination of an attempt, and return it. A retry for another shard returns to the first one."""
         async with self._lock:
             place = self.place
             if not self.attempts:
-                place = Place(database, server, place.trace)
+                place, self.send = Place(database, server, place.trace), send
             elif not place.database:
                 place = place if server == place.server else place._replace(server="")
             elif database != place.database:
-                problem = f"{self.event.method} may have run in another database, so it cannot be retried in this one"
-                raise RpcError(Code.UNAVAILABLE, problem, executed=False)
+                database, send = place.database, self.send
             if place != self.place or not self.is_logged:
                 self.place, self.is_logged, id = place, False, self.block.id
                 enlisted = self.block.active.post(id, self.event)
@@ -64,12 +79,13 @@ class _StepCall:
                 if state.outcome != "open":
                     raise _aborted(id)
                 self.is_logged = True
+            if self.is_over:
+                raise _aborted(self.block.id)
             self.attempts += 1
+        return database, send
 
-    def record_success(self) -> None:
-        self.block.before_abort.append(
-            Lock(self.event.branch, tuple(self.place._replace(has_run="returned")))
-        )
+    def record(self, has_run: str) -> None:
+        self.block.before_abort.append(Lock(self.event.branch, tuple(self.place._replace(has_run=has_run))))
 
 
 class Enlisting:
@@ -79,6 +95,7 @@ class Enlisting:
         self._owner = owner
         self._calls: dict[object, _StepCall] = {}
         self._databases: dict[str, tuple[str, float]] = {}
+        self._probing = weakref.WeakValueDictionary[str, asyncio.Lock]()
 
     def __call__(self, handler: Handler) -> Handler:
         """Wrap a client's handler."""
@@ -101,6 +118,11 @@ class Enlisting:
                 self._calls[key := f"{step.kind} {own.event.branch}"] = own
                 try:
                     result = await handler(call.with_metadata({TRANSACTION_KEY: block.id, STEP_KEY: key}))
+                except BaseException:
+                    own.is_over = True
+                    if not (own.attempts or own.is_redirected):
+                        own.record(NEVER)
+                    raise
                 finally:
                     del self._calls[key]
                 if not own.attempts:  # a middleware has replied, or has used another client
@@ -112,25 +134,29 @@ class Enlisting:
     def send_to_node(self, send: Handler, address: str, call: Call) -> Any:
         """Send one attempt to the server that the balancer has selected."""
         step = call.method.marker(Step)
+        if (outcomes := _outcomes.get()) is not None and call.method.name == "act":
+            return _recorded(send, call, outcomes)
         return send(call) if step is None or step.kind == "inbox" else self._send_step(send, address, call)
 
     async def _send_step(self, send: Handler, address: str, call: Call, *, may_repeat: bool = True) -> Any:
         if (own := self._calls.get(call.metadata.get(STEP_KEY))) is None:
             raise _aborted(call.metadata.get(TRANSACTION_KEY))
-        database = await self._database_at(send, address, call)
-        await own.begin_attempt(database, address)
+        async with self._probing.setdefault(address, asyncio.Lock()):
+            database = await self._database_at(send, address, call)
+        database, target = await own.begin_attempt(database, address, send)
         try:
-            result = await send(call.with_metadata({DATABASE_KEY: database}))
+            result = await target(call.with_metadata({DATABASE_KEY: database}))
         except RpcError as error:
             has_moved = error.details.get(DATABASE_KEY) == database
             is_unsent = error.executed is False and error.origin is not Origin.REMOTE
             own.attempts -= has_moved or is_unsent or isinstance(error, Redirect)
+            own.is_redirected |= isinstance(error, Redirect)
             if has_moved:
                 self._databases.pop(address, None)
             if not (has_moved and may_repeat):
                 raise
             return await self._send_step(send, address, call, may_repeat=False)
-        own.record_success()
+        own.record("returned")
         return result
 
     async def _database_at(self, send: Handler, address: str, call: Call) -> str:
@@ -151,6 +177,26 @@ class Enlisting:
                 self._databases.clear()
             self._databases[address] = database, math.inf if database else now_ms(5)
         return database
+
+
+async def reply_of(act: Callable[..., Any], *arguments: Any) -> str:
+    """Call `Branches.act`, and return the server's own reply, even if a middleware such as `Failsafe` hides it."""
+    with setting(_outcomes, outcomes := list[Any]()):
+        await act(*arguments)
+    if replies := [each for each in outcomes if isinstance(each, str)]:
+        return FOUND if FOUND in replies else replies[-1]
+    raise (
+        outcomes.pop() if outcomes else RpcError(Code.UNAVAILABLE, "a middleware did not send the follow-up")
+    )
+
+
+async def _recorded(send: Handler, call: Call, outcomes: list[Any]) -> Any:
+    try:
+        outcomes.append(reply := await send(call))
+    except RpcError as error:
+        outcomes.append(error)
+        raise
+    return reply
 
 
 def _aborted(id: object) -> RpcError:

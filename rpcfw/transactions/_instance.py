@@ -45,7 +45,7 @@ class Instance:
         keep_s: float,
         lease_s: float,
     ) -> None:
-        self.outbox = outbox
+        self.outbox, self._handovers = outbox, 0
         self.gauges: list[tuple[str, str, str, float]] = []
         self._store, self._name, self._send = store, outbox.application, send
         self._retry_s, self._keep_s, self._lease_s = retry_s, keep_s, lease_s
@@ -124,18 +124,16 @@ class Instance:
             relay.term = None
             await self._start()
         until, term = now_ms(0.8 * self._lease_s), relay.term  # the margin allows for clocks that differ
-        # Another instance may have a newer type or route for a message.
-        is_leaving = (
-            term is not None and term.has_unreadable and self.log.has_peers and term.since < now_ms(-_TERM_S)
-        )
-        if term is not None and is_leaving:
-            term.until = 0
-            relay.term = None if relay.is_idle else term
+        # Another instance may have a newer type or route for a message. If none has, try less and less often.
+        hands_over, wait_s = False, _TERM_S * 2 ** min(self._handovers, 4)
+        if term and term.has_unreadable and self.log.has_peers and term.since < now_ms(-wait_s):
+            self._handovers += 1
+            hands_over = await relay.end_term(term, min(self._lease_s / 5, 1.0))
         try:
-            if not await self.log.renew(hands_over=is_leaving and relay.term is None):
-                relay.term = None
-            elif not is_leaving or relay.term is None:
+            if await self.log.renew(hands_over=hands_over):
                 relay.extend(until)
+            else:
+                relay.term = None
         except Superseded:
             relay.term = None
             self.active.give_up()

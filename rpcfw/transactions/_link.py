@@ -14,19 +14,22 @@ from rpcfw._core.call import MAX_TIMEOUT_S, Call, Handler
 from rpcfw._core.call_route import ExactRoute
 from rpcfw._core.interface import spec_of, specs_of
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.calls.stub import as_coroutine_function, stub_class, with_options
 from rpcfw._server.server import LOCAL_URL
 from rpcfw.errors import Code, RpcError
 from rpcfw.transactions._branches import branches_of
 from rpcfw.transactions._context import DATABASE_KEY, in_trace
-from rpcfw.transactions._enlisting import Enlisting, Place
-from rpcfw.transactions._markers import STEP_TIMEOUT_S, Step, guard_implementations
+from rpcfw.transactions._enlisting import NEVER, Enlisting, Place, reply_of
+from rpcfw.transactions._markers import FOLLOWS, STEP_TIMEOUT_S, Step, guard_implementation
 from rpcfw.transactions._methods import COMPLETE
 from rpcfw.transactions._participant import ABSENT, ELSEWHERE, FOUND, NO_RECORD
+from rpcfw.transactions._store import now_ms
 from rpcfw.transactions.coordinator.machine import Message
 from rpcfw.transport import Transport
 
 _MAX_CONCURRENT_ACTIONS = 64
+_REGISTRATION_S = 20.0
 
 
 class Link:
@@ -36,6 +39,7 @@ class Link:
         self, owner: object, servers: Sequence[Any], options: dict[str, Any], local: Transport
     ) -> None:
         self.servers, self._owner, self._options, self._local = servers, owner, options, local
+        self._classes: dict[type, int] = {}
         self._connect(is_local=not servers)
         self.timeout_s, self.rules = self.client.timeout_s, self if self.client.rules else None
 
@@ -56,6 +60,7 @@ class Link:
             options["rules"] = None if self.servers else options.get("rules")
         self.client, self._is_local = connect(*[LOCAL_URL] if is_local else self.servers, **options), is_local
         self._limits: dict[str, asyncio.Semaphore] = {}
+        self._unconfirmed: dict[str, int] = {}  # only has transactions from the upgrade
         self._failing: set[str] = set()
 
     def handler(self, call: Call) -> Awaitable[Any]:
@@ -80,19 +85,35 @@ class Link:
         stub, self.name = self.client.stub(interface), spec_of(interface).name
         if is_replicated(spec_of(interface)):
             return stub
+        self._classes[interface] = 0
         base, longer = stub_class(interface), {}
         for method in (method for spec in specs_of(interface) for method in spec.methods.values()):
-            guard_implementations(interface, method)
             step = method.marker(Step)
-            has_limit = step is not None and (step.external or step.timeout_s != STEP_TIMEOUT_S)
+            has_limit = step is not None and (step.external or step.timeout_s is not STEP_TIMEOUT_S)
             timeout_s = min(step.timeout_s + 1, MAX_TIMEOUT_S) if step and has_limit else 0
             if timeout_s > DEFAULT_TIMEOUT_S and "timeout_s" not in self._options:
                 longer[method.attribute] = _with_default_timeout(getattr(base, method.attribute), timeout_s)
         return type(base.__name__, (base,), {"__doc__": base.__doc__, **longer})(self)
 
+    def guard_new_classes(self) -> None:
+        """Guard the steps of each new subclass of the interface that has follow-ups, even if it is not served."""
+        for base in (classes := [*self._classes]):
+            subclasses: list[type] = base.__subclasses__()
+            new, self._classes[base] = subclasses[self._classes.get(base, 0) :], len(subclasses)
+            classes += new
+            for cls in new:
+                own = [each for each in cls.__mro__ if each not in classes[0].__mro__]
+                if any(hasattr(member, FOLLOWS) for each in own for member in vars(each).values()):
+                    for method in spec_of(classes[0]).methods.values():
+                        guard_implementation(cls, method)
+
     async def act(self, message: Message, place: Place, timeout_s: float) -> str:
         """Run a follow-up. Return "" on success, or the reason why it cannot succeed. Raises RpcError."""
-        async with self._limits.setdefault(message.method, asyncio.Semaphore(_MAX_CONCURRENT_ACTIONS)):
+        if place.has_run == NEVER:
+            return ""
+        async with self._limits.setdefault(
+            message.method + place.database, asyncio.Semaphore(_MAX_CONCURRENT_ACTIONS)
+        ):
             with in_trace(place.trace):
                 return await self._search(message, place, timeout_s)
 
@@ -111,7 +132,7 @@ class Link:
                 if not servers[address]:
                     raise RpcError(Code.UNAVAILABLE, f"{address} cannot be reached")
                 act = with_options(stub, route=ExactRoute(pinned=address)).act
-                reply = await act(message.gid, message.branch, message.method, message.action)
+                reply = await reply_of(act, message.gid, message.branch, message.method, message.action)
             except RpcError as error:
                 self._failing.add(address)
                 if error.code is Code.ABORTED:  # the follow-up itself has failed
@@ -124,7 +145,17 @@ class Link:
             if reply == FOUND or (is_done and (address == place.server or message.action == COMPLETE)):
                 return ""
             replies.add(reply)
-        return _conclusion(place, replies, errors)
+        reason, cluster = _conclusion(place, replies, errors), self.client._cluster
+        if not (reason or place.database or cluster is None or isinstance(cluster._source, Sequence)):
+            if now_ms(-_REGISTRATION_S) < self._unconfirmed.setdefault(message.gid, now_ms()):
+                raise RpcError(
+                    Code.UNAVAILABLE, "no server has confirmed the step; waiting for others to register"
+                )
+            get_logger("rpcfw.transactions").warning(
+                "%r: %s is from rpcfw 0.3.0, and all listed servers have accepted its undo; if a shard is not listed, "
+                "check its data", message.gid, message.method,
+            )  # fmt: skip
+        return reason
 
 
 def _conclusion(place: Place, replies: set[str], errors: list[RpcError]) -> str:

@@ -12,7 +12,7 @@ from rpcfw._core.hints import signature_of
 from rpcfw._core.interface import Marker, MethodSpec, Schema, local
 from rpcfw._core.interface.dependencies import dependencies_of
 from rpcfw.errors import InterfaceError
-from rpcfw.transactions._context import current_block
+from rpcfw.transactions._context import callers_transaction, current_block, current_context
 
 F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
 Kind = Literal["step", "reservation", "after_commit", "inbox"]
@@ -122,7 +122,8 @@ def _declare(kind: Kind, external: bool, timeout_s: float, formerly: Sequence[st
 def _guarded(function: Callable[..., Any], kind: Kind) -> Callable[..., Any]:
     @functools.wraps(function)
     async def guarded(*arguments: Any, **keywords: Any) -> Any:
-        if current_block.get() is not None:
+        is_remote_part = kind != "inbox" and current_context.get() is None and callers_transaction()
+        if current_block.get() is not None or is_remote_part:
             raise RuntimeError(
                 f"{function.__qualname__} was called directly, so it would not be part of the transaction; call "
                 "it through transactions.stub(...)"
@@ -133,8 +134,8 @@ def _guarded(function: Callable[..., Any], kind: Kind) -> Callable[..., Any]:
     return guarded
 
 
-def guard_implementations(cls: type, method: MethodSpec) -> None:
-    """Make the undecorated implementations of a step in a class and its subclasses reject direct calls in a saga."""
+def guard_implementation(cls: type, method: MethodSpec) -> None:
+    """Make the undecorated implementation of a step reject direct calls in a saga."""
     step, function = method.marker(Step), inspect.getattr_static(cls, method.attribute, None)
     if step is None or step.kind == "inbox":
         return
@@ -145,8 +146,6 @@ def guard_implementations(cls: type, method: MethodSpec) -> None:
     ):
         owner = next(base for base in cls.__mro__ if method.attribute in vars(base))
         setattr(owner, method.attribute, _guarded(function, step.kind))
-    for subclass in cast(Any, cls).__subclasses__():
-        guard_implementations(subclass, method)
 
 
 def _follow(name: str, step: Callable[..., Any]) -> Callable[[F], F]:

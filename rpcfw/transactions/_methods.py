@@ -42,7 +42,7 @@ def follow_ups_of(
     _check_step(service, method, step, is_fake=is_fake)
     specs = {COMPLETE: method} if step.kind == "after_commit" else {}
     for name in FOLLOW_UPS.get(step.kind, ()):
-        if not (attribute := _find(type(service), name, method)):
+        if not (attribute := _find(service.__class__, name, method)):
             if is_fake:
                 continue
             raise InterfaceError(
@@ -54,7 +54,8 @@ def follow_ups_of(
                 f"only the coordinator calls {attribute}, so it cannot have an access rule; move the rule to "
                 f"{method.attribute}, and set the coordinator's role with Transactions(role=...)"
             )
-        names = received_by(getattr(service, attribute), [each.name for each in method.parameters])
+        declared = getattr(service.__class__, attribute) if hasattr(follow_up, "mock_calls") else follow_up
+        names = received_by(declared, [each.name for each in method.parameters])
         parameters = tuple(Parameter(each, Any, REQUIRED, False, True) for each in names)
         spec = dataclasses.replace(method, attribute=attribute, parameters=parameters, inherited=Inherited())
         specs[COMPLETE if name == "confirm" else UNDO] = spec
@@ -76,7 +77,7 @@ def _check_step(service: object, method: MethodSpec, step: Step, *, is_fake: boo
         problem = "" if method.result is type(None) else "runs later, so it must return None"
     elif step.external and _uses_session(function, method):
         problem = "is external, so it has no session; move the database changes to a separate step"
-    elif not (step.external or is_fake or _uses_session(function, method)):
+    elif not (step.external or is_fake or hasattr(function, "mock_calls") or _uses_session(function, method)):
         problem = "must make its changes through `session: AsyncSession = rpcfw.Depends(tx.session)`"
         problem += "" if step.kind == "inbox" else "; if they are outside the store, pass external=True"
     if problem:

@@ -124,7 +124,7 @@ async def change_messages(store: Store, action: str, ids: Sequence[str], *, may_
     async def change(connection: Connection) -> None:
         for id in dict.fromkeys(ids):
             rows = await connection.fetch(
-                "SELECT number, application FROM rpcfw_outbox WHERE id = :id", {"id": id}
+                "SELECT number, application, message_key FROM rpcfw_outbox WHERE id = :id", {"id": id}
             )
             if not rows:
                 raise LookupError(f"the message {id!r} is not in the outbox; it may have been delivered")
@@ -133,6 +133,9 @@ async def change_messages(store: Store, action: str, ids: Sequence[str], *, may_
             statement = "DELETE FROM rpcfw_outbox" if action == "discard" else update
             values = {"number": number, "id": id, "name": name}
             await connection.execute(f"{statement} WHERE number = :number AND id = :id", values)
+            if action == "retry":  # a later message may be waiting for its own retry
+                wake = "UPDATE rpcfw_outbox SET due_at = 0 WHERE message_key = :key AND due_at > 0"
+                await connection.execute(wake, {"key": rows[0][2]})
             if may_drop:
                 await save_notes(store, connection, id, state=MAY_DROP)
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from rpcfw._core.call import Call, Handler
+from rpcfw._core.call import Call, Handler, serving
 from rpcfw._core.codec import Encoded, plan_of
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.metadata import pack_metadata
@@ -79,27 +79,27 @@ class Participant:
     def __init__(self, store: Store, keep_s: float, keep_metadata: Sequence[str]) -> None:
         self.executors = Executors(8, 1)  # for the sync dependencies of follow-ups
         self._store, self._keep_s, self._keep_metadata = store, keep_s, keep_metadata
-        self._steps: dict[str, tuple[MethodSpec, dict[str, FollowUp]]] = {}
+        self.steps: dict[str, tuple[MethodSpec, dict[str, FollowUp]]] = {}
         self.database = ""
 
-    async def open(self, store: Reserved) -> None:
-        """Read the ID of the database, which the first instance creates."""
+    async def open(self, store: Reserved, location: str) -> None:
+        """Read the ID of the database. Its first part is stored, and its second part differs in most copies."""
         row = {"id": "database", "application": new_id(), "expires_at": 0}
-        await execute(store, insert(store, "rpcfw_instances", row), **row)
-        [(self.database,)] = await fetch(
-            store, "SELECT application FROM rpcfw_instances WHERE id = 'database'"
-        )
+        while not (
+            rows := await fetch(store, "SELECT application FROM rpcfw_instances WHERE id = 'database'")
+        ):
+            await execute(store, insert(store, "rpcfw_instances", row), **row)
+        self.database = f"{rows[0][0]}.{hashlib.sha256(location.encode()).hexdigest()[:8]}"
 
     def close(self) -> None:
         """Close the threads. The steps of the next server get new ones."""
         self.executors.close()
         self.executors = Executors(8, 1)
 
-    def add(self, service: object, method: MethodSpec, step: Step) -> None:
-        """Check and register a step. Raises InterfaceError."""
+    def describe(self, service: object, method: MethodSpec, step: Step) -> dict[str, Any]:
+        """Check a step, and return its entries for `steps`. Raises InterfaceError."""
         follow_ups = follow_ups_of(service, method, step, self.executors)
-        for name in (method.name, *step.formerly):
-            self._steps[f"{method.service}/{name}"] = method, follow_ups
+        return {f"{method.service}/{name}": (method, follow_ups) for name in (method.name, *step.formerly)}
 
     async def call(self, call: Call, step: Step, handler: Handler) -> Any:
         """Handle the call of a step or inbox method."""
@@ -132,20 +132,10 @@ class Participant:
             crash_point("step is to commit")
             return result
 
-        try:
-            with setting(current_context, context):
-                if step.external:
-                    return await self._call_external(call, step, handler, context, row)
-                result = await transact(self._store, run)
-        except Exception as error:
-            is_outage = getattr(self._store, "_is_outage", self._store.is_transient)
-            if isinstance(error, method.raises) or not (isinstance(error, TimeoutError) or is_outage(error)):
-                raise
-            _logger.error("%r: %s failed", context.id, method.path, exc_info=error)
-            code = Code.DEADLINE_EXCEEDED if isinstance(error, TimeoutError) else Code.UNAVAILABLE
-            raise RpcError(
-                code, f"{method.path} failed with {type(error).__name__}; see the server's log"
-            ) from error
+        with setting(current_context, context):
+            if step.external:
+                return await self._call_external(call, step, handler, context, row)
+            result = await transact(self._store, run)
         crash_point("step has committed")
         return result
 
@@ -156,9 +146,9 @@ class Participant:
 
     async def act(self, call: Call, id: str, branch: str, path: str, action: str) -> str:
         """Complete or undo a step. Return FOUND, ABSENT, or the reason why that is impossible."""
-        if path not in self._steps:  # raised, because another instance may be newer
+        if path not in self.steps:  # raised, because another instance may be newer
             raise LookupError(f"{path} is not a step; if you renamed it, add formerly=[...] to its decorator")
-        method, follow_ups = self._steps[path]
+        method, follow_ups = self.steps[path]
         follow_up = follow_ups.get(action)
         final = {"id": branch, "state": _FINAL[action], "delete_at": now_ms(self._keep_s)}
 
@@ -291,9 +281,23 @@ class Participant:
             "delete_at": now_ms(self._keep_s * 1.05),
         }
 
+    def _idle_limit(self) -> str:
+        """Return SQL that adds 0, and makes PostgreSQL release the locks of a call that falls silent."""
+        if self._store.dialect != "postgresql" or (call := serving()) is None:
+            return ""
+        if (remaining_s := call.remaining_s(asyncio.get_running_loop())) > 86_400:
+            return ""
+        name, limit = (
+            "'idle_in_transaction_session_timeout'",
+            f"'{2 ** int(max(remaining_s, 1)).bit_length()}s'",
+        )
+        value = f"coalesce(nullif(current_setting({name}), '0'), {limit})"
+        return f" + 0 * length(set_config({name}, {value}, true))"
+
     async def _claim(self, connection: Connection, row: dict[str, Any]) -> _Row | None:
         """Insert a row and return None, or lock and return the existing row."""
-        if await connection.execute(insert(self._store, "rpcfw_steps", row), row):
+        statement = insert(self._store, "rpcfw_steps", row).replace(":format", f":format{self._idle_limit()}")
+        if await connection.execute(statement, row):
             return None
         if (found := await self._read(connection, row["id"])) is None:
             raise RpcError(Code.ABORTED, "the record of the step was pruned while it was being read")
@@ -301,7 +305,9 @@ class Participant:
 
     async def _read(self, connection: Connection, id: str) -> _Row | None:
         # An update locks the row in every database, and fails if it has changed since a snapshot was taken.
-        await connection.execute("UPDATE rpcfw_steps SET format = format WHERE id = :id", {"id": id})
+        await connection.execute(
+            f"UPDATE rpcfw_steps SET format = format{self._idle_limit()} WHERE id = :id", {"id": id}
+        )
         query = (
             "SELECT format, state, busy_until, arguments, result, metadata FROM rpcfw_steps WHERE id = :id"
         )

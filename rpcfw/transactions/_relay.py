@@ -35,8 +35,6 @@ _BATCH = 100
 _TIMEOUT_S = 60.0
 _TURN_S = 1.0
 _MIN_POLL_S, _MAX_POLL_S = 0.005, 0.5
-_SAME_KEY = """SELECT 1 FROM rpcfw_outbox AS other
-    WHERE other.message_key = own.message_key AND other.application = own.application"""
 _logger = get_logger("rpcfw.transactions")
 
 _Lane = tuple[str, int]
@@ -77,10 +75,16 @@ class Relay:
         self._sending: dict[str, tuple[_Row, int]] = {}
         self._results: list[tuple[_Row, Notes, str]] = []
 
-    @property
-    def is_idle(self) -> bool:
-        """Whether all deliveries have ended, and their results are stored."""
-        return not self._sending and not self._results
+    async def end_term(self, term: _Term, timeout_s: float) -> bool:
+        """Stop delivering, and return True once all results are stored. If a sink is too slow, return False."""
+        term.since, term.until = now_ms(), 0
+        for _ in range(20):
+            if not self._sending and not self._results:
+                self.term = None
+                return True
+            self._wake.set()
+            await asyncio.sleep(timeout_s / 20)
+        return False
 
     def extend(self, until: int) -> None:
         """Start or extend the term."""
@@ -92,10 +96,14 @@ class Relay:
     async def register_types(self) -> None:
         """Record the types of new routes."""
         for route in [route for routes in self._outbox.routes.values() for route in routes]:
-            if route not in self._versions:
-                version = TypeVersion(route.topic.type)
-                await version.register(self._store, self._outbox.application, route.topic.name)
-                self._versions[route] = version
+            await self._version_of(route)
+
+    async def _version_of(self, route: Route) -> TypeVersion:
+        if route not in self._versions:
+            version = TypeVersion(self._store, self._outbox.application, route.topic)
+            await version.register()
+            self._versions[route] = version
+        return self._versions[route]
 
     async def run(self) -> None:
         """Deliver messages until cancelled."""
@@ -112,7 +120,7 @@ class Relay:
                     _logger.error("the outbox cannot be read: %s", describe(error))
                     await asyncio.sleep(1.0)
                 if skipped:  # a search beyond a backlog reads all of it, so limit the share of such searches
-                    search_at = now() + 4 * (now() - start) * (not groups)
+                    search_at = now() + 4 * (now() - start)
                 for lane, _ in lanes.most_common(1):
                     skipped.add(lane)
                     if groups:  # a slow key continues in the background
@@ -174,7 +182,6 @@ class Relay:
         """Return the oldest due messages by key, and their number in each lane."""
         busy = {*self._sending}
         await self.record()
-        await self.register_types()
         groups, lanes = dict[str, list[_Row]](), Counter[_Lane]()
         if self._may_deliver(self.term):
             query, topics = _due(sorted(skipped))
@@ -201,7 +208,7 @@ class Relay:
                     in_trace(notes.trace),
                 ):
                     async with asyncio.timeout(_TIMEOUT_S):
-                        for name, sink, message in self._calls_for(row):
+                        for name, sink, message in await self._calls_for(row):
                             if not self._may_deliver(term):  # after a pause, another relay may be far ahead
                                 return
                             if name not in notes.delivered:
@@ -217,21 +224,22 @@ class Relay:
         finally:
             del self._sending[key]
 
-    def _calls_for(self, row: _Row) -> list[tuple[str, Any, Any]]:
+    async def _calls_for(self, row: _Row) -> list[tuple[str, Any, Any]]:
         """Return the name, function and argument of each sink. Raises an error if this instance cannot read a row."""
         try:
             check_format(row.format)
-            if not (routes := self._outbox.routes.get(row.topic)):
+            if not (routes := [*self._outbox.routes.get(row.topic, ())]):
                 raise LookupError(f"the topic {row.topic!r} has no route; call transactions.route(...)")
             messages = [plan_of(route.topic.type).decode_stored(row.body) for route in routes]
-            versions = [self._versions.get(route) or TypeVersion(route.topic.type) for route in routes]
-            if unknown := sorted(set.intersection(*(each.unknown_fields(row.body) for each in versions))):
-                if row.state != MAY_DROP and all(row.sent_at >= each.since for each in versions):
-                    raise ValueError(
-                        f"the topic's type lacks the fields {unknown}; deploy a version that has them, or run "
-                        f"`rpcfw transactions outbox retry {row.id} --drop-unknown-fields`"
-                    )
-                _logger.warning("the message %s of %r is delivered without %s", row.id, row.topic, unknown)
+            versions = [await self._version_of(route) for route in routes]
+            unknown = set.intersection(
+                *[await each.unknown_fields(row.body, row.sent_at) for each in versions]
+            )
+            if unknown and row.state != MAY_DROP:
+                raise ValueError(
+                    f"the topic's type lacks the fields {sorted(unknown)}; deploy a version that has them, or run "
+                    f"`rpcfw transactions outbox retry {row.id} --drop-unknown-fields`"
+                )
         except Exception:
             if self.term is not None:
                 self.term.has_unreadable = True
@@ -269,10 +277,15 @@ def _due(skipped: list[_Lane]) -> tuple[str, dict[str, str]]:
         )
         for row in ("own", "other")
     )
-    fair = f"AND NOT ({own}) AND NOT EXISTS ({_SAME_KEY} AND other.number < own.number AND ({other}))"
+    join = f"""LEFT JOIN (
+        SELECT message_key AS held_key, MIN(number) AS head FROM rpcfw_outbox AS other
+        WHERE application = :application AND ({other}) GROUP BY message_key
+    ) AS held ON held_key = message_key WHERE NOT ({own}) AND (head IS NULL OR number < head) AND"""
     query = f"""SELECT due.*, notes.state, notes.metadata FROM (
         SELECT number, id, message_key, topic, format, body, sent_at, due_at, error FROM rpcfw_outbox AS own
-        WHERE application = :application {fair if skipped else ""} AND NOT EXISTS ({_SAME_KEY} AND other.due_at > :now)
-        ORDER BY number LIMIT {_BATCH}
+        {join if skipped else "WHERE"} application = :application AND NOT EXISTS (
+            SELECT 1 FROM rpcfw_outbox AS other
+            WHERE other.message_key = own.message_key AND other.application = own.application AND other.due_at > :now
+        ) ORDER BY number LIMIT {_BATCH}
     ) AS due LEFT JOIN rpcfw_steps AS notes ON notes.id = due.id ORDER BY number"""
     return query, {f"topic{at}": topic for at, (topic, _) in enumerate(skipped)}

@@ -6,7 +6,9 @@ purpose. Any other unknown field is from a newer version of the application, so 
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+import json
 from collections.abc import Iterator
 from typing import Any, get_origin
 
@@ -16,6 +18,8 @@ from rpcfw._core.codec import plan_of
 from rpcfw._core.codec.pydantic_types import nested_types
 from rpcfw._core.codec.structure import shape_of
 from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.interface.dependencies import warn_once
+from rpcfw.transactions._outbox import Topic
 from rpcfw.transactions._participant import joined
 from rpcfw.transactions._store import FORMAT, Reserved, execute, fetch, insert, now_ms
 
@@ -23,51 +27,68 @@ _FOREVER = 1 << 62
 
 
 class TypeVersion:
-    """This instance's type for a topic.
+    """This instance's type for a topic. Its row has the times of its first use and of its latest start."""
 
-    Attributes:
-        since: The time at which any instance first used this type, or 0 before `register`.
-    """
+    def __init__(self, store: Reserved, application: str, topic: Topic[Any]) -> None:
+        shapes = [shape_of(part) for part in nested_types(topic.type) if sort_of(get_origin(part) or part)]
+        self._store, self._topic, self._classes = (
+            store,
+            topic,
+            {frozenset(_keys_of(shape)) for shape in shapes},
+        )
+        self._fields = msgpack.encode(sorted(map(sorted, self._classes)))
+        self._group = hashlib.sha256(msgpack.encode((application, topic.name))).hexdigest()
 
-    def __init__(self, declared: Any) -> None:
-        shapes = [shape_of(part) for part in nested_types(declared) if sort_of(get_origin(part) or part)]
-        self.since, self._plan = 0, plan_of(declared, reveal=True, stored=True)
-        self._classes = {frozenset(_keys_of(shape)) for shape in shapes}
-        self._replaced: set[frozenset[str]] = set()
-
-    async def register(self, store: Reserved, application: str, topic: str) -> None:
-        """Record this type, and read the earlier types of its topic."""
-        if self.since or not self._classes:
-            return
-        fields = msgpack.encode(sorted(map(sorted, self._classes)))
-        group = hashlib.sha256(msgpack.encode((application, topic))).hexdigest()
+    async def register(self) -> None:
+        """Record that an instance with this type has started."""
         row: dict[str, Any] = {
-            "id": f"{group}-{hashlib.sha256(fields).hexdigest()}", "format": FORMAT, "transaction_id": group,
-            "state": "type", "busy_until": now_ms(), "metadata": fields, "delete_at": _FOREVER,
+            "id": f"{self._group}-{hashlib.sha256(self._fields).hexdigest()}", "format": FORMAT, "state": "type",
+            "transaction_id": self._group, "busy_until": now_ms(), "result": b"%d" % now_ms(),
+            "metadata": self._fields, "delete_at": _FOREVER,
         }  # fmt: skip
-        await execute(store, insert(store, "rpcfw_steps", row), **row)
-        query = f"SELECT metadata, busy_until FROM rpcfw_steps WHERE delete_at = {_FOREVER} AND transaction_id = :id"
-        known = {bytes(data): since for data, since in await fetch(store, query, id=group)}
-        earlier = [msgpack.decode(data) for data, since in known.items() if since < known[fields]]
-        self._replaced = {frozenset(keys) for classes in earlier for keys in classes} - self._classes
-        self.since = known[fields]
+        if self._classes:
+            await execute(self._store, insert(self._store, "rpcfw_steps", row, update=["result"]), **row)
 
-    def unknown_fields(self, body: bytes) -> set[str]:
+    async def unknown_fields(self, body: bytes, sent_at: int) -> set[str]:
         """Return the fields of a message that this type would drop, except for those that it has removed."""
-        if not self._classes or (kept := joined(self._plan.encode(self._plan.decode_stored(body)))) == body:
+        # Release 0.3.0 stored the output of serializers, which may add keys.
+        if not (
+            self._classes and (losses := self._losses(body, stored=True)) and self._losses(body, stored=False)
+        ):
             return set()
-        return {*self._dropped(msgpack.decode(body), msgpack.decode(kept))}
+        query = f"SELECT metadata, busy_until, result FROM rpcfw_steps WHERE delete_at = {_FOREVER}"
+        rows = await fetch(self._store, f"{query} AND transaction_id = :id", id=self._group)
+        times = {bytes(fields): (first, int(bytes(latest))) for fields, first, latest in rows}
+        own, earlier, later = times.get(self._fields, (0, 0)), set[frozenset[str]](), set[frozenset[str]]()
+        for fields, (first, latest) in times.items():
+            group = earlier if first < own[0] and latest < own[1] else later
+            group.update({*map(frozenset, msgpack.decode(fields))} - self._classes)
+        unknown, predates_all = set[str](), sent_at < min(times.values(), default=own)[0]
+        for keys, dropped in losses:
+            if any(map(keys.issubset, later)) or not (predates_all or any(map(keys.issubset, earlier))):
+                unknown |= dropped
+            else:
+                warn_once(f"messages of {self._topic.name!r} lose the removed fields {sorted(dropped)}")
+        return unknown
 
-    def _dropped(self, sent: Any, kept: Any) -> Iterator[str]:
+    def _losses(self, body: bytes, *, stored: bool) -> list[tuple[frozenset[str], set[str]]]:
+        """Return the keys of each object that would lose fields, and those fields."""
+        plan = plan_of(self._topic.type, reveal=True, stored=stored)
+        kept = joined(plan.encode(plan.decode_stored(body)))
+        return [] if kept == body else [*self._dropped(msgpack.decode(body), msgpack.decode(kept))]
+
+    def _dropped(self, sent: Any, kept: Any) -> Iterator[tuple[frozenset[str], set[str]]]:
+        if isinstance(sent, str | bytes) and sent != kept:
+            with contextlib.suppress(ValueError, TypeError):  # it may be a `pydantic.Json` field
+                sent, kept = json.loads(sent), json.loads(kept)
         if type(sent) is list and type(kept) is list:
             if len(sent) != len(kept) and frozenset(_positions(len(kept))) not in self._classes:
                 kept = kept if len(sent) < len(kept) else sent
             sent, kept = (dict(zip(_positions(len(each)), each, strict=True)) for each in (sent, kept))
         if type(sent) is dict and type(kept) is dict:
             dropped = sent.keys() - kept.keys()
-            is_class = dropped and any(kept.keys() <= keys and dropped - keys for keys in self._classes)
-            if is_class and not any(sent.keys() <= keys for keys in self._replaced):
-                yield from map(str, dropped)
+            if dropped and any(kept.keys() <= keys and dropped - keys for keys in self._classes):
+                yield frozenset(sent), {*map(str, dropped)}
             for key in sent.keys() & kept.keys():
                 yield from self._dropped(sent[key], kept[key])
 
@@ -76,7 +97,7 @@ def _keys_of(shape: Any) -> list[str]:
     tag = [shape.tag[0]] if shape.tag else []
     if shape.layout == "array":
         return _positions(len(tag) + len(shape.fields))
-    return [*tag, *(name for field in shape.fields for name in (field.name, field.attribute))]
+    return [*tag, *(name for field in shape.fields for name in (field.name, field.attribute, *field.aliases))]
 
 
 def _positions(count: int) -> list[str]:

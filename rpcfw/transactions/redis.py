@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any, TypeVar
 
 import msgspec
+from pydantic_core import to_jsonable_python
 
-from rpcfw._core.codec import plan_of
 from rpcfw._core.codec.json_writer import json_encoder
-from rpcfw._core.codec.pydantic_types import holds_secrets
+from rpcfw._core.codec.pydantic_types import holds_secrets, is_secret, mask_of
+from rpcfw._core.codec.structure import shape_of
+from rpcfw._core.hints.shape import sort_of
 from rpcfw.transactions._context import current
 from rpcfw.transactions._outbox import Topic
-from rpcfw.transactions._participant import joined
 
 __all__ = ["redis_stream"]
 
@@ -48,25 +49,35 @@ def redis_stream(redis: Any, topic: Topic[T], stream: str | None = None) -> Call
 
 def _with_secrets(body: bytes, topic: Topic[T], message: T) -> bytes:
     """Replace the masks in the JSON of a message with the secrets that a stub would send."""
-    if _MASK.encode() not in body or not holds_secrets(topic.type):
-        return body
-    revealed = msgspec.msgpack.decode(joined(plan_of(topic.type, reveal=True).encode(message)))
-    return msgspec.json.encode(_unmasked(json.loads(body), revealed))
+    return (
+        msgspec.json.encode(_unmasked(json.loads(body), message, "utf8"))
+        if holds_secrets(topic.type)
+        else body
+    )
 
 
-def _unmasked(masked: Any, revealed: Any) -> Any:
-    if masked == _MASK and revealed is not None:
-        return revealed.decode() if isinstance(revealed, bytes) else revealed
-    if isinstance(masked, list) and isinstance(revealed, list) and len(masked) == len(revealed):
-        return [*map(_unmasked, masked, revealed)]
-    if isinstance(masked, dict) and isinstance(revealed, dict) and _MASK not in masked:
-        renamed = (value for key, value in revealed.items() if key not in masked)  # JSON uses aliases
-        return {
-            key: _unmasked(value, revealed[key] if key in revealed else next(renamed, None))
-            for key, value in masked.items()
-        }
-    if f'"{_MASK}"' in json.dumps(masked):
+def _unmasked(data: Any, value: Any, bytes_mode: Any) -> Any:
+    """Return the parsed JSON of a value, with each secret in place of its mask."""
+    cls = type(value)
+    if is_secret(cls):
+        return (
+            to_jsonable_python(value.get_secret_value(), bytes_mode=bytes_mode)
+            if data == mask_of(value)
+            else data
+        )
+    if sort_of(cls) == "model":
+        bytes_mode = getattr(cls, "model_config", {}).get("ser_json_bytes", "utf8")
+        return _unmasked(data, cls.__pydantic_serializer__.to_python(value, by_alias=True), bytes_mode)
+    if sort_of(cls) and isinstance(data, dict):
+        value = {field.name: getattr(value, field.attribute, None) for field in shape_of(cls).fields}
+    if isinstance(data, dict) and isinstance(value, Mapping) and _MASK not in data:
+        keys = to_jsonable_python(dict.fromkeys(value))
+        parts = dict(zip(keys, value.values(), strict=True))
+        return {key: _unmasked(item, parts.get(key), bytes_mode) for key, item in data.items()}
+    if isinstance(data, list) and isinstance(value, Collection) and len(data) == len(value):
+        return [_unmasked(*pair, bytes_mode) for pair in zip(data, value, strict=True)]
+    if not isinstance(value, str) and f'"{_MASK}"' in json.dumps(data):
         raise ValueError(
             "a secret in the message cannot be written as JSON; reveal it with a field serializer"
         )
-    return masked
+    return data

@@ -7,7 +7,7 @@ import contextlib
 import copy
 import functools
 import re
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import Any, Literal
 
 import sqlalchemy.exc
@@ -113,16 +113,21 @@ _LOCK_TIMEOUT_S = 30.0
 _TABLES = re.compile(rf"\b(?:INTO|FROM|JOIN|UPDATE) (?=(?:{'|'.join(metadata.tables)})\b)")
 _SCHEMA = {
     "postgresql": "SELECT nspname FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace "
-    "WHERE pg_class.oid = to_regclass('rpcfw_outbox')",
-    "mysql": "SELECT DATABASE()",
+    "WHERE pg_class.oid = to_regclass('rpcfw_steps')",
+    "mysql": "SELECT table_schema FROM information_schema.tables "
+    "WHERE table_schema = DATABASE() AND table_name = 'rpcfw_steps'",
+    "sqlite": "SELECT 'main' FROM sqlite_master WHERE name = 'rpcfw_steps'",
 }
 _ENDED = (
     "the method ended its own transaction; raise an error instead of rolling back, or use "
     "`async with session.begin_nested()` for statements that may fail"
 )
-_POOLER = (
-    "behind pgbouncer, pass a URL to the store, or set psycopg's connect_args={'prepare_threshold': None}"
-)
+_LOCATION = {
+    "sqlite": "SELECT file FROM pragma_database_list WHERE name = 'main'",
+    "postgresql": "SELECT current_database()",
+    "mysql": "SELECT DATABASE()",
+}
+_PREPARED_STATEMENT_ERRORS = ("42P05", "26000")
 
 
 @functools.lru_cache(maxsize=256)
@@ -176,38 +181,38 @@ class SqlAlchemyStore:
             )
         # SQLite has one writer, and its busy handler is not fair.
         self._turns: dict[object, asyncio.Lock] = {}
-        self._prefix: str | None = None
+        self._mapped = (engine.get_execution_options().get("schema_translate_map") or {}).get(None)
+        self._prefix = "" if self.dialect == "sqlite" and not self._mapped else None
+        self._finding, self._location = asyncio.Lock(), ""
+        if engine.dialect.driver == "psycopg":
+            event.listen(engine.pool, "checkout", _detect_pooler)
         self._pool: sqlalchemy.Pool | None = None
         self._first_statement = ""
 
     @contextlib.asynccontextmanager
     async def transaction(self) -> AsyncIterator[Connection]:
         """Begin a transaction that commits when the block ends, or rolls back if it raises."""
+        if self._prefix is None:
+            await self._find_tables()
         try:
             async with self._take_turn(), time_limit() as limit:
                 connection = await self._connect()
-                current = _Connection(connection, self._sessions, self._prefix)
+                current = _Connection(connection, self._sessions, self._prefix, limit)
                 try:
                     current.transaction = (await connection.begin()).sync_transaction
-                    if self._prefix is None:
-                        current.prefix = self._prefix = await self._find_tables(connection)
                     if self._first_statement:
                         await connection.exec_driver_sql(self._first_statement)
-                    limit.reschedule(None)
+                    current.set_timeout(None)
                     try:
                         yield current
-                        await current.finish_session()
                     finally:
-                        limit.reschedule(asyncio.get_running_loop().time() + TIMEOUT_S)
-                    await connection.commit()
+                        current.set_timeout(TIMEOUT_S)
+                    await greenlet_spawn(current.commit)
                 finally:
-                    await asyncio.shield(current.close())
+                    await asyncio.shield(greenlet_spawn(current.close))
         except DBAPIError as error:
-            if getattr(error.orig, "sqlstate", None) in (
-                "42P05",
-                "26000",
-            ):  # errors about prepared statements
-                error.add_detail(_POOLER)
+            if getattr(error.orig, "sqlstate", None) in _PREPARED_STATEMENT_ERRORS:
+                error.add_detail("behind pgbouncer, use the psycopg driver, or disable prepared statements")
             raise
 
     def _reserve(self, idle_s: float) -> SqlAlchemyStore:
@@ -236,24 +241,30 @@ class SqlAlchemyStore:
             self.engine, await greenlet_spawn(sqlalchemy.Connection, self.engine.sync_engine, raw)
         )
 
-    async def _find_tables(self, connection: AsyncConnection) -> str | None:
-        """Return the schema of the library's tables as a prefix, or None if they do not exist yet."""
-        schema = (self.engine.get_execution_options().get("schema_translate_map") or {}).get(None)
-        if schema is None and self.dialect == "sqlite":
-            return ""
-        schema = schema or await connection.scalar(text(_SCHEMA[self.dialect]))
-        return schema and f"{self.engine.dialect.identifier_preparer.quote_schema(schema)}."
+    async def _find_tables(self) -> None:
+        """Set the schema of the library's tables, with a new connection whose search path nobody has changed."""
+
+        def find(connection: sqlalchemy.Connection) -> str | None:
+            quote = self.engine.dialect.identifier_preparer.quote_schema
+            schema = connection.scalar(text(_SCHEMA[self.dialect])) or self._mapped
+            # Release 0.3.0 used the tables on the search path, so those have priority unless the others are in use.
+            if self._mapped and sqlalchemy.inspect(connection).has_table("rpcfw_instances", self._mapped):
+                is_used = connection.execute(metadata.tables["rpcfw_instances"].select().limit(1)).first()
+                schema = self._mapped if is_used else schema
+            return f"{quote(schema)}." if schema else None
+
+        async with time_limit(), self._finding, contextlib.AsyncExitStack() as stack:
+            if self._prefix is None:
+                stack.push_async_callback((own := self._reserve(TIMEOUT_S)).close)
+                stack.push_async_callback((connection := await own._connect()).close)
+                self._prefix = await connection.run_sync(find)
 
     async def join(self, session: Any) -> Connection:
         """Return the transaction of an `AsyncSession`."""
         if not isinstance(session, AsyncSession):
             raise TypeError(f"expected an AsyncSession, got {type(session).__name__}")
-        if self._prefix is None:  # the store was not opened, and the session may have another search path
-            own = self._reserve(TIMEOUT_S)
-            async with contextlib.AsyncExitStack() as stack:
-                stack.push_async_callback(own.close)
-                stack.push_async_callback((clean := await own._connect()).close)
-                self._prefix = await self._find_tables(clean)
+        if self._prefix is None:
+            await self._find_tables()
         connection = await session.connection()
         if self.dialect != "mysql" and (name := connection.engine.url.database) != self.engine.url.database:
             warn_once(
@@ -262,10 +273,12 @@ class SqlAlchemyStore:
             )
         return _Connection(connection, self._sessions, self._prefix)
 
-    def _is_outage(self, error: Exception) -> bool:
-        """Return whether the database is unreachable or overloaded."""
-        is_unreachable = isinstance(error, sqlalchemy.exc.OperationalError) and error.statement is None
-        return is_unreachable or isinstance(error, sqlalchemy.exc.TimeoutError) or self.is_transient(error)
+    async def _join_tenant(self, session: Any) -> Connection:
+        """Return the transaction of a session, with the tables of its own schema if it has any."""
+        connection: Any = await self.join(session)
+        if self._prefix and await connection.fetch(_SCHEMA[self.dialect], {}):
+            connection.prefix = ""
+        return connection  # type: ignore[no-any-return]
 
     def is_transient(self, error: Exception) -> bool:
         """Return whether an error is a deadlock, a serialization failure or a lost connection."""
@@ -291,9 +304,10 @@ class SqlAlchemyStore:
                 if not remaining:
                     raise
                 await asyncio.sleep(0.1)
+        await self._find_tables()
         probe = {"id": f"probe-{id(self)}"}
         async with self.engine.connect() as connection:
-            self._prefix = await self._find_tables(connection)
+            self._location = f"{await connection.scalar(text(_LOCATION[self.dialect]))} {self._prefix}"
             tables = _Connection(connection, self._sessions, self._prefix)
             await tables.execute("INSERT INTO rpcfw_outbox_keys VALUES (:id, 0)", probe)
             await connection.rollback()
@@ -331,20 +345,34 @@ class SqlAlchemyStore:
 
 class _Connection:
     def __init__(
-        self, connection: AsyncConnection, sessions: async_sessionmaker[Any], prefix: str | None
+        self,
+        connection: AsyncConnection,
+        sessions: async_sessionmaker[Any],
+        prefix: str | None,
+        limit: asyncio.Timeout | None = None,
     ) -> None:
-        self._connection, self._sessions, self.prefix = connection, sessions, prefix
+        self._connection, self._sessions, self.prefix, self._limit = connection, sessions, prefix, limit
+        self._sync: Any = connection.sync_connection
         self.transaction: Any = None
         self._session: AsyncSession | None = None
+        self._has_ended = False
 
     @property
     def session(self) -> AsyncSession:
-        if self._session is None:  # its `commit` only flushes
-            self._session = self._sessions(
-                bind=self._connection, join_transaction_mode="rollback_only", expire_on_commit=False
-            )
-        assert self._session is not None
-        return self._session
+        if self._session is None and self.transaction is not None:
+            self.transaction.__enter__()  # SQLAlchemy now rejects statements after a rollback
+        return self._session or self._open_session("rollback_only")  # its `commit` only flushes
+
+    def _open_session(self, mode: str) -> AsyncSession:
+        session: AsyncSession = self._sessions(
+            bind=self._connection, join_transaction_mode=mode, expire_on_commit=False
+        )
+        self._session = session
+        return session
+
+    def set_timeout(self, timeout_s: float | None) -> None:
+        if self._limit is not None and not self._limit.expired():
+            self._limit.reschedule(timeout_s and asyncio.get_running_loop().time() + timeout_s)
 
     async def execute(self, statement: str, values: Values | list[Values]) -> int:
         await self.flush()
@@ -357,42 +385,68 @@ class _Connection:
         if self._session is not None:
             await self._session.flush()
 
-    @contextlib.contextmanager
-    def allowing_commits(self) -> Iterator[None]:
-        """Make the session's `commit` durable until the block ends. A new transaction begins after each commit."""
-        session, connection = self.session.sync_session, self._connection.sync_connection
+    def committing_session(self) -> AsyncSession:
+        """Return a session whose `commit` is durable. After a rollback or a failed commit, it commits nothing."""
 
-        def commit(_: Session) -> None:
-            if connection is None or session.in_nested_transaction():
-                return
-            if not self.transaction.is_active:
-                raise RuntimeError(_ENDED)
-            connection.exec_driver_sql("SELECT 1")  # PostgreSQL would silently roll back after a caught error
-            connection.commit()
-            self.transaction = connection.begin()
+        def begin(connection: sqlalchemy.Connection) -> None:
             if (
                 connection.dialect.name == "sqlite"
             ):  # the driver only begins a transaction before a plain write
                 connection.execute(_statement("DELETE FROM rpcfw_outbox_keys WHERE 0", self.prefix))
 
-        event.listen(session, "after_commit", commit)
-        try:
-            yield
-        finally:
-            event.remove(session, "after_commit", commit)
+        def before_commit(connection: sqlalchemy.Connection) -> None:
+            if self._has_ended:
+                raise RuntimeError(_ENDED)
+            self._has_ended = True
+            self.set_timeout(TIMEOUT_S)
+            connection.exec_driver_sql("SELECT 1")  # PostgreSQL would silently roll back after a caught error
 
-    async def finish_session(self) -> None:
-        if self._session is not None and self.transaction.is_active:
-            await self._session.commit()  # this releases its savepoints and runs its event handlers
-        if not self.transaction.is_active:
+        def after_commit(session: Session) -> None:
+            if pending and not session.in_nested_transaction():
+                self._has_ended = False
+                self.set_timeout(None)
+
+        if self._session is not None:  # a subclass of the store has already used it
+            event.listen(self._sync, "commit", before_commit)
+            warn_once(
+                "commit() only flushes in begin(), because the store's transaction() has used the session"
+            )
+            return self._session
+        session, pending, self.transaction = self._open_session("control_fully"), list[object](), None
+        event.listen(self._sync, "begin", begin)
+        event.listen(
+            self._sync, "commit", lambda connection: (before_commit(connection), pending.append(True))
+        )
+        event.listen(self._sync, "rollback", lambda _: setattr(self, "_has_ended", True))
+        event.listen(session.sync_session, "after_commit", after_commit)
+        event.listen(session.sync_session, "after_transaction_end", lambda *_: pending.clear())
+        return session
+
+    def commit(self) -> None:
+        if self._session is not None and self._is_active():
+            self._session.sync_session.commit()  # this releases its savepoints and runs its event handlers
+        if not self._is_active():
             raise RuntimeError(_ENDED)
+        self._sync.commit()
 
-    async def close(self) -> None:
-        try:
+    def _is_active(self) -> bool:
+        return not self._has_ended and (self.transaction is None or self.transaction.is_active)
+
+    def close(self) -> None:
+        with contextlib.closing(self._sync):
             if self._session is not None:
-                await self._session.close()
-        finally:
-            await self._connection.close()
+                self._session.sync_session.close()
+            self._sync.rollback()  # otherwise, the pool would not reset it after a failed commit
+
+
+def _detect_pooler(connection: Any, record: Any, _: object) -> None:
+    """Disable prepared statements behind a pooler, which invents the process ID in its handshake."""
+    if not record.info.get("rpcfw_checked"):
+        record.info["rpcfw_checked"] = True
+        (cursor := connection.cursor()).execute("SELECT pg_backend_pid()")
+        if cursor.fetchone()[0] != connection.driver_connection.info.backend_pid:
+            connection.driver_connection.prepare_threshold = None
+        connection.commit()
 
 
 def _create_engine(url: str) -> AsyncEngine:
@@ -408,15 +462,5 @@ def _create_engine(url: str) -> AsyncEngine:
             cursor = connection.cursor()
             for pragma in ("journal_mode = WAL", "synchronous = FULL", "foreign_keys = ON"):
                 cursor.execute(f"PRAGMA {pragma}")
-
-    elif engine.dialect.driver == "psycopg":
-
-        @event.listens_for(engine.sync_engine, "connect")
-        def detect_pooler(connection: Any, _: object) -> None:
-            # A pooler invents the process ID in its handshake, and may not support prepared statements.
-            (cursor := connection.cursor()).execute("SELECT pg_backend_pid()")
-            if cursor.fetchone()[0] != connection.driver_connection.info.backend_pid:
-                connection.driver_connection.prepare_threshold = None
-            connection.rollback()
 
     return engine

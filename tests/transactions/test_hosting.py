@@ -96,7 +96,7 @@ async def test_asgi_serves_a_saga_and_reports_an_outage_without_addresses(file, 
     app = asgi(orders, provider := Provider(), transactions=orders.app)
     async with app.lifespan(), httpx.AsyncClient(transport=httpx.ASGITransport(app)) as http:
         reply = await http.post("http://localhost/Orders/place", json={"amounts": [1]})
-    assert (reply.status_code == 503, '"is_outage":true' in reply.text) == (is_down, is_down)
+    assert (reply.status_code == 503, "(outage)" in reply.text) == (is_down, is_down)
     assert ("internal" in reply.text, provider.events) == (False, [] if is_down else [1])
 
 

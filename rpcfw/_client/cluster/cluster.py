@@ -70,7 +70,7 @@ class Cluster(RetryableHandler):
         if getattr(source, "authoritative", False):  # an optional attribute of registries
             options = dataclasses.replace(options, stale_node_grace_s=0.0)
         self.wait_for_ready = wait_for_ready
-        self.send_to_node: Callable[..., Any] = lambda send, address, call: send(call)
+        self.send_to_node: Callable[..., Any] = lambda node, call: node.handler(call)
         self.options = options
         self.balancer = balancer
         self._source = source

@@ -79,7 +79,7 @@ class Pool(KnownNodes):
                 call.route.tried.append(node.address)
             reroute = Reroute(self._missing, node, call, source)
             try:
-                result = await self._owner.send_to_node(node.handler, node.address, call)
+                result = await self._owner.send_to_node(node, call)
             except RpcError as error:
                 if reroute.wait_s(error) is None:
                     raise
@@ -123,11 +123,9 @@ class Pool(KnownNodes):
         if not node.peer.up:
             raise unavailable(f"{node.address} cannot be reached: {node.peer.reason}", {})
         try:
-            return await self._owner.send_to_node(node.handler, node.address, call)
+            return await self._owner.send_to_node(node, call)
         except Unsent:
-            return await self._owner.send_to_node(
-                node.handler, node.address, call
-            )  # retry on another connection
+            return await self._owner.send_to_node(node, call)  # retry on another connection
 
     async def _choose(self, call: Call) -> Node:
         """Select the node for a call. Raise `RpcError` if no node becomes available before the timeout."""
