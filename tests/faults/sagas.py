@@ -10,8 +10,7 @@ The shop's processes and PostgreSQL are killed at random. The other faults are:
     pause        SIGSTOP pauses the relay, in the middle of a backlog, and a shard for longer than their leases.
     pool         Application code takes all connections of a coordinator's pool for longer than its lease.
     silence      The database connections of the relay and a coordinator go silent, and stay open.
-    silent-step  The connection of a step or compensation goes silent while it holds row locks. PostgreSQL has an
-                 idle_in_transaction_session_timeout during this fault only.
+    silent-step  The connection of a step or compensation goes silent while it holds row locks.
 
 With --upgrade-from, the library of that commit creates the tables and leaves unfinished work in them. Both libraries
 then run side by side for half of the kills. The other faults start when only the current library is left.
@@ -297,16 +296,7 @@ class Run:
         return bool(waiting)
 
     async def _silence_step(self):
-        """Silence a step. Its connection belongs to the application, so a server setting must release its locks."""
-        with self.cluster.connect("postgres") as admin:
-            admin.execute("ALTER SYSTEM SET idle_in_transaction_session_timeout = '5s'")
-            admin.execute("SELECT pg_reload_conf()")
-            try:
-                await self.cluster.wait_for_orders()
-                return await self._silence(_STEP_WRITE)
-            finally:  # the other faults must not depend on this setting
-                admin.execute("ALTER SYSTEM RESET idle_in_transaction_session_timeout")
-                admin.execute("SELECT pg_reload_conf()")
+        return await self._silence(_STEP_WRITE)
 
     @contextlib.asynccontextmanager
     async def _backlog(self):

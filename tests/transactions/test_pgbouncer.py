@@ -71,10 +71,6 @@ async def test_an_engine_without_prepared_statements_works(pooled_url, tmp_path,
     assert "prepared statement" not in caplog.text
 
 
-async def test_a_default_engine_works_or_the_error_names_the_setting(pooled_url, tmp_path, caplog):
-    [error] = await asyncio.gather(trade_with_engine(pooled_url, tmp_path), return_exceptions=True)
-    assert not isinstance(error, AssertionError)
-    # A caller does not see the internal error of a step, which is in the server's log.
-    report = f"{error} {getattr(error, '__notes__', '')} {caplog.text}"
-    if error is not None or "prepared statement" in report:
-        assert "prepare_threshold" in report
+async def test_a_default_engine_works(pooled_url, tmp_path, caplog):
+    await trade_with_engine(pooled_url, tmp_path)
+    assert "prepared statement" not in caplog.text
