@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from typing import Protocol
+from unittest import mock
 
 import httpx
 import pytest
@@ -11,11 +12,12 @@ from opentelemetry.sdk.trace import TracerProvider
 
 import rpcfw
 from rpcfw import transactions as tx
+from rpcfw._core.codec.structure import shape_of
 from rpcfw.http import asgi
 from rpcfw.telemetry import Tracing
 from rpcfw.testing.memory import in_memory
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
-from tests.transactions.shop import Declined
+from tests.transactions.shop import App, Declined
 
 
 @rpcfw.service
@@ -43,7 +45,7 @@ class Provider(Payments):
 @rpcfw.service
 class Orders:
     def __init__(self, url, *servers, **options):
-        self.app = tx.Transactions("shop", SqlAlchemyStore(url))
+        self.app = tx.Transactions("shop", SqlAlchemyStore(url), lease_s=1000)
         self.payments = self.app.stub(Payments, *servers, **options)
 
     @rpcfw.method(raises=[Declined, tx.Aborted])
@@ -60,6 +62,9 @@ class Orders:
 
 @rpcfw.service
 class Stock(Protocol):
+    @tx.step(timeout_s=30)
+    async def count(self) -> None: ...
+
     @tx.step()
     async def take(self) -> int: ...
 
@@ -68,6 +73,9 @@ class Stock(Protocol):
 
 
 class FakeStock(Stock):
+    async def count(self):
+        return None
+
     async def take(self):
         return 7
 
@@ -103,7 +111,10 @@ async def test_asgi_serves_a_saga_and_reports_an_outage_without_addresses(file, 
 async def test_local_steps_work_during_a_graceful_shutdown(file):
     orders, provider = Orders(file), Provider()
     orders.started = asyncio.Event()
-    async with orders.app.serve(orders, provider) as server, rpcfw.connect(server.endpoint) as client:
+    async with (
+        orders.app.serve(orders, provider, grace_s=60) as server,
+        rpcfw.connect(server.endpoint) as client,
+    ):
         call = asyncio.create_task(client.stub(Orders).place_during_shutdown())
         await orders.started.wait()
         await asyncio.gather(server.drain(), call)
@@ -125,17 +136,101 @@ async def test_the_implementation_of_a_protocol_cannot_be_called_directly(file):
     assert provider.events == [1]
 
 
-@pytest.mark.parametrize(("options", "expected"), [({}, 2500), ({"timeout_s": 500}, 500)])
-async def test_a_stub_waits_for_the_timeout_of_a_step(file, options, expected):
-    seen = []
+async def test_an_implementation_that_is_defined_after_the_stub_cannot_be_called_directly(file, tmp_path):
+    orders = Orders(file, f"unix://{tmp_path}/nowhere")
+
+    class Late(Payments):
+        async def charge(self, cents): ...
+
+        @tx.compensate(Payments.charge)
+        async def refund(self): ...
+
+    with pytest.raises(RuntimeError, match="called directly"):
+        async with orders.app, orders.app.saga():
+            await Late().charge(1)
+
+
+async def test_a_plain_method_that_a_saga_calls_cannot_call_a_step_directly(file, tmp_path, caplog):
+    async with App(file, tmp_path) as app:
+        app.service.hooks["nested"] = lambda _: app.service.mail("ada")
+        with pytest.raises(tx.Aborted):
+            async with app.saga():
+                await app.stub.nested()
+    assert (app.service.events, "called directly" in caplog.text) == ([], True)
+
+
+async def test_a_wrapper_of_a_stub_can_inherit_the_protocol(file):
+    class WithFee(Payments):
+        async def charge(self, cents):
+            await orders.payments.charge(cents + 30)
+
+    orders, provider = Orders(file), Provider()
+    async with orders.app.serve(provider), orders.app.saga():
+        await WithFee().charge(1)
+    assert provider.events == [31]
+
+
+@pytest.mark.parametrize("kind", ["autospec", "patch"])
+async def test_a_mock_is_compensated(file, kind):
+    orders = Orders(file)
+    if kind == "autospec":
+        fake = mock.create_autospec(Provider, instance=True)
+        fake.charge.side_effect = Declined
+    else:
+        fake = Provider()
+        fake.refund = mock.AsyncMock()
+    async with in_memory(fake, transactions=orders.app):
+        with pytest.raises(Declined):
+            await orders.place([101])
+        await orders.app.wait_idle(60)
+    fake.refund.assert_awaited_once_with(cents=101)
+
+
+async def test_follow_ups_run_on_the_server_that_has_started(file):
+    orders = Orders(file)
+    server = orders.app.serve(served := Provider())
+    asgi(unused := Provider(), transactions=orders.app)
+    async with server:
+        with pytest.raises(Declined):
+            await orders.place([1, 101])
+        await orders.app.wait_idle(60)
+    assert (served.events, unused.events) == ([1, -101, -1], [])
+
+
+async def test_a_refused_connection_in_a_step_is_an_outage_but_a_bug_is_not(file):
+    class Failing(Provider):
+        async def charge(self, cents):
+            raise ConnectionRefusedError if cents else ZeroDivisionError
+
+    orders = Orders(file)
+    async with orders.app.serve(Failing()):
+        for cents in (0, 1):
+            with pytest.raises(tx.Aborted) as caught:
+                await orders.place([cents])
+            assert caught.value.is_outage == bool(cents)
+
+
+def test_aborted_keeps_the_fields_that_are_in_the_grpc_lock_files_of_users():
+    assert [field.name for field in shape_of(tx.Aborted).fields] == ["id", "cause"]
+
+
+@pytest.mark.parametrize(
+    ("step", "options", "expected"),
+    [("charge", {}, 2501), ("charge", {"timeout_s": 500}, 500), ("count", {}, 31)],
+)
+async def test_a_stub_waits_for_the_timeout_of_a_step(file, step, options, expected):
+    seen, now = [], asyncio.get_running_loop().time
 
     def observe(handler):
-        return lambda call: seen.append(call.remaining_s(asyncio.get_running_loop())) or handler(call)
+        return lambda call: seen.append((call.deadline, now())) or handler(call)
 
     orders = Orders(file, middleware=[observe], **options)
-    async with orders.app.serve(Provider()):
-        await orders.place([1])
-    assert round(seen[0], -2) == expected
+    stock = orders.app.stub(Stock, middleware=[observe], **options)
+    async with in_memory(Provider(), FakeStock(), transactions=orders.app), orders.app.saga():
+        before = now()
+        await (orders.payments.charge(1) if step == "charge" else stock.count())
+    deadline, after = seen[0]
+    assert before + expected <= deadline <= after + expected
 
 
 async def test_follow_ups_and_deliveries_continue_the_trace(url):

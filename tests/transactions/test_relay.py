@@ -2,6 +2,7 @@
 
 import asyncio
 import collections
+import contextlib
 import dataclasses
 import json
 import random
@@ -11,11 +12,13 @@ from collections.abc import AsyncIterator
 import msgspec
 import pydantic
 import pytest
+from pydantic.alias_generators import to_camel
 from sqlalchemy import text
 
 import rpcfw
 from rpcfw import transactions as tx
 from rpcfw.transactions import _instance, _relay
+from rpcfw.transactions._outbox import change_messages
 from rpcfw.transactions.redis import redis_stream
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
 from tests.seed import SEED
@@ -30,6 +33,16 @@ def application(url, topic=NUMBERS, *sinks, lease_s=1000):
     for sink in sinks:
         app.route(topic, sink)
     return app
+
+
+@contextlib.asynccontextmanager
+async def sender(url):
+    """Yield an application that is not started, so it has no relay that could record an error."""
+    await (store := SqlAlchemyStore(url)).open()
+    try:
+        yield tx.Transactions("shop", store)
+    finally:
+        await store.close()
 
 
 async def send(app, *messages, topic=NUMBERS, key="key"):
@@ -112,6 +125,73 @@ async def test_an_added_field_waits_for_a_new_instance_but_a_removed_one_does_no
     assert received == [message]
 
 
+@pytest.mark.parametrize(
+    ("before", "after"), [(["abc", "a", "ab"], "a"), (["a"], "ac")], ids=["added again", "unrelated deploy"]
+)
+async def test_a_new_field_is_not_mistaken_for_a_removed_one(file, before, after):
+    *earlier, sent, relayed = (
+        tx.Topic("refunds", MAKERS["dataclass"](each)) for each in (*before, "ab", after)
+    )
+    for topic in earlier:
+        async with application(file, topic, print):
+            await asyncio.sleep(0.002)  # types and messages have timestamps in milliseconds
+    async with sender(file) as web:
+        await send(web, sent.type(1, 2), topic=sent)
+        await asyncio.sleep(0.002)
+    async with application(file, relayed, print) as app:
+        assert "lacks the fields ['b']" in await error_of(app)
+
+
+async def test_a_new_field_inside_json_text_waits(file):
+    narrow, wide = (
+        tx.Topic(
+            "events", pydantic.create_model("Event", payload=(pydantic.Json[MAKERS["model"](names)], ...))
+        )
+        for names in ("a", "ab")
+    )
+    async with application(file, narrow, print) as app:
+        await send(app, wide.type(payload='{"a": 1, "b": 2}'), topic=wide)
+        assert "lacks the fields ['b']" in await error_of(app)
+
+
+async def test_a_key_that_a_serializer_adds_is_not_an_unknown_field(file):
+    class Sale(pydantic.BaseModel):
+        sku: str
+
+        @pydantic.model_serializer(mode="wrap")
+        def tagged(self, handler):
+            return {**handler(self), "type": "sale"}
+
+    sale, received = Sale(sku="tea"), []
+    async with application(file, tx.Topic("sold", Sale), received.append) as app:
+        await send(app, sale.model_dump(), topic=tx.Topic("sold", dict[str, str]))  # as 0.3.0 stores it
+        await app.wait_idle(60)
+    assert received == [sale]
+
+
+@pytest.mark.slow
+async def test_a_slow_sink_during_a_handover_does_not_stop_other_keys(file, monkeypatch):
+    monkeypatch.setattr(_relay, "_TIMEOUT_S", 1000)
+    received = asyncio.Queue()
+
+    async def sink(number):
+        received.put_nowait(number)
+        if number == 1:
+            await asyncio.Event().wait()
+
+    async with application(file, NUMBERS, sink) as app, asyncio.timeout(60):
+        await send(app, 1, key="slow")
+        await received.get()
+        await send(app, 0, topic=tx.Topic("unrouted", int), key="unreadable")
+        await error_of(app)
+        async with application(file, NUMBERS, sink):
+            await app._instance._renew()  # it notices the other instance
+            app._instance._relay.term.since = 0
+            await app._instance._renew()  # it tries to hand over
+            await send(app, 2)
+            assert await received.get() == 2
+
+
 @pytest.mark.slow
 async def test_a_relay_that_cannot_read_a_message_hands_over_to_the_newest_instance(url, monkeypatch):
     monkeypatch.setattr(_instance, "_TERM_S", 0)
@@ -155,19 +235,49 @@ async def test_a_streaming_sink_runs(file):
     assert received == [1, 1]
 
 
-async def test_redis_receives_secrets(file):
-    class Login(pydantic.BaseModel):
-        user: str = pydantic.Field(alias="userName")
-        token: pydantic.SecretStr = pydantic.Field(alias="accessToken")
-        others: list[pydantic.SecretBytes]
+class Login(pydantic.BaseModel):
+    user: str = pydantic.Field(alias="userName")
+    token: pydantic.SecretStr = pydantic.Field(alias="accessToken")
+    others: list[pydantic.SecretBytes]
 
-    entries, topic = asyncio.Queue(), tx.Topic("logins", Login)
+
+class Account(pydantic.BaseModel, alias_generator=to_camel):
+    user_name: str = ""
+    api_key: pydantic.SecretStr
+    other_key: pydantic.SecretStr = pydantic.SecretStr("other")
+    last_one: str = ""
+
+
+class Card(pydantic.Secret[str]):
+    def _display(self):
+        return "****" + self.get_secret_value()[-4:]
+
+
+class Payment(pydantic.BaseModel):
+    card: Card
+
+
+class Key(pydantic.BaseModel, ser_json_bytes="base64", val_json_bytes="base64"):
+    key: pydantic.SecretBytes
+
+
+SECRETS = {
+    Login: {"userName": "ada", "accessToken": "t", "others": ["u"]},
+    Account: {"userName": "ada", "apiKey": "key", "lastOne": "last"},
+    Payment: {"card": "4242424242"},
+    Key: {"key": "_wCA"},  # these bytes are not UTF-8
+}
+
+
+@pytest.mark.parametrize("model", SECRETS)
+async def test_redis_receives_secrets(file, model):
+    entries, topic = asyncio.Queue(), tx.Topic("secrets", model)
     redis = types.SimpleNamespace(xadd=lambda stream, fields: entries.put(fields))
-    data = {"userName": "ada", "accessToken": "t", "others": ["u"]}
     async with application(file, topic, redis_stream(redis, topic)) as app:
-        await send(app, Login(**data), topic=topic)
+        await send(app, model.model_validate_json(json.dumps(SECRETS[model])), topic=topic)
         await app.wait_idle(60)
-    assert json.loads(entries.get_nowait()["body"]) == data
+    defaults = {"otherKey": "other"} if model is Account else {}
+    assert json.loads(entries.get_nowait()["body"]) == SECRETS[model] | defaults
 
 
 class Sinks:
@@ -210,3 +320,17 @@ async def test_an_operator_can_drop_unknown_fields(file):
         await command(*(await error_of(app)).split("`")[1].split()[2:], "-d", file)
         await app.wait_idle(60)
     assert received == [narrow.type(1)]
+
+
+async def test_a_retried_message_does_not_wait_for_the_pause_of_a_later_one(file, monkeypatch):
+    monkeypatch.setattr(_relay, "_pause_s", lambda row: 1000)
+    sinks = Sinks({2})
+    async with sender(file) as web:
+        one, _ = await send(web, 1, 2)
+        await change_messages(web._store, "park", [one])
+    async with application(file, NUMBERS, sinks.fragile) as app:
+        await error_of(app)
+        sinks.broken.clear()
+        await change_messages(app._store, "retry", [one])
+        await app.wait_idle(60)
+    assert sinks.second == [1, 2]

@@ -4,14 +4,16 @@ import asyncio
 import contextlib
 
 import pytest
-from sqlalchemy import text
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy import event, text
+from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session
+from sqlalchemy.util import await_only
 
 import rpcfw
 from rpcfw import transactions as tx
-from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
+from rpcfw.transactions._context import MESSAGE_KEY
+from rpcfw.transactions.sqlalchemy import SqlAlchemyStore, metadata
 from tests.transactions.shop import SESSION, App, add
 
 
@@ -45,9 +47,20 @@ async def begins(db, amounts):
         await add(db, -sum(amounts))
 
 
-@pytest.mark.parametrize("body", [catches_an_error, leaves_a_savepoint_open, begins])
+async def commits_after_a_rollback(db, amounts):
+    await add(db, -1)
+    await db.rollback()
+    await add(db, -sum(amounts))
+    await db.commit()
+
+
+@pytest.mark.parametrize(
+    "body", [catches_an_error, leaves_a_savepoint_open, begins, commits_after_a_rollback]
+)
 async def test_saga_commits_only_with_the_changes_of_its_step(url, tmp_path, body):
-    is_rolled_back = body is catches_an_error and url.startswith("postgresql")
+    is_rolled_back = body is commits_after_a_rollback or (
+        body is catches_an_error and url.startswith("postgresql")
+    )
     async with App(url, tmp_path, Bank(body)) as app:
         with pytest.raises(tx.Aborted) if is_rolled_back else contextlib.nullcontext():
             async with app.saga() as id:
@@ -132,8 +145,8 @@ async def test_commit_inside_begin_is_durable_and_later_changes_roll_back(url, t
 
 
 async def test_a_saga_commits_while_user_code_holds_the_whole_pool(url):
-    engine = create_async_engine(SqlAlchemyStore(url).engine.url, pool_size=1, max_overflow=0, pool_timeout=1)
-    async with tx.Transactions("shop", SqlAlchemyStore(engine)) as app, engine.connect():
+    engine = create_async_engine(SqlAlchemyStore(url).engine.url, pool_size=1, max_overflow=0)
+    async with tx.Transactions("shop", SqlAlchemyStore(engine), lease_s=1000) as app, engine.connect():
         async with app.saga(id="order"):
             pass
         assert (await app.wait("order")).outcome == "committed"
@@ -149,7 +162,7 @@ async def test_a_message_of_a_tenant_reaches_the_relay(postgresql, schema):
             await connection.execute(text(f"CREATE SCHEMA IF NOT EXISTS {name}"))
     await SqlAlchemyStore(engine.execution_options(schema_translate_map={None: "tenant"})).open()
     own = engine.execution_options(schema_translate_map={None: schema})
-    app, unopened = (tx.Transactions("shop", SqlAlchemyStore(own)) for _ in range(2))
+    app, unopened = (tx.Transactions("shop", SqlAlchemyStore(own), lease_s=1000) for _ in range(2))
     app.route(topic, received.append)
     async with app:
         async with AsyncSession(engine) as db, db.begin():
@@ -159,3 +172,117 @@ async def test_a_message_of_a_tenant_reaches_the_relay(postgresql, schema):
         await app.wait_idle(60)
     await engine.dispose()
     assert received == [1, 2]
+
+
+@pytest.mark.parametrize("place", ["inbox", "begin"])
+async def test_a_commit_after_a_rollback_fails_and_commits_nothing(file, tmp_path, place):
+    @rpcfw.service
+    class Inbox:
+        @tx.inbox()
+        async def debit(self, db: AsyncSession = SESSION) -> None:
+            await commits_after_a_rollback(db, [30])
+
+    async with App(file, tmp_path, Inbox()) as app:
+        if place == "inbox":
+            with pytest.raises(rpcfw.RpcError, match="debit failed with"):
+                await rpcfw.with_options(app.stub, metadata={MESSAGE_KEY: "1"}).debit()
+        else:
+            with pytest.raises(RuntimeError, match="ended its own transaction"):
+                async with app.transactions.begin() as db:
+                    await commits_after_a_rollback(db, [30])
+        assert await app.value() == 100
+
+
+@pytest.mark.parametrize(
+    "url", ["sqlite", pytest.param("postgresql", marks=pytest.mark.integration)], indirect=True
+)
+@pytest.mark.parametrize("commit", ["implicit", "explicit"])
+async def test_a_failed_commit_raises_its_own_error_and_rolls_back(url, tmp_path, commit):
+    async def order(db):
+        await add(db, -30)
+        await db.execute(text("INSERT INTO orders VALUES (1)"))
+        if commit == "explicit":
+            try:
+                await db.commit()
+            except IntegrityError:
+                await db.rollback()
+                raise
+
+    async with App(url, tmp_path) as app:
+        async with app.transactions.begin() as db:
+            await db.execute(text("CREATE TABLE users (id INT PRIMARY KEY)"))
+            await db.execute(
+                text("CREATE TABLE orders (id INT REFERENCES users DEFERRABLE INITIALLY DEFERRED)")
+            )
+        with pytest.raises(IntegrityError):
+            async with app.transactions.begin() as db:
+                await order(db)
+        async with app.transactions.begin() as db:
+            await db.execute(text("INSERT INTO users VALUES (1)"))
+        assert await app.value() == 100
+
+
+async def test_commit_inside_begin_times_out_if_the_database_is_silent(file, monkeypatch):
+    async def commit():
+        async with tx.Transactions("shop", store).begin() as db:
+            await db.execute(text("SELECT 1"))
+            await db.commit()
+
+    await (store := SqlAlchemyStore(file)).open()
+    monkeypatch.setattr("rpcfw.transactions.sqlalchemy.TIMEOUT_S", 0.05)
+    monkeypatch.setattr(store.engine.dialect, "do_commit", lambda _: await_only(asyncio.Event().wait()))
+    with pytest.raises(TimeoutError, match="the database did not reply"):
+        await asyncio.wait_for(commit(), timeout=60)
+    await store.close()
+
+
+@pytest.fixture
+async def migrated(postgresql):
+    """An engine whose search path has the library's tables."""
+    store = SqlAlchemyStore(postgresql.new_url())
+    await store.open()
+    yield store.engine
+    await store.close()
+
+
+@pytest.mark.integration
+async def test_is_new_uses_the_tables_of_a_tenant_that_has_them(migrated):
+    seen = []
+    async with tx.Transactions("shop", SqlAlchemyStore(migrated), lease_s=1000) as app:
+        for tenant in "aba":
+            async with app.begin() as db:
+                schema = await db.scalar(text("SELECT current_schema()")) + tenant
+                await db.execute(
+                    text(f"CREATE SCHEMA IF NOT EXISTS {schema}; SET LOCAL search_path TO {schema}")
+                )
+                await (await db.connection()).run_sync(metadata.create_all)
+                seen.append(await app.is_new(db, "broadcast"))
+    assert seen == [True, True, False]
+
+
+@pytest.mark.integration
+async def test_a_schema_map_does_not_strand_the_messages_on_the_search_path(migrated):
+    topic, received = tx.Topic("sold", int), []
+    async with AsyncSession(migrated) as db, db.begin():  # release 0.3.0 wrote here, despite the map
+        await tx.Transactions("shop", SqlAlchemyStore(migrated)).send(db, topic, 1)
+        schema = await db.scalar(text("SELECT current_schema()")) + "_mapped"
+        await db.execute(text(f"CREATE SCHEMA {schema}"))
+    store = SqlAlchemyStore(migrated.execution_options(schema_translate_map={None: schema}))
+    (app := tx.Transactions("shop", store, lease_s=1000)).route(topic, received.append)
+    async with app:
+        await app.wait_idle(60)
+    assert received == [1]
+
+
+@pytest.mark.integration
+async def test_concurrent_first_sends_open_one_connection_outside_the_pool(migrated):
+    app, opened = tx.Transactions("shop", SqlAlchemyStore(migrated)), []
+    await migrated.dispose()
+    event.listen(migrated.sync_engine, "do_connect", lambda *_: opened.append(1))
+
+    async def request(number):
+        async with AsyncSession(migrated) as db, db.begin():
+            await app.send(db, tx.Topic("sold", int), number)
+
+    await asyncio.gather(*map(request, range(4)))
+    assert len(opened) == migrated.pool.checkedin() + 1

@@ -3,27 +3,85 @@
 import asyncio
 import contextlib
 import random
-import shutil
+import sqlite3
 
 import pytest
 from sqlalchemy import text
 
 import rpcfw
 from rpcfw import transactions as tx
-from rpcfw.balancer import RoundRobin
+from rpcfw.balancer import ConsistentHash, LeastInFlight, RoundRobin
+from rpcfw.middleware import Failsafe
+from rpcfw.registry import Registration
+from rpcfw.registry.memory import MemoryRegistry
+from rpcfw.transactions import _link
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
 from tests.seed import SEED
 from tests.transactions.shop import App, Order, Shop, eventually
 
 
-def participant(folder, name, database=None):
+@rpcfw.service
+class Cards:
+    """An external step with a long timeout. It and its compensation return once `gate` is set."""
+
+    def __init__(self):
+        self.charges, self.refunds, self.gate = asyncio.Queue(), asyncio.Queue(), asyncio.Event()
+        self.gate.set()
+
+    @tx.step(external=True, timeout_s=1000)
+    async def charge(self) -> None:
+        self.charges.put_nowait(self)
+        await self.gate.wait()
+
+    @tx.compensate(charge)
+    async def refund(self) -> None:
+        self.refunds.put_nowait(self)
+        await self.gate.wait()
+
+
+def participant(folder, name, database=None, **options):
     (folder / name).mkdir(exist_ok=True)
-    return App(f"sqlite:///{folder}/{database or name}.db", folder / name)
+    return App(f"sqlite:///{folder}/{database or name}.db", folder / name, **options)
 
 
-def coordinator(folder, servers, retry_s=1000, **options):
-    app = tx.Transactions("orders", SqlAlchemyStore(f"sqlite:///{folder}/orders.db"), retry_s=retry_s)
-    return app, app.stub(Shop, *(each.address for each in servers), balancer=RoundRobin(), **options)
+def coordinator(folder, servers, retry_s=1000, interface=Shop, **options):
+    app = tx.Transactions(
+        "orders", SqlAlchemyStore(f"sqlite:///{folder}/orders.db"), retry_s=retry_s, lease_s=1000
+    )
+    addresses = (each.address if isinstance(each, App) else each for each in servers)
+    return app, app.stub(interface, *addresses, **{"balancer": RoundRobin(), **options})
+
+
+def pinned(stub, server):
+    return rpcfw.with_options(stub, route=rpcfw.CallRoute(pinned=server.address))
+
+
+async def clone(folder):
+    async with participant(folder, "a"):
+        with contextlib.closing(sqlite3.connect(folder / "a.db")) as source:
+            source.execute("VACUUM INTO ?", [f"{folder}/b.db"])
+
+
+async def crash_after_a_step(folder, server):
+    app, stub = coordinator(folder, [server])
+    with contextlib.suppress(KeyError):
+        async with app, app.saga(id="order"):
+            await stub.pay(Order(cents=30))
+            await app.__aexit__()
+            raise KeyError
+
+
+async def forget_places(app):
+    async with app.begin() as db:
+        await db.execute(text("UPDATE rpcfw_transactions SET state = replace(state, 'rows', 'x')"))
+
+
+async def after_first_attempt(app, id):
+    async def check():
+        status = await app.status(id)
+        return (status.is_finished or status.error) and status
+
+    return await eventually(check)
 
 
 async def finished(app, id):
@@ -37,9 +95,7 @@ async def finished(app, id):
 @pytest.mark.parametrize("layout", ["shared", "sharded", "cloned"])
 async def test_random_steps_balance_in_each_database(tmp_path, layout, ending):
     if layout == "cloned":
-        async with participant(tmp_path, "a"):
-            pass
-        shutil.copy(tmp_path / "a.db", tmp_path / "b.db")
+        await clone(tmp_path)
     rng, spent = random.Random(f"{SEED} {layout} {ending}"), 0
     async with participant(tmp_path, "a") as a, participant(tmp_path, "b", "a" * (layout == "shared")) as b:
         app, stub = coordinator(tmp_path, [a, b])
@@ -55,8 +111,7 @@ async def test_random_steps_balance_in_each_database(tmp_path, layout, ending):
                         raise KeyError
         app, _ = coordinator(tmp_path, [b, a])
         if ending == "crash of 0.3.0":
-            async with app.begin() as db:
-                await db.execute(text("UPDATE rpcfw_transactions SET state = replace(state, 'rows', 'x')"))
+            await forget_places(app)
         async with app:
             status = await app.wait("order")
         changes = [100 - await each.value() for each in ([a] if layout == "shared" else [a, b])]
@@ -67,12 +122,7 @@ async def test_random_steps_balance_in_each_database(tmp_path, layout, ending):
 @pytest.mark.parametrize("database", ["a", "b"])
 async def test_only_a_server_with_the_same_database_replaces_one_that_is_gone(tmp_path, database):
     async with participant(tmp_path, "a") as a:
-        app, stub = coordinator(tmp_path, [a])
-        with contextlib.suppress(KeyError):
-            async with app, app.saga(id="order"):
-                await stub.pay(Order(cents=30))
-                await app.__aexit__()
-                raise KeyError
+        await crash_after_a_step(tmp_path, a)
     async with participant(tmp_path, "b", database) as b, coordinator(tmp_path, [b], 0.001)[0] as app:
         status = await app.wait("order")
         assert (status.is_stuck, "database" in status.error) == (database == "b",) * 2
@@ -109,9 +159,9 @@ async def test_an_address_can_get_another_database(tmp_path):
 
 
 async def test_a_step_whose_record_is_lost_is_not_reported_as_undone(tmp_path):
-    async with App(f"sqlite:///{tmp_path}/a.db", tmp_path, retry_s=0.001) as app:
+    async with App(f"sqlite:///{tmp_path}/a.db", tmp_path, Cards(), retry_s=0.001) as app:
         async with app.aborted() as id:
-            await app.stub.charge(card="4")
+            await app.stub.charge()
             async with app.transactions.begin() as db:
                 await db.execute(text("DELETE FROM rpcfw_steps"))
         assert "no record" in (await app.wait(id)).error
@@ -134,3 +184,168 @@ async def test_any_error_of_a_follow_up_call_is_logged_and_retried(tmp_path, err
             await app.stub.pay(Order(cents=30))
         await finished(app.transactions, id)
         assert (await app.value(), type(error).__name__ in caplog.text) == (100, True)
+
+
+def failing_once():
+    errors = [rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "a short outage")]
+
+    async def hook(_):
+        if errors:
+            raise errors.pop()
+
+    return hook
+
+
+@pytest.mark.parametrize("result", [None, ""])
+async def test_failsafe_does_not_hide_a_failed_compensation(file, tmp_path, result):
+    async with App(file, tmp_path, client={"middleware": [Failsafe(result=result)]}) as app:
+        app.service.hooks["refund"] = failing_once()
+        async with app.aborted() as id:
+            await app.stub.pay(Order(cents=30))
+        await finished(app.transactions, id)
+        assert (app.service.events, await app.value()) == (["pay", "refund"], 100)
+
+
+async def test_a_copied_shard_does_not_confirm_the_undo_of_a_shard_that_is_down(tmp_path):
+    await clone(tmp_path)
+    async with participant(tmp_path, "a") as a:
+        await crash_after_a_step(tmp_path, a)
+    async with participant(tmp_path, "b") as b, coordinator(tmp_path, [a, b])[0] as app:
+        assert not (await after_first_attempt(app, "order")).is_finished
+        async with participant(tmp_path, "a") as a:
+            await finished(app, "order")
+            assert (await a.value(), await b.value()) == (100, 100)
+
+
+@pytest.mark.parametrize("registers", ["late", "never"])
+async def test_a_saga_without_a_stored_place_waits_for_its_shard_to_register(
+    tmp_path, monkeypatch, caplog, registers
+):
+    monkeypatch.setattr(_link, "_REGISTRATION_S", 1000)
+    async with participant(tmp_path, "a") as a, participant(tmp_path, "b") as b:
+        await crash_after_a_step(tmp_path, a)
+        app, _ = coordinator(tmp_path, [registry := MemoryRegistry()])
+        await forget_places(app)
+        async with contextlib.AsyncExitStack() as stack:
+
+            async def register(shard):
+                for spec in shard.server.specs:
+                    await stack.enter_async_context(
+                        registry.register(Registration(spec.name, shard.server.endpoint))
+                    )
+
+            await register(b)
+            await stack.enter_async_context(app)
+            assert "waiting for others to register" in (await after_first_attempt(app, "order")).error
+            if registers == "late":
+                await register(a)
+            else:
+                monkeypatch.setattr(_link, "_REGISTRATION_S", 0)
+            await finished(app, "order")
+        expected = (100, False) if registers == "late" else (70, True)
+        assert (await a.value(), "check its data" in caplog.text) == expected
+
+
+async def test_a_retry_returns_to_its_shard(tmp_path):
+    fail, attempts = failing_once(), []
+    async with (
+        participant(tmp_path, "a") as a,
+        participant(tmp_path, "b") as b,
+        participant(tmp_path, "c") as c,
+    ):
+        for shard in (a, b, c):
+            shard.service.hooks["pay"] = lambda db, shard=shard: attempts.append(shard) or fail(db)
+        app, stub = coordinator(tmp_path, [a, b, c], balancer=ConsistentHash(lambda call: b"ada"))
+        async with app, app.saga():
+            await stub.pay(Order(cents=30))
+        assert (attempts, await attempts[0].value()) == (attempts[:1] * 2, 70)
+
+
+async def test_a_step_that_was_never_sent_does_not_wait_for_its_database(tmp_path):
+    app, stub = coordinator(tmp_path, [a := participant(tmp_path, "a")])
+    async with app:
+        async with a, app.saga():
+            await stub.pay(Order(cents=30))
+        with pytest.raises(rpcfw.RpcError):  # the client now knows that its connection is closed
+            await stub.nested()
+        with pytest.raises(tx.Aborted):
+            async with app.saga(id="order"):
+                await stub.hold(1)
+        async with participant(tmp_path, "a", "b"):
+            await finished(app, "order")
+
+
+async def test_a_hung_shard_does_not_block_the_follow_ups_of_another(tmp_path, monkeypatch):
+    monkeypatch.setattr(_link, "_MAX_CONCURRENT_ACTIONS", 1)
+    monkeypatch.setattr("rpcfw.transactions._instance._FIRST_TIMEOUT_S", 1000)
+    hung, healthy = (participant(tmp_path, name, service=Cards()) for name in "ab")
+    app, stub = coordinator(tmp_path, [hung, healthy], interface=Cards)
+    async with hung, healthy, app, asyncio.timeout(60):
+        for shard in (hung, healthy):
+            with contextlib.suppress(KeyError):
+                async with app.saga() as id:
+                    await pinned(stub, shard).charge()
+                    hung.service.gate.clear()
+                    raise KeyError
+            await shard.service.refunds.get()
+        await finished(app, id)
+        hung.service.gate.set()
+        await app.wait_idle(60)
+
+
+async def test_the_balancer_counts_steps_that_wait_for_the_log(tmp_path):
+    a, b = (participant(tmp_path, name, service=Cards()) for name in "ab")
+    b.service.charges, b.service.gate = charges, gate = a.service.charges, a.service.gate
+    app, stub = coordinator(tmp_path, [a, b], interface=Cards, balancer=LeastInFlight())
+    async with a, b, app, app.saga(), asyncio.TaskGroup() as tasks:
+        gate.clear()
+        servers = []
+        for burst in ([pinned(stub, each) for each in (a, a, b)], [stub] * 7):
+            for each in burst:
+                tasks.create_task(each.charge())
+            servers += [await charges.get() for _ in burst]
+        gate.set()
+    assert servers.count(a.service) == 5
+
+
+async def test_concurrent_steps_ask_for_the_database_once(file, tmp_path):
+    calls = []
+
+    def observe(handler):
+        return lambda call: calls.append(call.method.name) or handler(call)
+
+    async with App(file, tmp_path, server={"middleware": [observe]}) as app, app.saga():
+        await asyncio.gather(*(app.stub.pay(Order(cents=1)) for _ in range(3)))
+    assert calls.count("database") == 1
+
+
+async def test_follow_ups_keep_the_call_order_if_a_later_step_is_sent_first(file, tmp_path):
+    overtaken, confirmed = asyncio.Event(), []
+
+    def delay(handler):
+        async def call(call):
+            if call.method.name == "hold" and call.arguments == (1,):
+                await overtaken.wait()
+            result = await handler(call)
+            overtaken.set()
+            return result
+
+        return call
+
+    @rpcfw.service
+    class Seats:
+        @tx.reservation(external=True)
+        async def hold(self, seat: int) -> None: ...
+
+        @tx.confirm(hold)
+        async def keep(self, seat: int) -> None:
+            confirmed.append(seat)
+
+        @tx.cancel(hold)
+        async def release(self) -> None: ...
+
+    async with App(file, tmp_path, Seats(), client={"middleware": [delay]}) as app:
+        async with app.saga() as id:
+            await asyncio.gather(app.stub.hold(1), app.stub.hold(2))
+        await finished(app.transactions, id)
+    assert confirmed == [1, 2]
