@@ -120,7 +120,7 @@ class Failback:
             try:
                 return await handler(call)
             except RpcError as error:
-                if not self._may_queue(call, error):
+                if not self._may_queue(call, error) or "saga-step" in call.metadata:  # its saga must abort
                     raise
                 self._note(call, error)
             self._queue(handler, call, timeout_s)

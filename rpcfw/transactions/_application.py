@@ -146,7 +146,7 @@ class Transactions:
         for service, spec in services_of(services):
             for method in spec.methods.values():
                 if (step := method.marker(Step)) is not None:
-                    steps.update(self._participant.describe(service, method, step))
+                    steps.update(self._participant.entries_of(service, method, step))
                     implemented.append((type(service), method))
                     if step.kind != "inbox":
                         role = self._role if has_login else None
@@ -231,8 +231,8 @@ class Transactions:
         async with self._store.transaction() as connection:
             if self._store.dialect == "sqlite":  # the driver only begins a transaction before a plain write
                 await connection.execute("DELETE FROM rpcfw_outbox_keys WHERE 0", {})
-            if committing := getattr(connection, "committing_session", None):
-                yield committing()
+            if committing := getattr(connection, "committing_session", lambda: None)():
+                yield committing
                 return
             yield connection.session
             async with time_limit():  # PostgreSQL would silently roll back after a caught error

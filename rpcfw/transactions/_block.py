@@ -29,8 +29,8 @@ from rpcfw.transactions.coordinator.active import ActiveTransactions
 from rpcfw.transactions.coordinator.machine import Decide, Enlist, Event, Lock, Message, Outcome, State
 
 _ABORT_S = 1.0
-_UNREACHABLE = re.compile(r" failed(?: with|:) \w*(?:Timeout|Connect|OperationalError)")
-"""Matches an undeclared error of a provider or database driver, of which a server only sends the class name."""
+_UNREACHABLE = re.compile(r" failed(?: with|:) \w*(?:Timeout|Connect)")
+"""Matches an undeclared error of a provider, of which a server only sends the class name."""
 _logger = get_logger("rpcfw.transactions")
 
 

@@ -12,7 +12,7 @@ from rpcfw._core.interface import method, service
 from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
 from rpcfw.transactions._context import DATABASE_KEY
-from rpcfw.transactions._participant import ABSENT, ELSEWHERE, FOUND, Participant
+from rpcfw.transactions._participant import ABSENT, ABSENT_IN_COPY, ELSEWHERE, FOUND, Participant
 from rpcfw.transactions._store import describe
 
 _logger = get_logger("rpcfw.transactions")
@@ -39,7 +39,7 @@ class Branches:
     ) -> str:
         """Run a step's follow-up. Return "" on success, or the reason why it can never succeed.
 
-        With the metadata `saga-database`, the result is "found", "absent" or "elsewhere" instead of "".
+        With the metadata `saga-database`, the result is "found", "absent", "absent in copy" or "elsewhere".
         """
         call = current_call()
         if self._role is not None and self._role not in call.principal.roles:
@@ -55,7 +55,7 @@ class Branches:
             if (
                 reply == ABSENT and database and database != own
             ):  # the original of this copy may have the step
-                return ELSEWHERE
+                return ABSENT_IN_COPY
             return "" if database is None and reply in (FOUND, ABSENT) else reply
         except Exception as error:
             _logger.warning(

@@ -13,6 +13,8 @@ from msgspec.structs import replace
 
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.interface import spec_of
+from rpcfw._core.interface.dependencies import warn_once
+from rpcfw._protocols.calls.attempts import Unsent
 from rpcfw.errors import Code, Origin, Redirect, RpcError
 from rpcfw.transactions._block import Block
 from rpcfw.transactions._branches import branches_of
@@ -59,6 +61,7 @@ class _StepCall:
         )
         self.attempts, self.is_logged, self._lock = 0, False, asyncio.Lock()
         self.send: Any = None
+        self.skipped: set[str] = set()
         self.is_over = self.is_redirected = False
 
     async def begin_attempt(self, database: str, server: str, send: Any = None) -> tuple[str, Handler]:
@@ -144,11 +147,23 @@ class Enlisting:
         async with self._probing.setdefault(address, asyncio.Lock()):
             database = await self._database_at(send, address, call)
         database, target = await own.begin_attempt(database, address, send)
+        if target is not send and (route := call.route) is not None:
+            if route.every:
+                problem = (
+                    f"{call.method.path} cannot be broadcast to several databases; call it once for each"
+                )
+                raise RpcError(Code.FAILED_PRECONDITION, problem, executed=False)
+            if address in route.tried and address not in own.skipped:  # look for a replica of its shard
+                own.skipped.add(address)
+                own.attempts -= 1
+                raise Unsent(Code.UNAVAILABLE, "the server has another database", executed=False)
         try:
             result = await target(call.with_metadata({DATABASE_KEY: database}))
         except RpcError as error:
             has_moved = error.details.get(DATABASE_KEY) == database
-            is_unsent = error.executed is False and error.origin is not Origin.REMOTE
+            is_unsent = error.executed is False and (
+                error.origin is not Origin.REMOTE or error.code is Code.UNAUTHENTICATED
+            )
             own.attempts -= has_moved or is_unsent or isinstance(error, Redirect)
             own.is_redirected |= isinstance(error, Redirect)
             if has_moved:
@@ -172,6 +187,10 @@ class Enlisting:
                 if error.code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED):
                     raise
                 if error.code is not Code.UNIMPLEMENTED:
+                    if error.code is not Code.UNAUTHENTICATED:
+                        warn_once(
+                            f"{method.path} failed with {error.code.name}; allow it, or retries may cross shards"
+                        )
                     return ""
             if len(self._databases) >= _MAX_SERVERS:
                 self._databases.clear()

@@ -128,7 +128,7 @@ class Instance:
         hands_over, wait_s = False, _TERM_S * 2 ** min(self._handovers, 4)
         if term and term.has_unreadable and self.log.has_peers and term.since < now_ms(-wait_s):
             self._handovers += 1
-            hands_over = await relay.end_term(term, min(self._lease_s / 5, 1.0))
+            hands_over = await relay.end_term(self._lease_s / 5)
         try:
             if await self.log.renew(hands_over=hands_over):
                 relay.extend(until)

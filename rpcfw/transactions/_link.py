@@ -23,7 +23,7 @@ from rpcfw.transactions._context import DATABASE_KEY, in_trace
 from rpcfw.transactions._enlisting import NEVER, Enlisting, Place, reply_of
 from rpcfw.transactions._markers import FOLLOWS, STEP_TIMEOUT_S, Step, guard_implementation
 from rpcfw.transactions._methods import COMPLETE
-from rpcfw.transactions._participant import ABSENT, ELSEWHERE, FOUND, NO_RECORD
+from rpcfw.transactions._participant import ABSENT, ABSENT_IN_COPY, ELSEWHERE, FOUND, NO_RECORD
 from rpcfw.transactions._store import now_ms
 from rpcfw.transactions.coordinator.machine import Message
 from rpcfw.transport import Transport
@@ -60,8 +60,8 @@ class Link:
             options["rules"] = None if self.servers else options.get("rules")
         self.client, self._is_local = connect(*[LOCAL_URL] if is_local else self.servers, **options), is_local
         self._limits: dict[str, asyncio.Semaphore] = {}
-        self._unconfirmed: dict[str, int] = {}  # only has transactions from the upgrade
-        self._failing: set[str] = set()
+        self._unconfirmed: dict[str, int] = {}  # only has steps from the upgrade
+        self._failing: dict[str, int] = {}
 
     def handler(self, call: Call) -> Awaitable[Any]:
         """Make a call with the current client."""
@@ -124,30 +124,36 @@ class Link:
             self.client.stub(branches), timeout_s=timeout_s, metadata={DATABASE_KEY: place.database}
         )
         servers = await self.client._servers(spec_of(branches).name)
-        self._failing &= servers.keys()
+        self._failing = {address: at for address, at in self._failing.items() if address in servers}
         shuffled = new_rng().sample([*servers], len(servers))
         replies, errors = set[str](), list[RpcError]()
-        for address in sorted(shuffled, key=lambda each: (each in self._failing, each != place.server)):
+        for address in sorted(shuffled, key=lambda each: (self._failing.get(each, 0), each != place.server)):
             try:
                 if not servers[address]:
                     raise RpcError(Code.UNAVAILABLE, f"{address} cannot be reached")
                 act = with_options(stub, route=ExactRoute(pinned=address)).act
                 reply = await reply_of(act, message.gid, message.branch, message.method, message.action)
             except RpcError as error:
-                self._failing.add(address)
+                self._failing[address] = now_ms()
                 if error.code is Code.ABORTED:  # the follow-up itself has failed
                     raise
                 errors.append(error)
                 continue
-            self._failing.discard(address)
+            self._failing.pop(address, None)
+            if reply == ABSENT_IN_COPY and (address == place.server or self.client._cluster is None):
+                reply = ABSENT  # the copy has replaced its original
             # A server of release 0.3.0 replies "" to an undo, whether or not it has the record.
             is_done = not reply or (reply == ABSENT and not place.has_run)
-            if reply == FOUND or (is_done and (address == place.server or message.action == COMPLETE)):
+            if (reply == FOUND and place.server) or (
+                is_done and (address == place.server or message.action == COMPLETE)
+            ):
                 return ""
             replies.add(reply)
+        if FOUND in replies:  # without a known server, the step may have run on several
+            return ""
         reason, cluster = _conclusion(place, replies, errors), self.client._cluster
         if not (reason or place.database or cluster is None or isinstance(cluster._source, Sequence)):
-            if now_ms(-_REGISTRATION_S) < self._unconfirmed.setdefault(message.gid, now_ms()):
+            if now_ms(-_REGISTRATION_S) < self._unconfirmed.setdefault(message.branch, now_ms()):
                 raise RpcError(
                     Code.UNAVAILABLE, "no server has confirmed the step; waiting for others to register"
                 )
@@ -164,13 +170,18 @@ def _conclusion(place: Place, replies: set[str], errors: list[RpcError]) -> str:
         return ""
     if errors:
         raise max(errors, key=lambda error: error.code is Code.DEADLINE_EXCEEDED)
-    if reasons := replies - {"", ABSENT, ELSEWHERE}:
+    if reasons := replies - {"", ABSENT, ABSENT_IN_COPY, ELSEWHERE}:
         return min(reasons)
     if not place.database:
         if "" in replies or (ABSENT in replies and not place.has_run):
             return ""
     elif ABSENT in replies:
         return NO_RECORD
+    elif ABSENT_IN_COPY in replies:
+        problem = (
+            f"only a copy of the step's database has replied; if you renamed it, serve it at {place.server}"
+        )
+        raise RpcError(Code.UNAVAILABLE, problem)
     raise RpcError(
         Code.UNAVAILABLE,
         f"no server has the database that the step used at {place.server}; start one, with this version of rpcfw",

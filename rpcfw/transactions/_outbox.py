@@ -19,6 +19,7 @@ from rpcfw.transactions._store import (
     Store,
     check_name,
     insert,
+    listed,
     new_id,
     now_ms,
     transact,
@@ -72,6 +73,7 @@ class Notes(msgspec.Struct):
 
     trace: str = ""
     delivered: list[str] = []
+    called: list[str] = []
 
 
 async def save_notes(store: Store | Reserved, connection: Connection, id: str, **columns: Any) -> None:
@@ -122,20 +124,22 @@ async def change_messages(store: Store, action: str, ids: Sequence[str], *, may_
     """Retry, park or discard messages. Raises LookupError, and changes nothing, if one is not in the outbox."""
 
     async def change(connection: Connection) -> None:
-        for id in dict.fromkeys(ids):
-            rows = await connection.fetch(
-                "SELECT number, application, message_key FROM rpcfw_outbox WHERE id = :id", {"id": id}
-            )
-            if not rows:
-                raise LookupError(f"the message {id!r} is not in the outbox; it may have been delivered")
-            number, name = rows[0][0], PARKED * (action == "park") + rows[0][1].removeprefix(PARKED)
+        found: dict[str, Any] = {}
+        for start in range(0, len(ids), 1000):  # the column has no index, so read before taking any lock
+            names, values = listed(ids[start : start + 1000])
+            query = f"SELECT id, number, application, message_key FROM rpcfw_outbox WHERE id IN ({names})"
+            found.update((row[0], row[1:]) for row in await connection.fetch(query, values))
+        if missing := [id for id in ids if id not in found]:
+            raise LookupError(f"the message {missing[0]!r} is not in the outbox; it may have been delivered")
+        for id, (number, application, key) in found.items():
+            name = PARKED * (action == "park") + application.removeprefix(PARKED)
             update = "UPDATE rpcfw_outbox SET due_at = 0, application = :name"
             statement = "DELETE FROM rpcfw_outbox" if action == "discard" else update
             values = {"number": number, "id": id, "name": name}
             await connection.execute(f"{statement} WHERE number = :number AND id = :id", values)
             if action == "retry":  # a later message may be waiting for its own retry
                 wake = "UPDATE rpcfw_outbox SET due_at = 0 WHERE message_key = :key AND due_at > 0"
-                await connection.execute(wake, {"key": rows[0][2]})
+                await connection.execute(wake, {"key": key})
             if may_drop:
                 await save_notes(store, connection, id, state=MAY_DROP)
 

@@ -45,6 +45,7 @@ from rpcfw.transactions._store import (
     Reserved,
     Store,
     check_format,
+    describe,
     execute,
     fetch,
     insert,
@@ -55,6 +56,7 @@ from rpcfw.transactions._store import (
 
 FOUND, ABSENT, ELSEWHERE = "found", "absent", "elsewhere"
 """The replies to an action: it is done; the step never ran here and now cannot; this is another database."""
+ABSENT_IN_COPY = "absent in copy"
 NO_RECORD = "the step has no record; it may have been pruned, so check its effects manually"
 _logger = get_logger("rpcfw.transactions")
 _FINAL = {COMPLETE: "completed", UNDO: "undone"}
@@ -96,7 +98,7 @@ class Participant:
         self.executors.close()
         self.executors = Executors(8, 1)
 
-    def describe(self, service: object, method: MethodSpec, step: Step) -> dict[str, Any]:
+    def entries_of(self, service: object, method: MethodSpec, step: Step) -> dict[str, Any]:
         """Check a step, and return its entries for `steps`. Raises InterfaceError."""
         follow_ups = follow_ups_of(service, method, step, self.executors)
         return {f"{method.service}/{name}": (method, follow_ups) for name in (method.name, *step.formerly)}
@@ -132,10 +134,16 @@ class Participant:
             crash_point("step is to commit")
             return result
 
-        with setting(current_context, context):
-            if step.external:
-                return await self._call_external(call, step, handler, context, row)
-            result = await transact(self._store, run)
+        try:
+            with setting(current_context, context):
+                if step.external:
+                    return await self._call_external(call, step, handler, context, row)
+                result = await transact(self._store, run)
+        except Exception as error:
+            if not getattr(self._store, "_is_unreachable", lambda _: False)(error):
+                raise
+            _logger.error("%r: %s cannot reach its database: %s", context.id, method.path, describe(error))
+            raise RpcError(Code.UNAVAILABLE, f"{method.path} cannot reach its database") from error
         crash_point("step has committed")
         return result
 

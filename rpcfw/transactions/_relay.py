@@ -25,6 +25,7 @@ from rpcfw.transactions._store import (
     check_format,
     describe,
     fetch,
+    listed,
     new_id,
     now_ms,
     transact,
@@ -35,6 +36,14 @@ _BATCH = 100
 _TIMEOUT_S = 60.0
 _TURN_S = 1.0
 _MIN_POLL_S, _MAX_POLL_S = 0.005, 0.5
+_DUE = """SELECT due.*, notes.state, notes.metadata FROM (
+    SELECT number, id, message_key, topic, format, CASE WHEN length(body) <= 65536 THEN body END AS body,
+    sent_at, due_at, error FROM rpcfw_outbox AS own
+    WHERE application = :application AND NOT ({skips}) AND NOT EXISTS (
+        SELECT 1 FROM rpcfw_outbox AS other
+        WHERE other.message_key = own.message_key AND other.application = own.application AND other.due_at > :now
+    ) ORDER BY number LIMIT {limit}
+) AS due LEFT JOIN rpcfw_steps AS notes ON notes.id = due.id ORDER BY number"""
 _logger = get_logger("rpcfw.transactions")
 
 _Lane = tuple[str, int]
@@ -47,7 +56,7 @@ class _Row(NamedTuple):
     key: str
     topic: str
     format: int
-    body: bytes
+    body: bytes | None  # a large one is read separately, so that a batch arrives within its timeout
     sent_at: int
     due_at: int
     error: str
@@ -71,19 +80,18 @@ class Relay:
         self.term: _Term | None = None
         self._outbox, self._store, self._id = outbox, store, new_id()
         self._wake = outbox.has_sent = asyncio.Event()
+        self._recording, self._reading = asyncio.Lock(), asyncio.Lock()
         self._versions: dict[Route, TypeVersion] = {}
         self._sending: dict[str, tuple[_Row, int]] = {}
         self._results: list[tuple[_Row, Notes, str]] = []
 
-    async def end_term(self, term: _Term, timeout_s: float) -> bool:
-        """Stop delivering, and return True once all results are stored. If a sink is too slow, return False."""
-        term.since, term.until = now_ms(), 0
-        for _ in range(20):
-            if not self._sending and not self._results:
-                self.term = None
-                return True
-            self._wake.set()
-            await asyncio.sleep(timeout_s / 20)
+    async def end_term(self, timeout_s: float) -> bool:
+        """Start no more sinks, and hide the keys of the running ones. Return False if that could not be stored."""
+        self.term = None
+        self._sending.update({key: (row, 0) for key, (row, _) in self._sending.items()})
+        with contextlib.suppress(Exception):
+            await asyncio.wait_for(self.record(), timeout_s)
+            return True
         return False
 
     def extend(self, until: int) -> None:
@@ -109,7 +117,7 @@ class Relay:
         """Deliver messages until cancelled."""
         backoff, now = Backoff(2 * _MIN_POLL_S, _MAX_POLL_S), asyncio.get_running_loop().time
         turns: dict[_Lane, asyncio.Task[Any]] = {}
-        skipped, search_at = set[_Lane](), 0.0
+        skipped, search_at, search_s = set[_Lane](), 0.0, 0.0
         async with asyncio.TaskGroup() as tasks:
             while True:
                 self._wake.clear()
@@ -119,8 +127,7 @@ class Relay:
                 except Exception as error:
                     _logger.error("the outbox cannot be read: %s", describe(error))
                     await asyncio.sleep(1.0)
-                if skipped:  # a search beyond a backlog reads all of it, so limit the share of such searches
-                    search_at = now() + 4 * (now() - start)
+                search_s += (now() - start) * bool(skipped)
                 for lane, _ in lanes.most_common(1):
                     skipped.add(lane)
                     if groups:  # a slow key continues in the background
@@ -131,6 +138,9 @@ class Relay:
                         turns[lane] = tasks.create_task(asyncio.wait(batch, timeout=_TURN_S))
                 if lanes.total() == _BATCH and now() >= search_at:
                     continue
+                if search_s and now() >= search_at:  # a search reads a whole backlog, so limit its share
+                    search_at = now() + 4 * search_s
+                search_s = 0.0
                 if turns:
                     await asyncio.wait(
                         turns.values(), timeout=_MAX_POLL_S / 2, return_when=asyncio.FIRST_COMPLETED
@@ -149,10 +159,14 @@ class Relay:
 
     async def record(self) -> None:
         """Store the results so far, and hide the keys with slow sinks from the next queries."""
+        async with self._recording:
+            await self._record(_TURN_S if self.term else _TIMEOUT_S)
+
+    async def _record(self, hidden_s: float) -> None:
         results, this = self._results[:], "WHERE number = :number AND id = :id"
         delivered = [row for row, _, error in results if not error]
         postponed = [
-            (row, _TURN_S, row.error) for row, slow_at in self._sending.values() if slow_at <= now_ms()
+            (row, hidden_s, row.error) for row, slow_at in self._sending.values() if slow_at <= now_ms()
         ]
         postponed += [(row, _pause_s(row), error) for row, _, error in results if error]
         changes: dict[str, list[Any]] = {
@@ -183,15 +197,22 @@ class Relay:
         busy = {*self._sending}
         await self.record()
         groups, lanes = dict[str, list[_Row]](), Counter[_Lane]()
-        if self._may_deliver(self.term):
-            query, topics = _due(sorted(skipped))
-            rows = await fetch(
-                self._store, query, application=self._outbox.application, now=now_ms(), **topics
-            )
-            for row in map(_Row._make, rows):
-                (group := groups.setdefault(row.key, [])).append(row)
-                lanes[group[0].topic, min(group[0].due_at, 1)] += 1
-        return {key: group for key, group in groups.items() if key not in busy}, lanes
+        if not self._may_deliver(self.term):
+            return groups, lanes
+        values = {f"topic{at}": topic for at, (topic, _) in enumerate(skipped)}
+        values["application"] = self._outbox.application
+        skips = " OR ".join(f"topic = :topic{at} AND due_at >= {due}" for at, (_, due) in enumerate(skipped))
+        query = _DUE.format(skips=skips or "1 = 0", limit=_BATCH)
+        for row in map(_Row._make, await fetch(self._store, query, now=now_ms(), **values)):
+            (group := groups.setdefault(row.key, [])).append(row)
+            lanes[group[0].topic, min(group[0].due_at, 1)] += 1
+        if skipped and groups:  # a skipped message also delays the rest of its key
+            names, keys = listed(groups)
+            query = f"""SELECT message_key, MIN(number) FROM rpcfw_outbox
+                WHERE application = :application AND message_key IN ({names}) AND ({skips}) GROUP BY message_key"""
+            for key, head in await fetch(self._store, query, **values, **keys):
+                groups[key] = [row for row in groups[key] if row.number < head]
+        return {key: group for key, group in groups.items() if group and key not in busy}, lanes
 
     def _may_deliver(self, term: _Term | None) -> bool:
         return term is not None and term is self.term and now_ms() < term.until
@@ -204,16 +225,18 @@ class Relay:
                 notes = msgpack.decode(row.notes, type=Notes) if row.notes else Notes()
                 with (
                     setting(current_context, Context(row.id, row.id, message_key=key)),
-                    setting(delivery_calls, set()),
+                    setting(delivery_calls, called := {*notes.called}),
                     in_trace(notes.trace),
                 ):
                     async with asyncio.timeout(_TIMEOUT_S):
                         for name, sink, message in await self._calls_for(row):
                             if not self._may_deliver(term):  # after a pause, another relay may be far ahead
+                                self._results.append((row, notes, row.error or "the relay has changed"))
                                 return
                             if name not in notes.delivered:
                                 await _finish(sink(message))
                                 notes.delivered.append(name)
+                                notes.called = sorted(called)
                 crash_point("message is delivered")
                 self._results.append((row, notes, ""))
         except (Exception, asyncio.CancelledError) as error:  # a sink may await a task that was cancelled
@@ -226,15 +249,20 @@ class Relay:
 
     async def _calls_for(self, row: _Row) -> list[tuple[str, Any, Any]]:
         """Return the name, function and argument of each sink. Raises an error if this instance cannot read a row."""
+        if (body := row.body) is None:
+            query = "SELECT body FROM rpcfw_outbox WHERE number = :number AND id = :id"
+            async with self._reading:
+                rows = await fetch(self._store, query, number=row.number, id=row.id)
+            if not rows:  # it has been discarded
+                return []
+            body = bytes(rows[0][0])
         try:
             check_format(row.format)
             if not (routes := [*self._outbox.routes.get(row.topic, ())]):
                 raise LookupError(f"the topic {row.topic!r} has no route; call transactions.route(...)")
-            messages = [plan_of(route.topic.type).decode_stored(row.body) for route in routes]
+            messages = [plan_of(route.topic.type).decode_stored(body) for route in routes]
             versions = [await self._version_of(route) for route in routes]
-            unknown = set.intersection(
-                *[await each.unknown_fields(row.body, row.sent_at) for each in versions]
-            )
+            unknown = set.intersection(*[await each.unknown_fields(body, row.sent_at) for each in versions])
             if unknown and row.state != MAY_DROP:
                 raise ValueError(
                     f"the topic's type lacks the fields {sorted(unknown)}; deploy a version that has them, or run "
@@ -267,25 +295,3 @@ async def _finish(result: Any) -> None:
 
 def _pause_s(row: _Row) -> float:
     return min(max((now_ms() - row.sent_at) / 4000, 0.1), 60.0)
-
-
-def _due(skipped: list[_Lane]) -> tuple[str, dict[str, str]]:
-    """Return the query for the next batch, and its topics. A skipped message also delays the rest of its key."""
-    own, other = (
-        " OR ".join(
-            f"{row}.topic = :topic{at} AND {row}.due_at >= {due}" for at, (_, due) in enumerate(skipped)
-        )
-        for row in ("own", "other")
-    )
-    join = f"""LEFT JOIN (
-        SELECT message_key AS held_key, MIN(number) AS head FROM rpcfw_outbox AS other
-        WHERE application = :application AND ({other}) GROUP BY message_key
-    ) AS held ON held_key = message_key WHERE NOT ({own}) AND (head IS NULL OR number < head) AND"""
-    query = f"""SELECT due.*, notes.state, notes.metadata FROM (
-        SELECT number, id, message_key, topic, format, body, sent_at, due_at, error FROM rpcfw_outbox AS own
-        {join if skipped else "WHERE"} application = :application AND NOT EXISTS (
-            SELECT 1 FROM rpcfw_outbox AS other
-            WHERE other.message_key = own.message_key AND other.application = own.application AND other.due_at > :now
-        ) ORDER BY number LIMIT {_BATCH}
-    ) AS due LEFT JOIN rpcfw_steps AS notes ON notes.id = due.id ORDER BY number"""
-    return query, {f"topic{at}": topic for at, (topic, _) in enumerate(skipped)}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Literal, Protocol, TypeVar
 
@@ -100,7 +100,7 @@ class Reserved:
     async def aclose(self) -> None:
         """Close the connections."""
         if self._tasks:
-            await asyncio.wait(self._tasks, timeout=0.5)
+            await asyncio.wait(self._tasks, timeout=2.0)
         if self._store is not self._shared:
             await self._store.close()
 
@@ -108,7 +108,7 @@ class Reserved:
 def _keep_cancelling(task: asyncio.Task[Any]) -> None:
     """Cancel a task until it ends, because a driver's cleanup also waits for a silent connection."""
     if task.cancel():
-        task.get_loop().call_later(1.0, _keep_cancelling, task)
+        task.get_loop().call_later(2.0, _keep_cancelling, task)
 
 
 @contextlib.asynccontextmanager
@@ -162,6 +162,12 @@ def insert(
         return f"INSERT {into} ON DUPLICATE KEY UPDATE {changes}" if update else f"INSERT IGNORE {into}"
     changes = ", ".join(f"{name} = excluded.{name}" for name in update)
     return f"INSERT {into} ON CONFLICT ({key}) DO {f'UPDATE SET {changes}' if update else 'NOTHING'}"
+
+
+def listed(items: Iterable[Any]) -> tuple[str, dict[str, Any]]:
+    """Return the placeholders for an `IN` list, and their values."""
+    values = {f"item{at}": item for at, item in enumerate(items)}
+    return ", ".join(f":{name}" for name in values), values
 
 
 def now_ms(after_s: float = 0.0) -> int:

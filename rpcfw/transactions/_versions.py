@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any, get_origin
 
@@ -34,9 +35,10 @@ class TypeVersion:
         self._store, self._topic, self._classes = (
             store,
             topic,
-            {frozenset(_keys_of(shape)) for shape in shapes},
+            Counter(frozenset(_keys_of(shape)) for shape in shapes),
         )
-        self._fields = msgpack.encode(sorted(map(sorted, self._classes)))
+        self._fields = msgpack.encode(sorted(map(sorted, self._classes.elements())))
+        self._application = application
         self._group = hashlib.sha256(msgpack.encode((application, topic.name))).hexdigest()
 
     async def register(self) -> None:
@@ -60,9 +62,14 @@ class TypeVersion:
         rows = await fetch(self._store, f"{query} AND transaction_id = :id", id=self._group)
         times = {bytes(fields): (first, int(bytes(latest))) for fields, first, latest in rows}
         own, earlier, later = times.get(self._fields, (0, 0)), set[frozenset[str]](), set[frozenset[str]]()
-        for fields, (first, latest) in times.items():
-            group = earlier if first < own[0] and latest < own[1] else later
-            group.update({*map(frozenset, msgpack.decode(fields))} - self._classes)
+        query = "SELECT id FROM rpcfw_instances WHERE application = :name"
+        newest = max(
+            (int(id[-32:-20], 16) for (id,) in await fetch(self._store, query, name=self._application)),
+            default=0,
+        )
+        for fields, (first, latest) in times.items():  # an earlier type that has started again is a rollback
+            group = earlier if first < own[0] and not own[1] <= latest <= newest else later
+            group.update(Counter(map(frozenset, msgpack.decode(fields))) - self._classes)
         unknown, predates_all = set[str](), sent_at < min(times.values(), default=own)[0]
         for keys, dropped in losses:
             if any(map(keys.issubset, later)) or not (predates_all or any(map(keys.issubset, earlier))):

@@ -60,16 +60,23 @@ def _unmasked(data: Any, value: Any, bytes_mode: Any) -> Any:
     """Return the parsed JSON of a value, with each secret in place of its mask."""
     cls = type(value)
     if is_secret(cls):
-        return (
-            to_jsonable_python(value.get_secret_value(), bytes_mode=bytes_mode)
-            if data == mask_of(value)
-            else data
-        )
+        if data != mask_of(value):
+            return data
+        inner = value.get_secret_value()
+        return _unmasked(to_jsonable_python(inner, bytes_mode=bytes_mode), inner, bytes_mode)
     if sort_of(cls) == "model":
         bytes_mode = getattr(cls, "model_config", {}).get("ser_json_bytes", "utf8")
-        return _unmasked(data, cls.__pydantic_serializer__.to_python(value, by_alias=True), bytes_mode)
-    if sort_of(cls) and isinstance(data, dict):
+        if getattr(cls, "__pydantic_root_model__", False):
+            return _unmasked(data, value.root, bytes_mode)
+        names = {field.serialization_alias or name: name for name, field in cls.__pydantic_fields__.items()}
+        value = (
+            {key: getattr(value, names.get(key) or key, None) for key in data}
+            if isinstance(data, dict)
+            else None
+        )
+    elif sort_of(cls):
         value = {field.name: getattr(value, field.attribute, None) for field in shape_of(cls).fields}
+        value = [*value.values()] if isinstance(data, list) else value
     if isinstance(data, dict) and isinstance(value, Mapping) and _MASK not in data:
         keys = to_jsonable_python(dict.fromkeys(value))
         parts = dict(zip(keys, value.values(), strict=True))

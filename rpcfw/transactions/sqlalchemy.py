@@ -7,7 +7,7 @@ import contextlib
 import copy
 import functools
 import re
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Literal
 
 import sqlalchemy.exc
@@ -209,7 +209,7 @@ class SqlAlchemyStore:
                         current.set_timeout(TIMEOUT_S)
                     await greenlet_spawn(current.commit)
                 finally:
-                    await asyncio.shield(greenlet_spawn(current.close))
+                    await _uninterrupted(current.close)
         except DBAPIError as error:
             if getattr(error.orig, "sqlstate", None) in _PREPARED_STATEMENT_ERRORS:
                 error.add_detail("behind pgbouncer, use the psycopg driver, or disable prepared statements")
@@ -234,7 +234,7 @@ class SqlAlchemyStore:
             return await self.engine.connect()
         failure = self.engine.dialect.loaded_dbapi.Error
         try:
-            raw = await greenlet_spawn(self._pool.connect)
+            raw = await _uninterrupted(self._pool.connect)
         except failure as error:
             raise DBAPIError.instance(None, None, error, failure) from error
         return AsyncConnection(
@@ -276,9 +276,21 @@ class SqlAlchemyStore:
     async def _join_tenant(self, session: Any) -> Connection:
         """Return the transaction of a session, with the tables of its own schema if it has any."""
         connection: Any = await self.join(session)
+        if (connection._sync.get_execution_options().get("schema_translate_map") or {}).get(
+            None
+        ) != self._mapped:
+            warn_once(
+                "is_new ignores a session's schema_translate_map; if tenants share message IDs, "
+                "name the tenant in `consumer`"
+            )
         if self._prefix and await connection.fetch(_SCHEMA[self.dialect], {}):
             connection.prefix = ""
         return connection  # type: ignore[no-any-return]
+
+    def _is_unreachable(self, error: Exception) -> bool:
+        return isinstance(error, sqlalchemy.exc.OperationalError) and (
+            error.statement is None or error.connection_invalidated
+        )
 
     def is_transient(self, error: Exception) -> bool:
         """Return whether an error is a deadlock, a serialization failure or a lost connection."""
@@ -385,41 +397,39 @@ class _Connection:
         if self._session is not None:
             await self._session.flush()
 
-    def committing_session(self) -> AsyncSession:
+    def committing_session(self) -> AsyncSession | None:
         """Return a session whose `commit` is durable. After a rollback or a failed commit, it commits nothing."""
 
-        def begin(connection: sqlalchemy.Connection) -> None:
-            if (
-                connection.dialect.name == "sqlite"
-            ):  # the driver only begins a transaction before a plain write
+        def after_begin(session: Session, transaction: Any, connection: sqlalchemy.Connection) -> None:
+            if connection.dialect.name == "sqlite":  # its driver only begins before a plain write
                 connection.execute(_statement("DELETE FROM rpcfw_outbox_keys WHERE 0", self.prefix))
 
-        def before_commit(connection: sqlalchemy.Connection) -> None:
+        def before_commit(session: Session) -> None:
             if self._has_ended:
                 raise RuntimeError(_ENDED)
-            self._has_ended = True
-            self.set_timeout(TIMEOUT_S)
-            connection.exec_driver_sql("SELECT 1")  # PostgreSQL would silently roll back after a caught error
+            if not session.in_nested_transaction():
+                self._has_ended = True
+                self.set_timeout(TIMEOUT_S)
+                if self._sync.in_transaction():  # PostgreSQL would silently roll back after a caught error
+                    session.connection().exec_driver_sql("SELECT 1")
 
-        def after_commit(session: Session) -> None:
-            if pending and not session.in_nested_transaction():
-                self._has_ended = False
+        def after_end(session: Session, *, has_failed: bool = False) -> None:
+            if not self._sync.in_transaction():
+                self._has_ended = has_failed
                 self.set_timeout(None)
 
-        if self._session is not None:  # a subclass of the store has already used it
-            event.listen(self._sync, "commit", before_commit)
+        if self._session is not None:
             warn_once(
                 "commit() only flushes in begin(), because the store's transaction() has used the session"
             )
-            return self._session
-        session, pending, self.transaction = self._open_session("control_fully"), list[object](), None
-        event.listen(self._sync, "begin", begin)
-        event.listen(
-            self._sync, "commit", lambda connection: (before_commit(connection), pending.append(True))
-        )
-        event.listen(self._sync, "rollback", lambda _: setattr(self, "_has_ended", True))
-        event.listen(session.sync_session, "after_commit", after_commit)
-        event.listen(session.sync_session, "after_transaction_end", lambda *_: pending.clear())
+            return None
+        session, self.transaction = self._open_session("control_fully"), None
+        sync = session.sync_session
+        vars(sync)["close"] = sync.expunge_all  # the block owns the transaction
+        event.listen(sync, "after_begin", after_begin)
+        event.listen(sync, "before_commit", before_commit)
+        event.listen(sync, "after_commit", after_end)
+        event.listen(sync, "after_rollback", lambda session: after_end(session, has_failed=True))
         return session
 
     def commit(self) -> None:
@@ -435,8 +445,21 @@ class _Connection:
     def close(self) -> None:
         with contextlib.closing(self._sync):
             if self._session is not None:
+                vars(self._session.sync_session).pop("close", None)
                 self._session.sync_session.close()
             self._sync.rollback()  # otherwise, the pool would not reset it after a failed commit
+
+
+async def _uninterrupted(function: Callable[[], Any]) -> Any:
+    """Open or close a connection. A cancelled caller waits a moment for it, because a driver would leak its socket."""
+    task = asyncio.ensure_future(greenlet_spawn(function))
+    try:
+        return await asyncio.shield(task)
+    except asyncio.CancelledError:
+        with contextlib.suppress(Exception):
+            if (opened := await asyncio.wait_for(task, 2.0)) is not None:
+                await greenlet_spawn(opened.close)
+        raise
 
 
 def _detect_pooler(connection: Any, record: Any, _: object) -> None:

@@ -363,6 +363,11 @@ async def main():
     logging.getLogger("rpcfw").setLevel(logging.ERROR)  # lost connections are expected
     async with shop(options.seed, options.only, options.upgrade_from) as run:
         problems = await run.play(options.kills)
+        numbers = [str(row[0]) for rows in problems.values() for row in rows[:3]]
+        for (state,) in run.cluster.query(
+            "orders", "SELECT state FROM rpcfw_transactions WHERE id = ANY(%s)", numbers
+        ):
+            print(state)
     for title, counts in {
         "kills": run.cluster.kills,
         "orders": Counter(run.cluster.replies.values()),
