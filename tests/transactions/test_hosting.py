@@ -9,15 +9,17 @@ import httpx
 import pytest
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
+from sqlalchemy import text
 
 import rpcfw
 from rpcfw import transactions as tx
 from rpcfw._core.codec.structure import shape_of
 from rpcfw.http import asgi
+from rpcfw.middleware import Failback
 from rpcfw.telemetry import Tracing
 from rpcfw.testing.memory import in_memory
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
-from tests.transactions.shop import App, Declined
+from tests.transactions.shop import App, Declined, Order
 
 
 @rpcfw.service
@@ -208,6 +210,25 @@ async def test_a_refused_connection_in_a_step_is_an_outage_but_a_bug_is_not(file
             with pytest.raises(tx.Aborted) as caught:
                 await orders.place([cents])
             assert caught.value.is_outage == bool(cents)
+
+
+async def test_a_violated_check_constraint_is_not_an_outage(url, tmp_path):
+    async with App(url, tmp_path) as app:
+        async with app.transactions.begin() as db:
+            await db.execute(text("CREATE TABLE stock (units INTEGER CHECK (units >= 0))"))
+        app.service.hooks["pay"] = lambda db: db.execute(text("INSERT INTO stock VALUES (-1)"))
+        with pytest.raises(tx.Aborted) as caught:
+            async with app.saga() as id:
+                await app.stub.pay(Order(cents=30))
+        await app.wait(id)
+    assert not caught.value.is_outage
+
+
+async def test_failback_does_not_let_a_saga_commit_without_its_step(file, tmp_path):
+    orders = Orders(file, f"unix://{tmp_path}/nowhere", middleware=[failback := Failback()])
+    async with failback, orders.app:
+        with pytest.raises(tx.Aborted, match="outage"):
+            await orders.place([1])
 
 
 def test_aborted_keeps_the_fields_that_are_in_the_grpc_lock_files_of_users():

@@ -22,7 +22,7 @@ from rpcfw.transactions._outbox import change_messages
 from rpcfw.transactions.redis import redis_stream
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
 from tests.seed import SEED
-from tests.transactions.shop import eventually
+from tests.transactions.shop import App, eventually
 from tests.transactions.test_command import command
 
 NUMBERS = tx.Topic("numbers", int)
@@ -85,17 +85,28 @@ async def test_random_failures_keep_the_order_of_each_key_across_topics_and_sink
     assert received == [sent, sent]
 
 
-async def test_a_backlog_does_not_delay_another_topic(url, monkeypatch):
+@pytest.mark.parametrize("backlogs", ["a", "ab"])
+async def test_a_backlog_does_not_delay_another_topic(url, monkeypatch, backlogs):
     monkeypatch.setattr(_relay, "_BATCH", 5)
     received, mail = [], tx.Topic("mail", int)
-    app = application(url, NUMBERS, received.append)
-    app.route(mail, received.append)
+    app, busy = application(url), [tx.Topic(name, int) for name in backlogs]
+    for topic in (*busy, mail):
+        app.route(topic, received.append)
     async with app:
         async with app.begin() as db:
             for number in range(61):
-                await app.send(db, NUMBERS if number < 60 else mail, number)
+                await app.send(db, busy[number % len(busy)] if number < 60 else mail, number)
         await app.wait_idle(60)
     assert received.index(60) < 20
+
+
+async def test_a_message_over_64_kib_arrives_whole_and_in_order(url):
+    topic, received = tx.Topic("invoices", bytes), []
+    messages = [random.Random(SEED).randbytes(size) for size in (1, 70_000, 2, 200_000)]
+    async with application(url, topic, received.append) as app:
+        await send(app, *messages, topic=topic)
+        await app.wait_idle(60)
+    assert received == messages
 
 
 MAKERS = {
@@ -142,6 +153,30 @@ async def test_a_new_field_is_not_mistaken_for_a_removed_one(file, before, after
         assert "lacks the fields ['b']" in await error_of(app)
 
 
+async def test_a_field_stays_removed_after_an_old_instance_has_come_and_gone(file):
+    narrow, wide = (tx.Topic("refunds", MAKERS["dataclass"](names)) for names in ("a", "ab"))
+    async with application(file, wide, print):
+        await asyncio.sleep(0.002)
+    async with application(file, narrow, (received := []).append) as app:
+        await asyncio.sleep(0.002)
+        async with application(file, wide, print):
+            pass
+        await send(app, wide.type(1, 2), topic=wide)
+        await app.wait_idle(60)
+    assert received == [narrow.type(1)]
+
+
+async def test_a_field_can_be_removed_while_another_class_keeps_it(file):
+    old, new, sibling = map(MAKERS["dataclass"], ("ab", "a", "ab"))
+    wide, narrow = (tx.Topic("refunds", tuple[each, sibling]) for each in (old, new))
+    async with application(file, wide, print):
+        await asyncio.sleep(0.002)
+    async with application(file, narrow, (received := []).append) as app:
+        await send(app, (old(1, 2), sibling(3, 4)), topic=wide)
+        await app.wait_idle(60)
+    assert received == [(new(1), sibling(3, 4))]
+
+
 async def test_a_new_field_inside_json_text_waits(file):
     narrow, wide = (
         tx.Topic(
@@ -170,7 +205,8 @@ async def test_a_key_that_a_serializer_adds_is_not_an_unknown_field(file):
 
 
 @pytest.mark.slow
-async def test_a_slow_sink_during_a_handover_does_not_stop_other_keys(file, monkeypatch):
+@pytest.mark.parametrize("topic", [NUMBERS, tx.Topic("new", int)], ids=["old topic", "new topic"])
+async def test_a_slow_sink_during_a_handover_does_not_stop_other_keys(file, monkeypatch, topic):
     monkeypatch.setattr(_relay, "_TIMEOUT_S", 1000)
     received = asyncio.Queue()
 
@@ -184,11 +220,11 @@ async def test_a_slow_sink_during_a_handover_does_not_stop_other_keys(file, monk
         await received.get()
         await send(app, 0, topic=tx.Topic("unrouted", int), key="unreadable")
         await error_of(app)
-        async with application(file, NUMBERS, sink):
+        async with application(file, topic, sink):
             await app._instance._renew()  # it notices the other instance
             app._instance._relay.term.since = 0
             await app._instance._renew()  # it tries to hand over
-            await send(app, 2)
+            await send(app, 2, topic=topic)
             assert await received.get() == 2
 
 
@@ -235,6 +271,18 @@ async def test_a_streaming_sink_runs(file):
     assert received == [1, 1]
 
 
+async def test_a_second_sink_for_the_same_inbox_is_also_rejected_on_a_retry(file, tmp_path, monkeypatch):
+    monkeypatch.setattr(_relay, "_pause_s", lambda row: 0.01)
+    app, attempts = App(file, tmp_path), asyncio.Queue()
+    app.transactions.route(NUMBERS, lambda cents: app.stub.deposit(-cents))
+    app.transactions.route(NUMBERS, lambda cents: attempts.put_nowait(cents) or app.stub.deposit(cents))
+    async with app, asyncio.timeout(60):
+        await send(app.transactions, 30)
+        for _ in range(3):
+            await attempts.get()
+        assert "message-id" in await error_of(app.transactions)
+
+
 class Login(pydantic.BaseModel):
     user: str = pydantic.Field(alias="userName")
     token: pydantic.SecretStr = pydantic.Field(alias="accessToken")
@@ -261,7 +309,22 @@ class Key(pydantic.BaseModel, ser_json_bytes="base64", val_json_bytes="base64"):
     key: pydantic.SecretBytes
 
 
+class Wallet(pydantic.BaseModel):
+    payment: pydantic.Secret[Payment]
+
+
+class Role(pydantic.BaseModel, frozen=True):
+    name: str
+
+
+class Invitation(pydantic.BaseModel):
+    token: pydantic.SecretStr
+    roles: set[Role]
+
+
 SECRETS = {
+    Wallet: {"payment": {"card": "4242424242"}},
+    Invitation: {"token": "t", "roles": [{"name": "admin"}]},
     Login: {"userName": "ada", "accessToken": "t", "others": ["u"]},
     Account: {"userName": "ada", "apiKey": "key", "lastOne": "last"},
     Payment: {"card": "4242424242"},

@@ -12,6 +12,7 @@ from sqlalchemy.util import await_only
 
 import rpcfw
 from rpcfw import transactions as tx
+from rpcfw._core.interface.dependencies import warn_once
 from rpcfw.transactions._context import MESSAGE_KEY
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore, metadata
 from tests.transactions.shop import SESSION, App, add
@@ -286,3 +287,51 @@ async def test_concurrent_first_sends_open_one_connection_outside_the_pool(migra
 
     await asyncio.gather(*map(request, range(4)))
     assert len(opened) == migrated.pool.checkedin() + 1
+
+
+@pytest.mark.integration
+async def test_is_new_warns_that_it_ignores_the_schema_map_of_a_session(migrated, caplog):
+    warn_once.cache_clear()
+    tenant = migrated.execution_options(schema_translate_map={None: "tenant"})
+    async with tx.Transactions("shop", SqlAlchemyStore(migrated), lease_s=1000) as app:
+        for engine in (migrated, tenant):
+            async with AsyncSession(engine) as db, db.begin():
+                await app.is_new(db, "broadcast")
+            assert ("name the tenant in `consumer`" in caplog.text) == (engine is tenant)
+
+
+async def test_each_commit_inside_begin_covers_the_statements_of_its_connection(url, tmp_path):
+    async with App(url, tmp_path) as app:
+        with contextlib.suppress(KeyError):
+            async with app.transactions.begin() as db:
+                connection = await db.connection()
+                for _ in range(3):
+                    await add(connection, 1)
+                    await db.commit()
+                await add(connection, 10)
+                raise KeyError
+        assert await app.value() == 103
+
+
+async def test_the_session_of_begin_can_be_closed_after_a_commit_and_a_read(url, tmp_path):
+    async with App(url, tmp_path) as app:
+        async with app.transactions.begin() as db:
+            await add(db, 1)
+            await db.commit()
+            await db.execute(text("SELECT cents FROM account"))
+            await db.close()
+        assert await app.value() == 101
+
+
+async def test_an_engine_that_runs_begin_immediate_works_after_a_commit(tmp_path):
+    engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/test.db")
+    event.listen(engine.sync_engine, "begin", lambda each: each.exec_driver_sql("BEGIN IMMEDIATE"))
+    try:
+        async with App(engine, tmp_path) as app:
+            async with app.transactions.begin() as db:
+                await add(db, 1)
+                await db.commit()
+                await add(db, 10)
+            assert await app.value() == 111
+    finally:
+        await engine.dispose()

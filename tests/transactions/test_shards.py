@@ -10,14 +10,16 @@ from sqlalchemy import text
 
 import rpcfw
 from rpcfw import transactions as tx
+from rpcfw._core.interface.dependencies import warn_once
+from rpcfw.auth import BearerToken, Login, Principal, StaticTokens
 from rpcfw.balancer import ConsistentHash, LeastInFlight, RoundRobin
-from rpcfw.middleware import Failsafe
+from rpcfw.middleware import Broadcast, Failsafe
 from rpcfw.registry import Registration
 from rpcfw.registry.memory import MemoryRegistry
 from rpcfw.transactions import _link
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
 from tests.seed import SEED
-from tests.transactions.shop import App, Order, Shop, eventually
+from tests.transactions.shop import App, Order, Shop, eventually, raising
 
 
 @rpcfw.service
@@ -349,3 +351,96 @@ async def test_follow_ups_keep_the_call_order_if_a_later_step_is_sent_first(file
             await asyncio.gather(app.stub.hold(1), app.stub.hold(2))
         await finished(app.transactions, id)
     assert confirmed == [1, 2]
+
+
+async def test_a_step_cannot_be_broadcast_to_several_shards(tmp_path):
+    async with participant(tmp_path, "a") as a, participant(tmp_path, "b") as b:
+        app, stub = coordinator(tmp_path, [a, b], middleware=[Broadcast()])
+        async with app:
+            with pytest.raises(tx.Aborted) as caught:
+                async with app.saga(id="order"):
+                    await stub.hold(30)
+            await finished(app, "order")
+        assert "cannot be broadcast" in str(caught.value.__cause__)
+        assert (await a.value(), await b.value()) == (100, 100)
+
+
+async def test_shards_that_refuse_to_name_their_database_are_all_compensated(tmp_path, caplog):
+    warn_once.cache_clear()
+    lose_reply = failing_once()
+
+    def allow_list(handler):
+        async def call(call):
+            if call.method.name == "database":
+                raise rpcfw.RpcError(rpcfw.Code.PERMISSION_DENIED, "not allowed")
+            result = await handler(call)
+            await lose_reply(call)
+            return result
+
+        return call
+
+    a, b = (participant(tmp_path, name, server={"middleware": [allow_list]}) for name in "ab")
+    app, stub = coordinator(tmp_path, [a, b])
+    async with a, b, app:
+        with contextlib.suppress(KeyError):
+            async with app.saga(id="order"):
+                await stub.pay(Order(cents=30))
+                raise KeyError
+        await finished(app, "order")
+        assert (await a.value(), await b.value()) == (100, 100)
+    assert "Shop.Transactions/database failed with PERMISSION_DENIED" in caplog.text
+
+
+async def test_a_follow_up_that_has_failed_on_every_replica_finds_the_one_that_recovers(tmp_path):
+    async with participant(tmp_path, "a") as a, participant(tmp_path, "b", "a") as b:
+        a.service.hooks["refund"], b.service.hooks["refund"] = raising(OSError), failing_once()
+        await crash_after_a_step(tmp_path, a)
+        async with coordinator(tmp_path, [a, b])[0] as app:
+            await finished(app, "order")
+        assert (b.service.events, await b.value()) == (["refund"], 100)
+
+
+async def test_a_renamed_database_confirms_the_undo_of_a_step_that_has_rolled_back(tmp_path):
+    app, stub = coordinator(tmp_path, [a := participant(tmp_path, "a")])
+    a.service.hooks["pay"] = raising(ZeroDivisionError)
+    with contextlib.suppress(KeyError):
+        async with a, app, app.saga(id="order"):
+            await stub.hold(30)
+            with pytest.raises(rpcfw.RpcError):
+                await stub.pay(Order(cents=1))
+            await app.__aexit__()
+            raise KeyError
+    await clone(tmp_path)
+    async with participant(tmp_path, "a", "b") as renamed:
+        assert await renamed.value() == 70
+        async with coordinator(tmp_path, [renamed])[0] as app:
+            await finished(app, "order")
+        assert await renamed.value() == 100
+
+
+async def test_a_retry_passes_other_shards_to_reach_a_replica_of_its_own(tmp_path):
+    class InOrder(RoundRobin):
+        def pick(self, nodes, call):
+            return min(nodes, key=lambda node: node.address)
+
+    a, b, c, replica = servers = [participant(tmp_path, *names) for names in ("aa", "bb", "cc", "da")]
+    a.service.hooks["pay"] = raising(rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "a long outage"))
+    app, stub = coordinator(tmp_path, servers, balancer=InOrder())
+    async with a, b, c, replica, app:
+        for each in servers:  # connect, so that the balancer is offered all of them
+            await pinned(stub, each).nested()
+        async with app.saga():
+            await stub.pay(Order(cents=30))
+        assert [await each.value() for each in servers] == [70, 100, 100, 70]
+
+
+async def test_a_step_stays_on_its_shard_after_its_token_is_replaced(tmp_path):
+    tokens, fail, attempts = ["valid" * 8, "revoked" * 8], failing_once(), []
+    login = Login(StaticTokens({tokens[0]: Principal("orders", roles=frozenset({"transactions"}))}))
+    a, b = (participant(tmp_path, name, server={"middleware": [login]}) for name in "ab")
+    for shard in (a, b):
+        shard.service.hooks["pay"] = lambda db, shard=shard: attempts.append(shard) or fail(db)
+    app, stub = coordinator(tmp_path, [a, b], middleware=[BearerToken(tokens.pop)])
+    async with a, b, app, app.saga():
+        await stub.pay(Order(cents=30))
+    assert (tokens, attempts) == ([], attempts[:1] * 2)
