@@ -24,7 +24,7 @@ from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.replicated import ReplicatedCaller, is_replicated
 from rpcfw._client.rules import RuleProvider, subscribe
 from rpcfw._client.waiting_channel import MAX_BACKOFF_S, WaitingChannel
-from rpcfw._core.call import Handler, Middleware, chain, check_timeout
+from rpcfw._core.call import Call, Handler, Middleware, chain, check_timeout
 from rpcfw._core.checks.arguments import (
     check_instance,
     check_mapping,
@@ -168,14 +168,12 @@ class Client:
             return functools.partial(send_to_node, bottom, self.channels[0].endpoint.address)
         return NodeHook(cluster, send_to_node)
 
-    async def _servers(self, service: str) -> dict[str, bool]:
-        """Return the address of each server of a service, and whether it may be up."""
+    async def _servers(self, call: Call) -> tuple[dict[str, bool], set[str]]:
+        """Return whether each address for a call may be up, and those that the routers prefer."""
         self.attach()
-        return (
-            await self._cluster.servers(service)
-            if self._cluster
-            else {self.channels[0].endpoint.address: True}
-        )
+        if self._cluster is None:
+            return {self.channels[0].endpoint.address: True}, set()
+        return await self._cluster.servers(call)
 
     def __del__(self) -> None:
         loop: asyncio.AbstractEventLoop | None = getattr(self, "_loop", None)  # __init__ may have failed

@@ -104,7 +104,7 @@ class Transactions:
         self._check_stopped()
         before = self._store, self._participant, self._instance, False
         self._use(store or self._store)
-        self._is_in_memory = True
+        self._is_in_memory = self._participant.is_in_memory = True
         try:
             yield
         finally:
@@ -147,7 +147,7 @@ class Transactions:
             for method in spec.methods.values():
                 if (step := method.marker(Step)) is not None:
                     steps.update(self._participant.entries_of(service, method, step))
-                    implemented.append((type(service), method))
+                    implemented.append((type(service), method.attribute, step))
                     if step.kind != "inbox":
                         role = self._role if has_login else None
                         branches[spec.name] = branches_of(spec.name)(self._participant, role)
@@ -163,8 +163,8 @@ class Transactions:
         middleware.append(_Steps(self.name, self._participant, self._instance))
         server = serve(*services, *branches.values(), middleware=middleware, lifespan=running, **options)
         server._local_transport = self._local
-        for cls, method in implemented:
-            guard_implementation(cls, method)
+        for each in implemented:
+            guard_implementation(*each)
         return server
 
     def saga(self, *, id: str | None = None, timeout_s: float = 30.0) -> AbstractAsyncContextManager[str]:
@@ -187,8 +187,6 @@ class Transactions:
             check_name(id, "id")
         if self._running is None:
             raise RuntimeError("not started; use transactions.serve(...) or `async with transactions`")
-        for link in self._links.values():
-            link.guard_new_classes()
         return run_block(self, self._instance.active, self._instance.log, id, timeout_s)
 
     async def status(self, id: str) -> Status | None:

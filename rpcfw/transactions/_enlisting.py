@@ -37,6 +37,8 @@ from rpcfw.transactions.coordinator.machine import Enlist, Lock
 
 NEVER = "never"
 """The `has_run` of a step that no server has accepted."""
+SEVERAL = "several"
+"""The `server` of a step whose attempts went to different servers with unknown databases."""
 _MAX_SERVERS = 4096
 _outcomes: ContextVar[list[Any] | None] = ContextVar("rpcfw_follow_up_outcomes", default=None)
 
@@ -71,7 +73,7 @@ class _StepCall:
             if not self.attempts:
                 place, self.send = Place(database, server, place.trace), send
             elif not place.database:
-                place = place if server == place.server else place._replace(server="")
+                place = place if server == place.server else place._replace(server=SEVERAL)
             elif database != place.database:
                 database, send = place.database, self.send
             if place != self.place or not self.is_logged:
@@ -144,8 +146,18 @@ class Enlisting:
     async def _send_step(self, send: Handler, address: str, call: Call, *, may_repeat: bool = True) -> Any:
         if (own := self._calls.get(call.metadata.get(STEP_KEY))) is None:
             raise _aborted(call.metadata.get(TRANSACTION_KEY))
-        async with self._probing.setdefault(address, asyncio.Lock()):
-            database = await self._database_at(send, address, call)
+        if self._databases.get(address, ("", 0))[0]:
+            database = self._databases[address][0]
+        else:
+            try:
+                limit = asyncio.timeout_at(None if call.deadline == math.inf else call.deadline)
+                async with limit, self._probing.setdefault(address, asyncio.Lock()):
+                    limit.reschedule(None)
+                    database = await self._database_at(send, address, call)
+            except TimeoutError:
+                raise RpcError(
+                    Code.DEADLINE_EXCEEDED, f"{address} did not reply in time", executed=False
+                ) from None
         database, target = await own.begin_attempt(database, address, send)
         if target is not send and (route := call.route) is not None:
             if route.every:

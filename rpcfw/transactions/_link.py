@@ -20,8 +20,8 @@ from rpcfw._server.server import LOCAL_URL
 from rpcfw.errors import Code, RpcError
 from rpcfw.transactions._branches import branches_of
 from rpcfw.transactions._context import DATABASE_KEY, in_trace
-from rpcfw.transactions._enlisting import NEVER, Enlisting, Place, reply_of
-from rpcfw.transactions._markers import FOLLOWS, STEP_TIMEOUT_S, Step, guard_implementation
+from rpcfw.transactions._enlisting import NEVER, SEVERAL, Enlisting, Place, reply_of
+from rpcfw.transactions._markers import STEP_TIMEOUT_S, Step
 from rpcfw.transactions._methods import COMPLETE
 from rpcfw.transactions._participant import ABSENT, ABSENT_IN_COPY, ELSEWHERE, FOUND, NO_RECORD
 from rpcfw.transactions._store import now_ms
@@ -39,7 +39,6 @@ class Link:
         self, owner: object, servers: Sequence[Any], options: dict[str, Any], local: Transport
     ) -> None:
         self.servers, self._owner, self._options, self._local = servers, owner, options, local
-        self._classes: dict[type, int] = {}
         self._connect(is_local=not servers)
         self.timeout_s, self.rules = self.client.timeout_s, self if self.client.rules else None
 
@@ -85,7 +84,6 @@ class Link:
         stub, self.name = self.client.stub(interface), spec_of(interface).name
         if is_replicated(spec_of(interface)):
             return stub
-        self._classes[interface] = 0
         base, longer = stub_class(interface), {}
         for method in (method for spec in specs_of(interface) for method in spec.methods.values()):
             step = method.marker(Step)
@@ -94,18 +92,6 @@ class Link:
             if timeout_s > DEFAULT_TIMEOUT_S and "timeout_s" not in self._options:
                 longer[method.attribute] = _with_default_timeout(getattr(base, method.attribute), timeout_s)
         return type(base.__name__, (base,), {"__doc__": base.__doc__, **longer})(self)
-
-    def guard_new_classes(self) -> None:
-        """Guard the steps of each new subclass of the interface that has follow-ups, even if it is not served."""
-        for base in (classes := [*self._classes]):
-            subclasses: list[type] = base.__subclasses__()
-            new, self._classes[base] = subclasses[self._classes.get(base, 0) :], len(subclasses)
-            classes += new
-            for cls in new:
-                own = [each for each in cls.__mro__ if each not in classes[0].__mro__]
-                if any(hasattr(member, FOLLOWS) for each in own for member in vars(each).values()):
-                    for method in spec_of(classes[0]).methods.values():
-                        guard_implementation(cls, method)
 
     async def act(self, message: Message, place: Place, timeout_s: float) -> str:
         """Run a follow-up. Return "" on success, or the reason why it cannot succeed. Raises RpcError."""
@@ -123,16 +109,21 @@ class Link:
         stub = with_options(
             self.client.stub(branches), timeout_s=timeout_s, metadata={DATABASE_KEY: place.database}
         )
-        servers = await self.client._servers(spec_of(branches).name)
+        arguments = message.gid, message.branch, message.method, message.action
+        servers, preferred = await self.client._servers(Call(spec_of(branches).methods["act"], arguments))
+        preferred.add(place.server)
         self._failing = {address: at for address, at in self._failing.items() if address in servers}
         shuffled = new_rng().sample([*servers], len(servers))
         replies, errors = set[str](), list[RpcError]()
-        for address in sorted(shuffled, key=lambda each: (self._failing.get(each, 0), each != place.server)):
+        for address in sorted(
+            shuffled,
+            key=lambda each: (each not in preferred, self._failing.get(each, 0), each != place.server),
+        ):
             try:
                 if not servers[address]:
                     raise RpcError(Code.UNAVAILABLE, f"{address} cannot be reached")
                 act = with_options(stub, route=ExactRoute(pinned=address)).act
-                reply = await reply_of(act, message.gid, message.branch, message.method, message.action)
+                reply = await reply_of(act, *arguments)
             except RpcError as error:
                 self._failing[address] = now_ms()
                 if error.code is Code.ABORTED:  # the follow-up itself has failed
@@ -144,12 +135,12 @@ class Link:
                 reply = ABSENT  # the copy has replaced its original
             # A server of release 0.3.0 replies "" to an undo, whether or not it has the record.
             is_done = not reply or (reply == ABSENT and not place.has_run)
-            if (reply == FOUND and place.server) or (
+            if (reply == FOUND and place.server not in ("", SEVERAL)) or (
                 is_done and (address == place.server or message.action == COMPLETE)
             ):
                 return ""
             replies.add(reply)
-        if FOUND in replies:  # without a known server, the step may have run on several
+        if FOUND in replies and not (errors and place.server == SEVERAL):
             return ""
         reason, cluster = _conclusion(place, replies, errors), self.client._cluster
         if not (reason or place.database or cluster is None or isinstance(cluster._source, Sequence)):

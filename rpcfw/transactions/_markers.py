@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import sys
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Literal, TypeVar, cast
 
@@ -11,8 +12,14 @@ from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.hints import signature_of
 from rpcfw._core.interface import Marker, MethodSpec, Schema, local
 from rpcfw._core.interface.dependencies import dependencies_of
+from rpcfw._core.interface.markers import _class_body
 from rpcfw.errors import InterfaceError
-from rpcfw.transactions._context import callers_transaction, current_block, current_context
+from rpcfw.transactions._context import (
+    callers_transaction,
+    current_block,
+    current_connection,
+    current_context,
+)
 
 F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
 Kind = Literal["step", "reservation", "after_commit", "inbox"]
@@ -21,7 +28,7 @@ FOLLOWS = "__rpcfw_follows__"
 """The attribute of a follow-up that holds its decorator's name and the attribute name of its step."""
 FOLLOW_UPS: dict[str, tuple[str, ...]] = {"step": ("compensate",), "reservation": ("confirm", "cancel")}
 STEP_TIMEOUT_S = 30.0
-_KIND = "__rpcfw_step__"
+_STEP = "__rpcfw_step__"
 
 
 class Step(Marker, middleware="transactions.serve(...)"):
@@ -114,42 +121,55 @@ def _declare(kind: Kind, external: bool, timeout_s: float, formerly: Sequence[st
 
     def declare(function: F) -> F:
         check_async(function)
-        return marker(cast(F, _guarded(function, kind)))
+        return marker(cast(F, _guarded(function, marker)))
 
     return declare
 
 
-def _guarded(function: Callable[..., Any], kind: Kind) -> Callable[..., Any]:
+def _guarded(function: Callable[..., Any], step: Step) -> Callable[..., Any]:
     @functools.wraps(function)
     async def guarded(*arguments: Any, **keywords: Any) -> Any:
-        is_remote_part = kind != "inbox" and current_context.get() is None and callers_transaction()
-        if current_block.get() is not None or is_remote_part:
+        # Steps may share code, but a database step cannot roll back an external one.
+        context = current_context.get()
+        is_lost = context is None or (
+            step.external and not context.step_key and current_connection.get() is not None
+        )
+        if current_block.get() is not None or (is_lost and step.kind != "inbox" and callers_transaction()):
             raise RuntimeError(
                 f"{function.__qualname__} was called directly, so it would not be part of the transaction; call "
                 "it through transactions.stub(...)"
             )
         return await function(*arguments, **keywords)
 
-    setattr(guarded, _KIND, kind)
+    setattr(guarded, _STEP, step)
     return guarded
 
 
-def guard_implementation(cls: type, method: MethodSpec) -> None:
+def guard_implementation(cls: type, attribute: str, step: Step) -> None:
     """Make the undecorated implementation of a step reject direct calls in a saga."""
-    step, function = method.marker(Step), inspect.getattr_static(cls, method.attribute, None)
-    if step is None or step.kind == "inbox":
+    function = inspect.getattr_static(cls, attribute, None)
+    if step.kind == "inbox":
         return
     if (
         inspect.isfunction(function)
         and inspect.iscoroutinefunction(function)
-        and not hasattr(function, _KIND)
+        and not hasattr(function, _STEP)
     ):
-        owner = next(base for base in cls.__mro__ if method.attribute in vars(base))
-        setattr(owner, method.attribute, _guarded(function, step.kind))
+        owner = next(base for base in cls.__mro__ if attribute in vars(base))
+        setattr(owner, attribute, _guarded(function, step))
+
+
+class _Guards(dict[str, Step]):
+    """The steps that have follow-ups in a class body. Their implementations are guarded when the class is created."""
+
+    def __set_name__(self, cls: type, name: str) -> None:
+        delattr(cls, name)
+        for attribute, step in self.items():
+            guard_implementation(cls, attribute, step)
 
 
 def _follow(name: str, step: Callable[..., Any]) -> Callable[[F], F]:
-    if name not in FOLLOW_UPS.get(getattr(step, _KIND, ""), ()):
+    if name not in FOLLOW_UPS.get(getattr(getattr(step, _STEP, None), "kind", ""), ()):
         kind = next(kind for kind, names in FOLLOW_UPS.items() if name in names)
         raise InterfaceError(
             f"@{name}(...) expects a method with @{kind}(), got {getattr(step, '__qualname__', step)!r}"
@@ -161,6 +181,8 @@ def _follow(name: str, step: Callable[..., Any]) -> Callable[[F], F]:
         provided = dependencies_of(step, names)
         received_by(function, [each for each in names if each not in provided])
         setattr(function, FOLLOWS, (*getattr(function, FOLLOWS, ()), (name, step.__name__)))
+        if (body := _class_body(sys._getframe(1))) is not None:
+            body.setdefault("__rpcfw_guards__", _Guards())[step.__name__] = getattr(step, _STEP)
         return local(function)
 
     return follow

@@ -79,7 +79,7 @@ class Notes(msgspec.Struct):
 async def save_notes(store: Store | Reserved, connection: Connection, id: str, **columns: Any) -> None:
     """Create or update the row with the notes of a message."""
     row = {"id": id, "format": FORMAT, "transaction_id": id, "state": "message", "busy_until": 0, **columns}
-    row["delete_at"] = now_ms(_KEEP_NOTES_S)
+    row["delete_at"] = columns.get("delete_at", now_ms(_KEEP_NOTES_S))
     await connection.execute(insert(store, "rpcfw_steps", row, update=[*columns]), row)
 
 
@@ -140,6 +140,8 @@ async def change_messages(store: Store, action: str, ids: Sequence[str], *, may_
             if action == "retry":  # a later message may be waiting for its own retry
                 wake = "UPDATE rpcfw_outbox SET due_at = 0 WHERE message_key = :key AND due_at > 0"
                 await connection.execute(wake, {"key": key})
+            if action == "discard":
+                await connection.execute("DELETE FROM rpcfw_steps WHERE id = :id", values)
             if may_drop:
                 await save_notes(store, connection, id, state=MAY_DROP)
 

@@ -82,7 +82,7 @@ class Participant:
         self.executors = Executors(8, 1)  # for the sync dependencies of follow-ups
         self._store, self._keep_s, self._keep_metadata = store, keep_s, keep_metadata
         self.steps: dict[str, tuple[MethodSpec, dict[str, FollowUp]]] = {}
-        self.database = ""
+        self.database, self.is_in_memory = "", False
 
     async def open(self, store: Reserved, location: str) -> None:
         """Read the ID of the database. Its first part is stored, and its second part differs in most copies."""
@@ -241,8 +241,9 @@ class Participant:
             async with asyncio.timeout_at(deadline):
                 await asyncio.sleep(0)  # the deadline may have passed already
                 result = detach(call, await handler(call))
-        except call.method.raises:  # after any other error, a request may still be on its way
-            await end(state="running", result=None)
+        except Exception as error:  # after an undeclared error, a request may still be on its way
+            if self.is_in_memory or isinstance(error, call.method.raises):
+                await end(state="running", result=None)
             raise
         crash_point("external step has run")
         if not await end(state="done", result=_encode_result(call.method, result)):

@@ -186,7 +186,7 @@ class Relay:
                     await connection.execute(statement, [*rows])
             for row, notes, error in results:
                 if error and notes.delivered and (data := msgpack.encode(notes)) != row.notes:
-                    await save_notes(self._store, connection, row.id, metadata=data)
+                    await save_notes(self._store, connection, row.id, metadata=data, delete_at=None)
 
         if delivered or postponed:
             await transact(self._store, record)

@@ -90,7 +90,7 @@ class TypeVersion:
                 sent, kept = json.loads(sent), json.loads(kept)
         if type(sent) is list and type(kept) is list:
             if len(sent) != len(kept) and frozenset(_positions(len(kept))) not in self._classes:
-                kept = kept if len(sent) < len(kept) else sent
+                sent = sent[: len(kept)]  # a set may have merged items
             sent, kept = (dict(zip(_positions(len(each)), each, strict=True)) for each in (sent, kept))
         if type(sent) is dict and type(kept) is dict:
             dropped = sent.keys() - kept.keys()

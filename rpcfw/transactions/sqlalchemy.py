@@ -37,6 +37,7 @@ from sqlalchemy.ext.asyncio import (
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
+from rpcfw._core import interface as _interface  # noqa: F401  # loads the package before its submodule
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw.transactions._store import MAX_NAME_CHARS, TIMEOUT_S, Connection, Values, time_limit
 
@@ -283,7 +284,7 @@ class SqlAlchemyStore:
                 "is_new ignores a session's schema_translate_map; if tenants share message IDs, "
                 "name the tenant in `consumer`"
             )
-        if self._prefix and await connection.fetch(_SCHEMA[self.dialect], {}):
+        if self._prefix and not self._mapped and await connection.fetch(_SCHEMA[self.dialect], {}):
             connection.prefix = ""
         return connection  # type: ignore[no-any-return]
 

@@ -166,10 +166,10 @@ class Cluster(RetryableHandler):
         self.watch(service)
         await self._pools[service].ready(count)
 
-    async def servers(self, service: str) -> dict[str, bool]:
-        """Return the address of each server of a service, and whether it is up."""
-        self.watch(service)
-        return await self._pools[service].servers()
+    async def servers(self, call: Call) -> tuple[dict[str, bool], set[str]]:
+        """Return `Pool.servers` for the service of a call."""
+        self.watch(call.method.service)
+        return await self._pools[call.method.service].servers(call)
 
     async def close(self) -> None:
         """Close all connections and stop watching the registry. Calls in progress fail with UNAVAILABLE."""

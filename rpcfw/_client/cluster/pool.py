@@ -100,13 +100,16 @@ class Pool(KnownNodes):
         outcomes = await asyncio.gather(*(self._at(node, call) for node in nodes), return_exceptions=True)
         return Outcomes((node.address, outcome) for node, outcome in zip(nodes, outcomes, strict=True))
 
-    async def servers(self) -> dict[str, bool]:
-        """Return the address of each node that can reply, and whether it is up. Raises RpcError if none is up."""
+    async def servers(self, call: Call) -> tuple[dict[str, bool], set[str]]:
+        """Return whether each address is up, and those that the routers prefer. Raises RpcError if none is up."""
         await self._try_all(self._loop.time() + self._options.wait_s)
         servers = {node.address: node.peer.up for node in self.nodes.values() if not node.peer.one_way}
         if not any(servers.values()):
             raise self._no_node_error()
-        return servers
+        nodes: Sequence[Any] = self._replying
+        for router in self._options.routers:
+            nodes = nodes and router.route(nodes, call)
+        return servers, {node.address for node in nodes}
 
     async def _try_all(self, deadline: float) -> None:
         wait = Wait(self._loop, self._wait_s, deadline)
