@@ -25,6 +25,7 @@ from rpcfw._core.method_codec import MethodCodec, codec_of
 from rpcfw._core.principal import Principal, acting_for
 from rpcfw._core.result_copy import decode_copy, encode_copy
 from rpcfw._core.text.logs import get_logger
+from rpcfw._protocols import dispatcher as _dispatcher  # noqa: F401  # loads the package before its submodule
 from rpcfw._protocols.dispatcher.outcomes import declared_as, how_to_declare
 from rpcfw._protocols.native.failures import pack_failure, unpack_failure
 from rpcfw._server.executors import Executors

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
@@ -31,7 +31,7 @@ from rpcfw.transactions._context import (
     setting,
 )
 from rpcfw.transactions._markers import Step
-from rpcfw.transactions._participant import FOUND
+from rpcfw.transactions._participant import ABSENT, FOUND
 from rpcfw.transactions._store import now_ms
 from rpcfw.transactions.coordinator.machine import Enlist, Lock
 
@@ -96,8 +96,10 @@ class _StepCall:
 class Enlisting:
     """The outermost middleware of a stub. The client also calls `send_to_node` for each attempt."""
 
-    def __init__(self, owner: object) -> None:
+    def __init__(self, owner: object, middleware: Sequence[Any]) -> None:
         self._owner = owner
+        # Custom middleware may send a step through another client, which skips `send_to_node`.
+        self._may_divert = any(not type(each).__module__.startswith("rpcfw.") for each in middleware)
         self._calls: dict[object, _StepCall] = {}
         self._databases: dict[str, tuple[str, float]] = {}
         self._probing = weakref.WeakValueDictionary[str, asyncio.Lock]()
@@ -121,10 +123,13 @@ class Enlisting:
             with block.part():
                 own = _StepCall(block, path, step.kind)
                 self._calls[key := f"{step.kind} {own.event.branch}"] = own
+                if self._may_divert:
+                    block.active.post(block.id, own.event)
                 try:
                     result = await handler(call.with_metadata({TRANSACTION_KEY: block.id, STEP_KEY: key}))
-                except BaseException:
+                except BaseException as error:
                     own.is_over = True
+                    own.is_redirected |= self._may_divert and getattr(error, "executed", None) is not False
                     if not (own.attempts or own.is_redirected):
                         own.record(NEVER)
                     raise
@@ -213,7 +218,8 @@ class Enlisting:
 async def reply_of(act: Callable[..., Any], *arguments: Any) -> str:
     """Call `Branches.act`, and return the server's own reply, even if a middleware such as `Failsafe` hides it."""
     with setting(_outcomes, outcomes := list[Any]()):
-        await act(*arguments)
+        if (returned := await act(*arguments)) in (FOUND, ABSENT):
+            outcomes.append(returned)
     if replies := [each for each in outcomes if isinstance(each, str)]:
         return FOUND if FOUND in replies else replies[-1]
     raise (

@@ -53,7 +53,8 @@ class Link:
 
     def _connect(self, *, is_local: bool) -> None:
         options = {**self._options}
-        options["middleware"] = [Enlisting(self._owner), *(options.get("middleware") or ())]
+        middleware = options.get("middleware") or ()
+        options["middleware"] = [Enlisting(self._owner, middleware), *middleware]
         if is_local:
             options.update(transports={"mem": self._local}, cluster=None, wait_for_ready=True)
             options["rules"] = None if self.servers else options.get("rules")

@@ -16,7 +16,7 @@ from typing import Any, get_origin
 from msgspec import msgpack
 
 from rpcfw._core.codec import plan_of
-from rpcfw._core.codec.pydantic_types import nested_types
+from rpcfw._core.codec.pydantic_types import nested_types, wire_types
 from rpcfw._core.codec.structure import shape_of
 from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.interface.dependencies import warn_once
@@ -31,7 +31,8 @@ class TypeVersion:
     """This instance's type for a topic. Its row has the times of its first use and of its latest start."""
 
     def __init__(self, store: Reserved, application: str, topic: Topic[Any]) -> None:
-        shapes = [shape_of(part) for part in nested_types(topic.type) if sort_of(get_origin(part) or part)]
+        parts = [part for each in (topic.type, *wire_types(topic.type)) for part in nested_types(each)]
+        shapes = [shape_of(part) for part in parts if sort_of(get_origin(part) or part)]
         self._store, self._topic, self._classes = (
             store,
             topic,

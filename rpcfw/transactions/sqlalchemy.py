@@ -209,6 +209,12 @@ class SqlAlchemyStore:
                     finally:
                         current.set_timeout(TIMEOUT_S)
                     await greenlet_spawn(current.commit)
+                except Exception:
+                    if (task := asyncio.current_task()) is not None and task.cancelling():
+                        await (
+                            connection.invalidate()
+                        )  # the driver may have stopped in the middle of a request
+                    raise
                 finally:
                     await _uninterrupted(current.close)
         except DBAPIError as error:

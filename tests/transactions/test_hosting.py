@@ -268,3 +268,46 @@ async def test_follow_ups_and_deliveries_continue_the_trace(url):
             await orders.place([101])
         await orders.app.wait_idle(60)
     assert len({span.get_span_context().trace_id for span in (request, provider.span, spans[0])}) == 1
+
+
+async def test_an_implementation_cannot_be_called_directly_in_a_process_without_its_stub(file):
+    class Unserved(Payments):
+        async def charge(self, cents): ...
+
+        @tx.compensate(Payments.charge)
+        async def refund(self): ...
+
+    with pytest.raises(RuntimeError, match="called directly"):
+        async with tx.Transactions("shop", SqlAlchemyStore(file)) as app, app.saga():
+            await Unserved().charge(1)
+
+
+async def test_a_database_step_cannot_call_an_external_step_directly(file, tmp_path, caplog):
+    async with App(file, tmp_path) as app:
+        app.service.hooks["pay"] = lambda _: app.service.charge(card="4")
+        with pytest.raises(tx.Aborted):
+            async with app.saga():
+                await app.stub.pay({"cents": 1})
+    assert (app.service.events, "called directly" in caplog.text) == ([], True)
+
+
+async def test_a_fake_that_is_down_is_compensated_without_waiting_for_its_timeout(file):
+    orders, fake = Orders(file), Provider()
+    fake.charge = mock.AsyncMock(side_effect=ConnectionError)
+    async with in_memory(fake, transactions=orders.app):
+        with pytest.raises(tx.Aborted):
+            await orders.place([1])
+        await orders.app.wait_idle(60)
+    assert fake.events == [-1]
+
+
+async def test_a_step_that_a_middleware_sends_through_another_client_is_compensated(file):
+    orders, provider = (
+        Orders(file, middleware=[lambda _: lambda call: other.attach() and other.handler(call)]),
+        Provider(),
+    )
+    async with orders.app.serve(provider) as server, rpcfw.connect(server.endpoint) as other:
+        with pytest.raises(Declined):
+            await orders.place([1, 101])
+        await orders.app.wait_idle(60)
+    assert provider.events == [1, -101, -1]
