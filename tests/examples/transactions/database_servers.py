@@ -149,6 +149,7 @@ class Mariadb(DatabaseServer):
             *(
                 "--no-defaults",
                 f"--datadir={self.folder}/data",
+                f"--tmpdir={self.folder}",
                 f"--socket={self._socket}",
                 f"--pid-file={self.folder}/pid",
             ),
