@@ -248,7 +248,8 @@ async def run_in_thread(
         if getattr(dispatcher, "background", None) and dispatcher._loop is future.get_loop():
             dispatcher.background.track(asyncio.create_task(wait_for_abandoned(future)))
     try:
-        return await asyncio.shield(future)
+        await asyncio.wait([future])  # on Python 3.14, `shield` would log the error of abandoned work
+        return future.result()
     except asyncio.CancelledError:
         given_up = may_skip
         future.add_done_callback(lambda done: done.cancelled() or done.exception())
