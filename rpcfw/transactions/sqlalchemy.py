@@ -249,7 +249,7 @@ class SqlAlchemyStore:
         )
 
     async def _find_tables(self) -> None:
-        """Set the schema of the library's tables, with a new connection whose search path nobody has changed."""
+        """Set the schema of the library's tables, using a new connection with the default search path."""
 
         def find(connection: sqlalchemy.Connection) -> str | None:
             quote = self.engine.dialect.identifier_preparer.quote_schema

@@ -26,7 +26,7 @@ from rpcfw._core.codec.models import (
     untyped_computed_fields,
     writes_own_classes,
 )
-from rpcfw._core.codec.problems import PlacedError, explain_conversion, mismatch
+from rpcfw._core.codec.problems import PlacedError, explained, mismatch
 from rpcfw._core.codec.pydantic_types import (
     adapter_of,
     changes_writers,
@@ -205,20 +205,6 @@ def _is_opaque(declared: Any) -> bool:
     return inner in (Any, object) or is_encoded(declared) or bool(custom_of(declared)) or is_reference(inner)
 
 
-def _explained(declared: Any, validate: Convert) -> Convert:
-    def convert(value: Any) -> Any:
-        try:
-            return validate(value)
-        except ValueError as error:
-            problem = explain_conversion(error, value, declared, has_secrets=holds_secrets(declared))
-        try:
-            raise problem  # outside of the handler, because the original error may show a secret
-        finally:
-            del problem  # its traceback refers to this frame
-
-    return convert
-
-
 class _Instances(Walker):
     """Replaces the objects that are passed in place of message classes with instances of exactly those classes.
 
@@ -257,7 +243,7 @@ class _Instances(Walker):
             return self._validated(declared, self.inside(declared))
         if not self._validates:
             return secret_maker(target) if is_secret(target) else same
-        validate, is_hidden = _explained(declared, converter_of(declared, BUILT_IN)), holds_secrets(declared)
+        validate, is_hidden = explained(declared, converter_of(declared, BUILT_IN)), holds_secrets(declared)
         item = get_args(declared)[0] if get_origin(declared) is list and get_args(declared) else None
 
         def convert(value: Any) -> Any:
@@ -377,7 +363,7 @@ def _copy(declared: Any, value: Any, converters: Mapping[str, Convert]) -> Any:
 def _model_maker(cls: Any, nested: dict[str, Convert], validating: _Instances) -> Convert:
     names = [field.name for field in fields_of(cls)]
     generic = cls.__pydantic_generic_metadata__["origin"]
-    as_input, validate = _ModelData().of(cls), _explained(cls, validator_of(cls) or same)
+    as_input, validate = _ModelData().of(cls), explained(cls, validator_of(cls) or same)
 
     @functools.cache
     def parameterized() -> dict[str, Convert]:
@@ -469,7 +455,7 @@ def _reads_more_than_fields(model: Any) -> bool:
 def _from_row(model: Any, row: Any) -> Any:
     validate = functools.partial(model.model_validate, from_attributes=True, by_name=True)
     try:
-        created = _explained(model, validate)(row)
+        created = explained(model, validate)(row)
     except (PlacedError, AttributeError, TypeError):  # a validator may expect a dict
         if not sort_of(type(row)) or not all(hasattr(row, field.name) for field in fields_of(model)):
             raise

@@ -19,7 +19,7 @@ from rpcfw._core.codec.built_ins import converter_of
 from rpcfw._core.codec.choices import choices_at, class_at
 from rpcfw._core.codec.containers import LIMITS, ContainersError, decode_untyped
 from rpcfw._core.codec.limits.costs import cost_model
-from rpcfw._core.codec.pydantic_types import is_secret, writer_of
+from rpcfw._core.codec.pydantic_types import holds_secrets, is_secret, writer_of
 
 _STEP = re.compile(r"\.([^.\[\]]+)|\[([^\]]*)\]")
 _AT = re.compile(r"(?P<what>.*?)(?P<where>(?: - at (?:`\$[^`]*`|`key` in `\$[^`]*`))*)$", re.DOTALL)
@@ -340,3 +340,19 @@ def _dotted(location: tuple[str | int, ...]) -> str:
 def _shown(value: Any) -> str:
     text = repr(value)
     return text if len(text) <= _MAX_SHOWN else f"{text[: _MAX_SHOWN - 3]}..."
+
+
+def explained(declared: Any, validate: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Wrap a validator so that its errors name the invalid field without showing a secret."""
+
+    def convert(value: Any) -> Any:
+        try:
+            return validate(value)
+        except ValueError as error:
+            problem = explain_conversion(error, value, declared, has_secrets=holds_secrets(declared))
+        try:
+            raise problem  # outside of the handler, because the original error may show a secret
+        finally:
+            del problem  # its traceback refers to this frame
+
+    return convert
