@@ -13,7 +13,7 @@ from rpcfw.transactions._enlisting import Place
 from rpcfw.transactions._log import Pools, SqlLog
 from rpcfw.transactions._outbox import PARKED, Outbox
 from rpcfw.transactions._relay import Relay
-from rpcfw.transactions._store import Reserved, Store, describe, fetch, now_ms
+from rpcfw.transactions._store import Reserved, Store, describe, end_stalled, fetch, now_ms
 from rpcfw.transactions.coordinator.active import ActiveTransactions, Superseded
 from rpcfw.transactions.coordinator.delivery import deliver
 from rpcfw.transactions.coordinator.machine import Decide, Message
@@ -69,7 +69,9 @@ class Instance:
     @contextlib.asynccontextmanager
     async def _working(self) -> AsyncIterator[None]:
         interval_s = min(self._lease_s / 5, 1.0)
+        jobs: list[tuple[Callable[[], Awaitable[None]], float]]
         jobs = [(self._renew, interval_s), (self._adopt, interval_s), (self._measure, 5 * interval_s)]
+        jobs.append((lambda: end_stalled(self.pools.other), 5 * interval_s))
         tasks = [
             asyncio.create_task(each) for each in (self._relay.run(), *(self._repeat(*job) for job in jobs))
         ]

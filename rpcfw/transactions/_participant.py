@@ -51,6 +51,7 @@ from rpcfw.transactions._store import (
     insert,
     new_id,
     now_ms,
+    stall_limit,
     transact,
 )
 
@@ -296,12 +297,9 @@ class Participant:
             return ""
         if (remaining_s := call.remaining_s(asyncio.get_running_loop())) > 86_400:
             return ""
-        name, limit = (
-            "'idle_in_transaction_session_timeout'",
-            f"'{2 ** int(max(remaining_s, 1)).bit_length()}s'",
-        )
-        value = f"coalesce(nullif(current_setting({name}), '0'), {limit})"
-        return f" + 0 * length(set_config({name}, {value}, true))"
+        name, limit_s = "'idle_in_transaction_session_timeout'", 2 ** int(max(remaining_s, 1)).bit_length()
+        value = f"coalesce(nullif(current_setting({name}), '0'), '{limit_s}s')"
+        return f" + 0 * length(set_config({name}, {value}, true)) * {stall_limit(limit_s)}"
 
     async def _claim(self, connection: Connection, row: dict[str, Any]) -> _Row | None:
         """Insert a row and return None, or lock and return the existing row."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Literal, Protocol, TypeVar
@@ -22,6 +23,13 @@ MAX_NAME_CHARS = 200
 TIMEOUT_S = 60.0
 """The longest time for which the library waits for the database."""
 _ATTEMPTS = 10
+_MARK = int.from_bytes(b"rpcf")
+_END_STALLED = f"""SELECT (
+    SELECT pg_terminate_backend(pid) FROM pg_locks WHERE pid = waiting.pid AND locktype = 'advisory'
+    AND classid = {_MARK} AND objsubid = 2 AND extract(epoch FROM now() - state_change) > CAST(objid AS bigint) LIMIT 1
+) FROM pg_stat_activity AS waiting WHERE usename = session_user AND datname = current_database()
+AND backend_xid IS NOT NULL AND state = 'active' AND wait_event_type = 'Client'
+AND state_change < now() - interval '1 second'"""
 
 
 class Connection(Protocol):
@@ -82,9 +90,15 @@ class Reserved:
         if self.dialect == "sqlite":  # it has no network, and its locks have their own timeouts
             return await transact(self._store, work)
         timeout_s = self._first_timeout_s
+
+        async def attempt() -> T:
+            if timeout_s > self._first_timeout_s:
+                await end_stalled(self._store)
+            return await transact(self._store, work)
+
         async with time_limit(), self._turn:
             while True:
-                self._tasks.add(task := asyncio.create_task(transact(self._store, work)))
+                self._tasks.add(task := asyncio.create_task(attempt()))
                 task.add_done_callback(self._tasks.discard)
                 task.add_done_callback(lambda done: done.cancelled() or done.exception())
                 try:
@@ -103,6 +117,20 @@ class Reserved:
             await asyncio.wait(self._tasks, timeout=2.0)
         if self._store is not self._shared:
             await self._store.close()
+
+
+def stall_limit(limit_s: float) -> str:
+    """Return a PostgreSQL expression that marks its transaction for `end_stalled`, with a lock that blocks nothing."""
+    return f"CAST(pg_try_advisory_xact_lock_shared({_MARK}, {math.ceil(limit_s)}) AS integer)"
+
+
+async def end_stalled(store: Store | Reserved) -> None:
+    """End the marked transactions whose client has stopped within a request. PostgreSQL's idle timeout misses them."""
+    if store.dialect == "postgresql":
+        try:
+            await fetch(store, _END_STALLED)
+        except Exception as error:
+            get_logger("rpcfw.transactions").warning("cannot end stalled transactions: %s", describe(error))
 
 
 def _keep_cancelling(task: asyncio.Task[Any]) -> None:

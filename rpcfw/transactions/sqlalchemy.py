@@ -39,7 +39,7 @@ from sqlalchemy.util import greenlet_spawn
 
 from rpcfw._core import interface as _interface  # noqa: F401  # loads the package before its submodule
 from rpcfw._core.interface.dependencies import warn_once
-from rpcfw.transactions._store import MAX_NAME_CHARS, TIMEOUT_S, Connection, Values, time_limit
+from rpcfw.transactions._store import MAX_NAME_CHARS, TIMEOUT_S, Connection, Values, stall_limit, time_limit
 
 __all__ = ["SqlAlchemyStore", "metadata"]
 
@@ -201,8 +201,7 @@ class SqlAlchemyStore:
                 current = _Connection(connection, self._sessions, self._prefix, limit)
                 try:
                     current.transaction = (await connection.begin()).sync_transaction
-                    if self._first_statement:
-                        await connection.exec_driver_sql(self._first_statement)
+                    current.first_statement = self._first_statement
                     current.set_timeout(None)
                     try:
                         yield current
@@ -229,7 +228,7 @@ class SqlAlchemyStore:
         if self.dialect == "postgresql" and self._prefix:
             schema, own._prefix = self._prefix.removesuffix(".").replace("'", "''"), ""
             own._first_statement = (
-                f"SELECT set_config('search_path', '{schema}', true), "
+                f"SELECT set_config('search_path', '{schema}', true), {stall_limit(min(idle_s, 3600))}, "
                 f"set_config('idle_in_transaction_session_timeout', '{min(idle_s, 3600) * 1000:.0f}', true)"
             )
         elif getattr(self.engine.dialect, "is_mariadb", False):
@@ -374,7 +373,7 @@ class _Connection:
         self._sync: Any = connection.sync_connection
         self.transaction: Any = None
         self._session: AsyncSession | None = None
-        self._has_ended = False
+        self._has_ended, self.first_statement = False, ""
 
     @property
     def session(self) -> AsyncSession:
@@ -395,10 +394,16 @@ class _Connection:
 
     async def execute(self, statement: str, values: Values | list[Values]) -> int:
         await self.flush()
-        return (await self._connection.execute(_statement(statement, self.prefix), values)).rowcount
+        return (await self._run(statement, values)).rowcount
 
     async def fetch(self, query: str, values: Values) -> Sequence[Sequence[Any]]:
-        return (await self._connection.execute(_statement(query, self.prefix), values)).all()
+        return (await self._run(query, values)).all()
+
+    async def _run(self, sql: str, values: Values | list[Values]) -> sqlalchemy.CursorResult[Any]:
+        if self.first_statement and _TABLES.search(sql):  # a subclass may set the isolation level before it
+            first, self.first_statement = self.first_statement, ""
+            await self._connection.exec_driver_sql(first)
+        return await self._connection.execute(_statement(sql, self.prefix), values)
 
     async def flush(self) -> None:
         if self._session is not None:

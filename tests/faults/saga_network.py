@@ -62,7 +62,7 @@ class Proxy:
         target: The server for new connections.
         seen: How often each of the `watched` byte strings has been forwarded.
         triggers: The next connection that carries one of these byte strings removes it from the set, and goes silent.
-            That connection forwards nothing more, and neither side learns if the other one closes it.
+            It forwards nothing from that string on, and neither side learns if the other one closes it.
     """
 
     def __init__(self, folder, watched, triggers):
@@ -93,6 +93,7 @@ class Proxy:
                 while (data := await reader.read(1 << 16)) and not is_silent:
                     if matches := {each for each in self.triggers if each in data}:
                         self.triggers -= matches
+                        writer.write(data[: data.index(min(matches))])
                         is_silent = True
                         break
                     self.seen.update(each for each in self._watched if each in data)
