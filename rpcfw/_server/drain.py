@@ -122,6 +122,8 @@ class Drain:
             await self._connections.emptied()
             await self._dispatcher.idle()
         await self._background.idle()
+        await self._connections.drain_local()
+        await self._background.idle()
         await self._executors.idle()
 
     async def _end_protocols(self, how: Literal["drain", "close"]) -> None:

@@ -221,7 +221,7 @@ class Transactions:
 
     @property
     def _reader(self) -> Store | Reserved:
-        return self._store if self._running is None else self._instance.pools.other
+        return self._store if self._running is None else self._instance.pools.status
 
     @contextlib.asynccontextmanager
     async def begin(self) -> AsyncIterator[Any]:

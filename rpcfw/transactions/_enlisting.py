@@ -39,6 +39,8 @@ NEVER = "never"
 """The `has_run` of a step that no server has accepted."""
 SEVERAL = "several"
 """The `server` of a step whose attempts went to different servers with unknown databases."""
+UNSENT = "unsent"
+"""The `server` of a step that only ran if a custom middleware has sent it through another client."""
 _MAX_SERVERS = 4096
 _outcomes: ContextVar[list[Any] | None] = ContextVar("rpcfw_follow_up_outcomes", default=None)
 
@@ -99,7 +101,7 @@ class Enlisting:
     def __init__(self, owner: object, middleware: Sequence[Any]) -> None:
         self._owner = owner
         # Custom middleware may send a step through another client, which skips `send_to_node`.
-        self._may_divert = any(not type(each).__module__.startswith("rpcfw.") for each in middleware)
+        self._may_divert = any(map(_is_custom, middleware))
         self._calls: dict[object, _StepCall] = {}
         self._databases: dict[str, tuple[str, float]] = {}
         self._probing = weakref.WeakValueDictionary[str, asyncio.Lock]()
@@ -129,9 +131,10 @@ class Enlisting:
                     result = await handler(call.with_metadata({TRANSACTION_KEY: block.id, STEP_KEY: key}))
                 except BaseException as error:
                     own.is_over = True
-                    own.is_redirected |= self._may_divert and getattr(error, "executed", None) is not False
                     if not (own.attempts or own.is_redirected):
-                        own.record(NEVER)
+                        own.place = Place(server=UNSENT, trace=own.place.trace)
+                        may_have_run = self._may_divert and getattr(error, "executed", None) is not False
+                        own.record("" if may_have_run else NEVER)
                     raise
                 finally:
                     del self._calls[key]
@@ -234,6 +237,11 @@ async def _recorded(send: Handler, call: Call, outcomes: list[Any]) -> Any:
         outcomes.append(error)
         raise
     return reply
+
+
+def _is_custom(middleware: Any) -> bool:
+    is_own = type(middleware).__module__.startswith("rpcfw.")
+    return not is_own or any(map(_is_custom, getattr(middleware, "scoped", ())))
 
 
 def _aborted(id: object) -> RpcError:

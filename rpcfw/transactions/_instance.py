@@ -53,7 +53,7 @@ class Instance:
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Run the background work until the block ends."""
-        self.pools = Pools(*(Reserved(self._store, self._lease_s, count) for count in (1, 1, 3)))
+        self.pools = Pools(*(Reserved(self._store, self._lease_s, count) for count in (1, 1, 3, 3)))
         self._relay = Relay(self.outbox, self.pools.other)
         async with contextlib.AsyncExitStack() as stack:
             for pool in self.pools:

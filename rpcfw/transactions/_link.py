@@ -20,7 +20,7 @@ from rpcfw._server.server import LOCAL_URL
 from rpcfw.errors import Code, RpcError
 from rpcfw.transactions._branches import branches_of
 from rpcfw.transactions._context import DATABASE_KEY, in_trace
-from rpcfw.transactions._enlisting import NEVER, SEVERAL, Enlisting, Place, reply_of
+from rpcfw.transactions._enlisting import NEVER, SEVERAL, UNSENT, Enlisting, Place, reply_of
 from rpcfw.transactions._markers import STEP_TIMEOUT_S, Step
 from rpcfw.transactions._methods import COMPLETE
 from rpcfw.transactions._participant import ABSENT, ABSENT_IN_COPY, ELSEWHERE, FOUND, NO_RECORD
@@ -142,6 +142,8 @@ class Link:
                 return ""
             replies.add(reply)
         if FOUND in replies and not (errors and place.server == SEVERAL):
+            return ""
+        if place.server == UNSENT and replies & {"", ABSENT}:
             return ""
         reason, cluster = _conclusion(place, replies, errors), self.client._cluster
         if not (reason or place.database or cluster is None or isinstance(cluster._source, Sequence)):

@@ -86,6 +86,7 @@ class Pools(NamedTuple):
     lease: Reserved
     log: Reserved
     other: Reserved
+    status: Reserved  # for the queries of user code
 
 
 class SqlLog:

@@ -72,8 +72,7 @@ class Notes(msgspec.Struct):
     """The trace of a message, and the sinks that have received it. A row of `rpcfw_steps` with its ID holds them."""
 
     trace: str = ""
-    delivered: list[str] = []
-    called: list[str] = []
+    delivered: dict[str, list[str]] = {}  # the methods that each sink has called
 
 
 async def save_notes(store: Store | Reserved, connection: Connection, id: str, **columns: Any) -> None:

@@ -34,7 +34,7 @@ from rpcfw.transactions._versions import TypeVersion
 
 _BATCH = 100
 _TIMEOUT_S = 60.0
-_TURN_S = 1.0
+_TURN_S = _MAX_REST_S = 1.0
 _MIN_POLL_S, _MAX_POLL_S = 0.005, 0.5
 _DUE = """SELECT due.*, notes.state, notes.metadata FROM (
     SELECT number, id, message_key, topic, format, CASE WHEN length(body) <= 65536 THEN body END AS body,
@@ -139,7 +139,7 @@ class Relay:
                 if lanes.total() == _BATCH and now() >= search_at:
                     continue
                 if search_s and now() >= search_at:  # a search reads a whole backlog, so limit its share
-                    search_at = now() + 4 * search_s
+                    search_at = now() + min(4 * search_s, _MAX_REST_S)
                 search_s = 0.0
                 if turns:
                     await asyncio.wait(
@@ -147,9 +147,8 @@ class Relay:
                     )
                     backoff.reset()
                 else:
-                    await asyncio.sleep(
-                        max(_MIN_POLL_S, now() - start)
-                    )  # scanning a blocked backlog takes time
+                    scan_s = min(now() - start, _MAX_REST_S)  # scanning a blocked backlog takes time
+                    await asyncio.sleep(max(_MIN_POLL_S, scan_s))
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(backoff.next_s()):
                             await self._wake.wait()
@@ -172,7 +171,7 @@ class Relay:
         changes: dict[str, list[Any]] = {
             f"DELETE FROM rpcfw_outbox {this}": [{"number": row.number, "id": row.id} for row in delivered],
             f"UPDATE rpcfw_outbox SET due_at = :due_at, error = :error {this}": [
-                {"number": row.number, "id": row.id, "due_at": now_ms(pause_s), "error": error}
+                {"number": row.number, "id": row.id, "due_at": now_ms(pause_s), "error": _storable(error)}
                 for row, pause_s, error in postponed
             ],
             "DELETE FROM rpcfw_steps WHERE id = :id": [{"id": row.id} for row in delivered if row.state],
@@ -225,7 +224,7 @@ class Relay:
                 notes = msgpack.decode(row.notes, type=Notes) if row.notes else Notes()
                 with (
                     setting(current_context, Context(row.id, row.id, message_key=key)),
-                    setting(delivery_calls, called := {*notes.called}),
+                    setting(delivery_calls, called := set[str]()),
                     in_trace(notes.trace),
                 ):
                     async with asyncio.timeout(_TIMEOUT_S):
@@ -234,9 +233,10 @@ class Relay:
                                 self._results.append((row, notes, row.error or "the relay has changed"))
                                 return
                             if name not in notes.delivered:
+                                before = {*called}
                                 await _finish(sink(message))
-                                notes.delivered.append(name)
-                                notes.called = sorted(called)
+                                notes.delivered[name] = sorted(called - before)
+                            called.update(notes.delivered[name])
                 crash_point("message is delivered")
                 self._results.append((row, notes, ""))
         except (Exception, asyncio.CancelledError) as error:  # a sink may await a task that was cancelled
@@ -291,6 +291,11 @@ async def _finish(result: Any) -> None:
             pass
     for _ in result if inspect.isgenerator(result) else ():
         pass
+
+
+def _storable(error: str) -> str:
+    """Escape the characters that a database's encoding may lack, because a failed write would stop the relay."""
+    return error.encode("ascii", "backslashreplace").decode()
 
 
 def _pause_s(row: _Row) -> float:

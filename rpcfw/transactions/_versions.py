@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any, get_origin
 
+from msgpack import unpackb
 from msgspec import msgpack
 
 from rpcfw._core.codec import plan_of
@@ -40,6 +41,7 @@ class TypeVersion:
         )
         self._fields = msgpack.encode(sorted(map(sorted, self._classes.elements())))
         self._application = application
+        self._has_sets = any((get_origin(part) or part) in (set, frozenset) for part in parts)
         self._group = hashlib.sha256(msgpack.encode((application, topic.name))).hexdigest()
 
     async def register(self) -> None:
@@ -54,10 +56,7 @@ class TypeVersion:
 
     async def unknown_fields(self, body: bytes, sent_at: int) -> set[str]:
         """Return the fields of a message that this type would drop, except for those that it has removed."""
-        # Release 0.3.0 stored the output of serializers, which may add keys.
-        if not (
-            self._classes and (losses := self._losses(body, stored=True)) and self._losses(body, stored=False)
-        ):
+        if not (self._classes and (losses := self._losses(body))):
             return set()
         query = f"SELECT metadata, busy_until, result FROM rpcfw_steps WHERE delete_at = {_FOREVER}"
         rows = await fetch(self._store, f"{query} AND transaction_id = :id", id=self._group)
@@ -79,26 +78,51 @@ class TypeVersion:
                 warn_once(f"messages of {self._topic.name!r} lose the removed fields {sorted(dropped)}")
         return unknown
 
-    def _losses(self, body: bytes, *, stored: bool) -> list[tuple[frozenset[str], set[str]]]:
+    def _losses(self, body: bytes) -> list[tuple[frozenset[str], set[str]]]:
         """Return the keys of each object that would lose fields, and those fields."""
-        plan = plan_of(self._topic.type, reveal=True, stored=stored)
-        kept = joined(plan.encode(plan.decode_stored(body)))
-        return [] if kept == body else [*self._dropped(msgpack.decode(body), msgpack.decode(kept))]
+        plan = plan_of(self._topic.type, reveal=True, stored=True)
+        if (kept := joined(plan.encode(message := plan.decode_stored(body)))) == body:
+            return []
+        shown = kept
+        with contextlib.suppress(
+            Exception
+        ):  # release 0.3.0 stored the output of serializers, which may add keys
+            shown = joined(plan_of(self._topic.type, reveal=True).encode(message))
+        trees = (
+            unpackb(each, strict_map_key=False, object_pairs_hook=_mapping) for each in (body, kept, shown)
+        )
+        return [*self._dropped(*trees)]
 
-    def _dropped(self, sent: Any, kept: Any) -> Iterator[tuple[frozenset[str], set[str]]]:
+    def _dropped(self, sent: Any, kept: Any, shown: Any) -> Iterator[tuple[frozenset[str], set[str]]]:
         if isinstance(sent, str | bytes) and sent != kept:
             with contextlib.suppress(ValueError, TypeError):  # it may be a `pydantic.Json` field
                 sent, kept = json.loads(sent), json.loads(kept)
+        shapes: dict[frozenset[str], str] = {}
         if type(sent) is list and type(kept) is list:
             if len(sent) != len(kept) and frozenset(_positions(len(kept))) not in self._classes:
                 sent = sent[: len(kept)]  # a set may have merged items
-            sent, kept = (dict(zip(_positions(len(each)), each, strict=True)) for each in (sent, kept))
+            lists = sent, kept, shown if type(shown) is list else ()
+            sent, kept, shown = (dict(zip(_positions(len(each)), each, strict=True)) for each in lists)
+            if self._has_sets:  # their order changes, so an item is compared with one of its own class
+                shapes = {frozenset(item): at for at, item in kept.items() if type(item) is dict}
         if type(sent) is dict and type(kept) is dict:
-            dropped = sent.keys() - kept.keys()
+            shown = shown if type(shown) is dict else {}
+            dropped = sent.keys() - kept.keys() - shown.keys()
             if dropped and any(kept.keys() <= keys and dropped - keys for keys in self._classes):
                 yield frozenset(sent), {*map(str, dropped)}
             for key in sent.keys() & kept.keys():
-                yield from self._dropped(sent[key], kept[key])
+                at = key
+                if 1 < len(shapes) <= len(self._classes) and type(sent[key]) is type(kept[key]) is dict:
+                    at = min(
+                        key, *shapes.values(), key=lambda each: len(sent[key].keys() ^ kept[each].keys())
+                    )
+                yield from self._dropped(sent[key], kept[at], shown.get(at))
+
+
+def _mapping(pairs: list[tuple[Any, Any]]) -> Any:
+    """Return a decoded map as a dict, or as a list if its keys are objects."""
+    is_plain = not any(isinstance(key, dict | list) for key, _ in pairs)
+    return dict(pairs) if is_plain else [part for pair in pairs for part in pair]
 
 
 def _keys_of(shape: Any) -> list[str]:

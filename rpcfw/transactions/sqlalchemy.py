@@ -423,7 +423,9 @@ class _Connection:
                 self._has_ended = True
                 self.set_timeout(TIMEOUT_S)
                 if self._sync.in_transaction():  # PostgreSQL would silently roll back after a caught error
-                    session.connection().exec_driver_sql("SELECT 1")
+                    self._sync.exec_driver_sql("SELECT 1")
+                    with contextlib.suppress(sqlalchemy.exc.InvalidRequestError):  # inside `begin_nested()`
+                        session.connection()
 
         def after_end(session: Session, *, has_failed: bool = False) -> None:
             if not self._sync.in_transaction():
@@ -437,7 +439,7 @@ class _Connection:
             return None
         session, self.transaction = self._open_session("control_fully"), None
         sync = session.sync_session
-        vars(sync)["close"] = sync.expunge_all  # the block owns the transaction
+        vars(sync).update(close=sync.expunge_all, reset=sync.expunge_all)  # the block owns the transaction
         event.listen(sync, "after_begin", after_begin)
         event.listen(sync, "before_commit", before_commit)
         event.listen(sync, "after_commit", after_end)

@@ -177,6 +177,70 @@ async def test_a_field_can_be_removed_while_another_class_keeps_it(file):
     assert received == [(new(1), sibling(3, 4))]
 
 
+async def test_a_new_field_that_distinguishes_the_items_of_a_set_waits(file):
+    old, new = (
+        dataclasses.make_dataclass("Tag", [(each, int) for each in names], frozen=True)
+        for names in ("a", "ab")
+    )
+    async with application(file, tx.Topic("tags", set[old]), [].append) as app:
+        await send(app, {new(1, 1), new(1, 2)}, topic=tx.Topic("tags", set[new]))
+        assert "lacks the fields ['b']" in await error_of(app)
+
+
+class Cash(msgspec.Struct, tag=True, frozen=True):
+    cents: float
+
+
+class Voucher(msgspec.Struct, tag=True, frozen=True):
+    code: int
+
+
+@pytest.mark.parametrize(
+    ("declared", "make"),
+    [(frozenset[Cash | Voucher], frozenset), (dict[Cash | Voucher, None], dict.fromkeys)],
+)
+async def test_unordered_items_and_object_keys_are_not_unknown_fields(file, declared, make):
+    received, topic = [], tx.Topic("paid", declared)
+    messages = [make([Cash(each), Voucher(each), Cash(each + 500)]) for each in range(60)]
+    async with application(file, topic, received.append) as app:
+        await send(app, *messages, topic=topic)
+        await app.wait_idle(30)
+    assert received == messages
+
+
+def registered(names):
+    wire, cls = MAKERS["dataclass"](names), type("Money", (types.SimpleNamespace,), {})
+    rpcfw.register_type(
+        cls, wire, encode=lambda own: wire(**vars(own)), decode=lambda data: cls(**vars(data))
+    )
+    return cls
+
+
+def serialized(names):
+    class Labelled(MAKERS["model"](names)):
+        @pydantic.model_serializer(mode="wrap")
+        def label(self, handler):
+            return {**handler(self), "label": "refund"}
+
+    return Labelled
+
+
+@pytest.mark.parametrize("make", [registered, serialized])
+async def test_a_new_field_of_a_type_with_a_custom_encoding_waits(file, make):
+    old, new = (tx.Topic("refunds", make(names)) for names in ("a", "ab"))
+    async with application(file, old, [].append) as app:
+        await send(app, new.type(a=1, b=2), topic=new)
+        assert "lacks the fields ['b']" in await error_of(app)
+
+
+async def test_an_error_is_stored_in_any_character_set(url):
+    async with application(
+        url + "&charset=utf8" * url.startswith("m"), NUMBERS, lambda _: int("\N{FIRE}")
+    ) as app:
+        await send(app, 1)
+        assert r"\U0001f525" in await error_of(app)
+
+
 async def test_a_new_field_inside_json_text_waits(file):
     narrow, wide = (
         tx.Topic(
@@ -281,6 +345,22 @@ async def test_a_second_sink_for_the_same_inbox_is_also_rejected_on_a_retry(file
         for _ in range(3):
             await attempts.get()
         assert "message-id" in await error_of(app.transactions)
+
+
+async def test_an_unnamed_sink_can_call_its_inbox_again_after_a_restart(file, tmp_path):
+    def create(last_sink):
+        app = App(file, tmp_path)
+        app.transactions.route(NUMBERS, lambda cents: app.stub.deposit(-cents))
+        app.transactions.route(NUMBERS, last_sink)
+        return app
+
+    async with create(lambda cents: cents / 0) as app:
+        await send(app.transactions, 30)
+        await error_of(app.transactions)
+        assert await app.value("SELECT delete_at IS NULL FROM rpcfw_steps WHERE state = 'message'")
+    async with create(lambda cents: None) as app:
+        await app.transactions.wait_idle(30)
+        assert await app.value() == 70
 
 
 class Login(pydantic.BaseModel):

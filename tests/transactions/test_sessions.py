@@ -335,3 +335,14 @@ async def test_an_engine_that_runs_begin_immediate_works_after_a_commit(tmp_path
             assert await app.value() == 111
     finally:
         await engine.dispose()
+
+
+async def test_commit_inside_a_savepoint_and_reset_keep_the_writes(url, tmp_path):
+    async with App(url, tmp_path) as app:
+        async with app.transactions.begin() as db:
+            async with db.begin_nested():
+                await add(db, 1)
+                await db.commit()
+            await add(db, 2)
+            await db.reset()
+        assert await app.value() == 103

@@ -13,7 +13,7 @@ from rpcfw import transactions as tx
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw.auth import BearerToken, Login, Principal, StaticTokens
 from rpcfw.balancer import ConsistentHash, LeastInFlight, RoundRobin
-from rpcfw.middleware import Broadcast, Failsafe
+from rpcfw.middleware import Broadcast, Failsafe, only_for
 from rpcfw.registry import Registration
 from rpcfw.registry.memory import MemoryRegistry
 from rpcfw.transactions import _link
@@ -444,3 +444,60 @@ async def test_a_step_stays_on_its_shard_after_its_token_is_replaced(tmp_path):
     async with a, b, app, app.saga():
         await stub.pay(Order(cents=30))
     assert (tokens, attempts) == ([], attempts[:1] * 2)
+
+
+@pytest.mark.parametrize("needs_metadata", [False, True])
+async def test_follow_ups_prefer_the_servers_that_routers_allow(tmp_path, needs_metadata):
+    class Router:
+        def route(self, nodes, call):
+            wanted = call.metadata["server"] if needs_metadata else b.address
+            return [node for node in nodes if node.address == wanted]
+
+    def label(handler):
+        return lambda call: handler(call.with_metadata({"server": b.address}))
+
+    async with participant(tmp_path, "a") as a:
+        await crash_after_a_step(tmp_path, a)
+    async with participant(tmp_path, "b", "a") as b, participant(tmp_path, "c", "a") as c:
+        app, _ = coordinator(
+            tmp_path, [c, b], middleware=[label], cluster=rpcfw.ClusterOptions(routers=[Router()])
+        )
+        async with app:
+            await finished(app, "order")
+        assert await b.value() == 100
+        assert needs_metadata or b.service.events == ["refund"]
+
+
+@pytest.mark.parametrize("diverts", [False, True])
+@pytest.mark.parametrize(
+    "scope", [lambda each: each, lambda each: only_for(Shop, each)], ids=["plain", "scoped"]
+)
+async def test_a_step_that_fails_in_a_middleware_is_undone_while_a_replica_is_down(tmp_path, scope, diverts):
+    def fails(handler):
+        async def send(call):
+            if call.method.name != "pay":
+                return await handler(call)
+            if diverts:
+                await other.handler(call)
+            raise KeyError
+
+        return send
+
+    async with participant(tmp_path, "a") as a, rpcfw.connect(a.address) as other:
+        app, stub = coordinator(tmp_path, [a, f"unix://{tmp_path}/down"], middleware=[scope(fails)])
+        async with app:
+            with contextlib.suppress(KeyError):
+                async with app.saga(id="order"):
+                    await stub.pay(Order(cents=30))
+            await finished(app, "order")
+        assert a.service.events == ["pay", "refund"] * diverts
+
+
+async def test_a_graceful_shutdown_waits_for_a_local_follow_up(tmp_path):
+    (app, stub), shop, started = coordinator(tmp_path, []), Shop(), asyncio.Event()
+    shop.hooks["mail"] = lambda _: started.set() or asyncio.sleep(0.2)
+    async with app.serve(shop, grace_s=60):
+        async with app.saga():
+            await stub.mail("ada")
+        await started.wait()
+    assert shop.events == ["mail"]

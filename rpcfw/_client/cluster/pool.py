@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import math
 from collections.abc import Sequence
@@ -108,7 +109,8 @@ class Pool(KnownNodes):
             raise self._no_node_error()
         nodes: Sequence[Any] = self._replying
         for router in self._options.routers:
-            nodes = nodes and router.route(nodes, call)
+            with contextlib.suppress(Exception):  # the call lacks the metadata that middleware would add
+                nodes = nodes and router.route(nodes, call)
         return servers, {node.address for node in nodes}
 
     async def _try_all(self, deadline: float) -> None:

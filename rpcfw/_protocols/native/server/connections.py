@@ -87,6 +87,13 @@ class ServerConnections:
         self._local, local._is_local = local, True
         await local.listen(endpoint, transport, local.accept)
 
+    async def drain_local(self) -> None:
+        """Accept no more calls from the server itself, and wait for the running ones."""
+        if self._local is not None and any(connection.running for connection in self._local):
+            self._local.hang_up()
+            self._local.send_away()
+            await self._local.emptied()
+
     def close_local(self) -> list[ServerConnection]:
         """Undo `listen_locally`, and return the connections."""
         if self._local is None:
