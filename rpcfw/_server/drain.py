@@ -39,6 +39,7 @@ class Drain:
     Attributes:
         protocols: the protocols served in addition to the native one.
         before: hooks that run while the server still accepts calls, for example to deregister or transfer leadership.
+        on_idle: called when only the server's calls to itself remain.
         cut: set this event to stop waiting immediately.
     """
 
@@ -57,6 +58,7 @@ class Drain:
         self._background = background
         self.protocols: Sequence[ServerProtocol] = ()
         self.before: list[Callable[[], Awaitable[None]]] = []
+        self.on_idle: Callable[[], None] = lambda: None
         self.cut = asyncio.Event()
 
     async def run_hooks(self, timeout_s: float) -> None:
@@ -122,6 +124,7 @@ class Drain:
             await self._connections.emptied()
             await self._dispatcher.idle()
         await self._background.idle()
+        self.on_idle()
         await self._connections.drain_local()
         await self._background.idle()
         await self._executors.idle()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar
 
@@ -160,9 +160,11 @@ class Transactions:
             async with entered(lifespan, lambda: server.grace_s or 1.0), self:
                 yield
 
+        if middleware and branches:
+            middleware.insert(0, _DatabaseName(self._participant, branches.values()))
         middleware.append(_Steps(self.name, self._participant, self._instance))
         server = serve(*services, *branches.values(), middleware=middleware, lifespan=running, **options)
-        server._local_transport = self._local
+        server._local_transport, server._drain.on_idle = self._local, self._instance.pause
         for each in implemented:
             guard_implementation(*each)
         return server
@@ -306,6 +308,22 @@ class Transactions:
                 Code.FAILED_PRECONDITION, f"{name} is unknown; call transactions.stub(...) for it at startup"
             )
         return await self._links[name].act(message, place, timeout_s)
+
+
+class _DatabaseName:
+    """Answers `database` before the user's middleware, because that call has the metadata and signature of a step."""
+
+    def __init__(self, participant: Participant, services: Iterable[object]) -> None:
+        self._participant, self._paths = (
+            participant,
+            {spec_of(each).methods["database"].path for each in services},
+        )
+
+    def __call__(self, handler: Handler) -> Handler:
+        async def name() -> str:
+            return self._participant.database
+
+        return lambda call: name() if call.method.path in self._paths else handler(call)
 
 
 class _Steps:

@@ -40,7 +40,8 @@ NEVER = "never"
 SEVERAL = "several"
 """The `server` of a step whose attempts went to different servers with unknown databases."""
 UNSENT = "unsent"
-"""The `server` of a step that only ran if a custom middleware has sent it through another client."""
+"""The `server` of a step that has failed in this process, after a custom middleware has seen it."""
+_LOST = RpcError, TimeoutError
 _MAX_SERVERS = 4096
 _outcomes: ContextVar[list[Any] | None] = ContextVar("rpcfw_follow_up_outcomes", default=None)
 
@@ -67,6 +68,7 @@ class _StepCall:
         self.send: Any = None
         self.skipped: set[str] = set()
         self.is_over = self.is_redirected = False
+        self.probe_error: BaseException | None = None
 
     async def begin_attempt(self, database: str, server: str, send: Any = None) -> tuple[str, Handler]:
         """Log the destination of an attempt, and return it. A retry for another shard returns to the first one."""
@@ -132,7 +134,10 @@ class Enlisting:
                 except BaseException as error:
                     own.is_over = True
                     if not (own.attempts or own.is_redirected):
-                        own.place = Place(server=UNSENT, trace=own.place.trace)
+                        is_local = error is own.probe_error or (
+                            isinstance(error, Exception) and not isinstance(error, _LOST)
+                        )
+                        own.place = Place(server=UNSENT * is_local, trace=own.place.trace)
                         may_have_run = self._may_divert and getattr(error, "executed", None) is not False
                         own.record("" if may_have_run else NEVER)
                     raise
@@ -158,14 +163,10 @@ class Enlisting:
             database = self._databases[address][0]
         else:
             try:
-                limit = asyncio.timeout_at(None if call.deadline == math.inf else call.deadline)
-                async with limit, self._probing.setdefault(address, asyncio.Lock()):
-                    limit.reschedule(None)
-                    database = await self._database_at(send, address, call)
-            except TimeoutError:
-                raise RpcError(
-                    Code.DEADLINE_EXCEEDED, f"{address} did not reply in time", executed=False
-                ) from None
+                database = await self._probe(send, address, call)
+            except BaseException as error:
+                own.probe_error = error
+                raise
         database, target = await own.begin_attempt(database, address, send)
         if target is not send and (route := call.route) is not None:
             if route.every:
@@ -192,7 +193,22 @@ class Enlisting:
                 raise
             return await self._send_step(send, address, call, may_repeat=False)
         own.record("returned")
+        if not database and address not in self._databases:
+            warn_once(
+                f"{call.method.service}.Transactions/database was rejected; allow it, or retries may cross shards"
+            )
         return result
+
+    async def _probe(self, send: Handler, address: str, call: Call) -> str:
+        try:
+            limit = asyncio.timeout_at(None if call.deadline == math.inf else call.deadline)
+            async with limit, self._probing.setdefault(address, asyncio.Lock()):
+                limit.reschedule(None)
+                return await self._database_at(send, address, call)
+        except TimeoutError:
+            raise RpcError(
+                Code.DEADLINE_EXCEEDED, f"{address} did not reply in time", executed=False
+            ) from None
 
     async def _database_at(self, send: Handler, address: str, call: Call) -> str:
         """Return the ID of a server's database, or "" if the server does not report one."""
@@ -207,10 +223,6 @@ class Enlisting:
                 if error.code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED):
                     raise
                 if error.code is not Code.UNIMPLEMENTED:
-                    if error.code is not Code.UNAUTHENTICATED:
-                        warn_once(
-                            f"{method.path} failed with {error.code.name}; allow it, or retries may cross shards"
-                        )
                     return ""
             if len(self._databases) >= _MAX_SERVERS:
                 self._databases.clear()

@@ -83,6 +83,11 @@ class Instance:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
+    def pause(self) -> None:
+        """Start no more sinks and follow-ups, so that the server can wait for the running ones."""
+        if hasattr(self, "_relay"):
+            self._relay.is_paused = True
+
     async def _stop(self) -> None:
         await self.active.__aexit__(None, None, None)
         with contextlib.suppress(Exception):  # the lease will expire
@@ -100,6 +105,8 @@ class Instance:
             with contextlib.suppress(Exception):  # it is also in the log
                 await log.report(message.gid, error)
 
+        if self._relay.is_paused:
+            await asyncio.Future()
         steps = active.states[message.gid].branches if message.gid in active.states else ()
         rows = next((step.rows for step in steps if step.name == message.branch), ())
         send = functools.partial(self._send, message, Place(*rows[: len(Place._fields)]))

@@ -38,6 +38,7 @@ class Link:
     def __init__(
         self, owner: object, servers: Sequence[Any], options: dict[str, Any], local: Transport
     ) -> None:
+        options = {**options, "middleware": [*(options.get("middleware") or ())]}
         self.servers, self._owner, self._options, self._local = servers, owner, options, local
         self._connect(is_local=not servers)
         self.timeout_s, self.rules = self.client.timeout_s, self if self.client.rules else None
@@ -53,7 +54,7 @@ class Link:
 
     def _connect(self, *, is_local: bool) -> None:
         options = {**self._options}
-        middleware = options.get("middleware") or ()
+        middleware = options["middleware"]
         options["middleware"] = [Enlisting(self._owner, middleware), *middleware]
         if is_local:
             options.update(transports={"mem": self._local}, cluster=None, wait_for_ready=True)
@@ -106,6 +107,7 @@ class Link:
 
     async def _search(self, message: Message, place: Place, timeout_s: float) -> str:
         """Ask one server after another, until one has the record of the step or proves that it did not run."""
+        waits_since = self._unconfirmed.pop(message.branch, now_ms())  # any other result restarts the wait
         branches = branches_of(message.method.partition("/")[0])
         stub = with_options(
             self.client.stub(branches), timeout_s=timeout_s, metadata={DATABASE_KEY: place.database}
@@ -135,7 +137,7 @@ class Link:
             if reply == ABSENT_IN_COPY and (address == place.server or self.client._cluster is None):
                 reply = ABSENT  # the copy has replaced its original
             # A server of release 0.3.0 replies "" to an undo, whether or not it has the record.
-            is_done = not reply or (reply == ABSENT and not place.has_run)
+            is_done = not reply or (reply == ABSENT and place.database and not place.has_run)
             if (reply == FOUND and place.server not in ("", SEVERAL)) or (
                 is_done and (address == place.server or message.action == COMPLETE)
             ):
@@ -147,7 +149,8 @@ class Link:
             return ""
         reason, cluster = _conclusion(place, replies, errors), self.client._cluster
         if not (reason or place.database or cluster is None or isinstance(cluster._source, Sequence)):
-            if now_ms(-_REGISTRATION_S) < self._unconfirmed.setdefault(message.branch, now_ms()):
+            if now_ms(-_REGISTRATION_S) < waits_since:
+                self._unconfirmed[message.branch] = waits_since
                 raise RpcError(
                     Code.UNAVAILABLE, "no server has confirmed the step; waiting for others to register"
                 )

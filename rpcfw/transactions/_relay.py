@@ -78,6 +78,7 @@ class Relay:
 
     def __init__(self, outbox: Outbox, store: Reserved) -> None:
         self.term: _Term | None = None
+        self.is_paused = False
         self._outbox, self._store, self._id = outbox, store, new_id()
         self._wake = outbox.has_sent = asyncio.Event()
         self._recording, self._reading = asyncio.Lock(), asyncio.Lock()
@@ -214,7 +215,7 @@ class Relay:
         return {key: group for key, group in groups.items() if group and key not in busy}, lanes
 
     def _may_deliver(self, term: _Term | None) -> bool:
-        return term is not None and term is self.term and now_ms() < term.until
+        return term is not None and term is self.term and now_ms() < term.until and not self.is_paused
 
     async def _deliver(self, rows: list[_Row], term: _Term | None) -> None:
         key, row, notes = rows[0].key, rows[0], Notes()

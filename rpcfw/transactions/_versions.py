@@ -26,6 +26,8 @@ from rpcfw.transactions._participant import joined
 from rpcfw.transactions._store import FORMAT, Reserved, execute, fetch, insert, now_ms
 
 _FOREVER = 1 << 62
+_Loss = tuple[frozenset[str], set[str], bool]
+"""The keys of an object, those that it would lose, and whether a serializer may have added all of those."""
 
 
 class TypeVersion:
@@ -71,15 +73,16 @@ class TypeVersion:
             group = earlier if first < own[0] and not own[1] <= latest <= newest else later
             group.update(Counter(map(frozenset, msgpack.decode(fields))) - self._classes)
         unknown, predates_all = set[str](), sent_at < min(times.values(), default=own)[0]
-        for keys, dropped in losses:
-            if any(map(keys.issubset, later)) or not (predates_all or any(map(keys.issubset, earlier))):
+        for keys, dropped, is_added in losses:
+            is_expected = is_added or predates_all or any(map(keys.issubset, earlier))
+            if any(map(keys.issubset, later)) or not is_expected:
                 unknown |= dropped
-            else:
+            elif not is_added:
                 warn_once(f"messages of {self._topic.name!r} lose the removed fields {sorted(dropped)}")
         return unknown
 
-    def _losses(self, body: bytes) -> list[tuple[frozenset[str], set[str]]]:
-        """Return the keys of each object that would lose fields, and those fields."""
+    def _losses(self, body: bytes) -> list[_Loss]:
+        """Return the objects that would lose fields."""
         plan = plan_of(self._topic.type, reveal=True, stored=True)
         if (kept := joined(plan.encode(message := plan.decode_stored(body)))) == body:
             return []
@@ -93,7 +96,7 @@ class TypeVersion:
         )
         return [*self._dropped(*trees)]
 
-    def _dropped(self, sent: Any, kept: Any, shown: Any) -> Iterator[tuple[frozenset[str], set[str]]]:
+    def _dropped(self, sent: Any, kept: Any, shown: Any) -> Iterator[_Loss]:
         if isinstance(sent, str | bytes) and sent != kept:
             with contextlib.suppress(ValueError, TypeError):  # it may be a `pydantic.Json` field
                 sent, kept = json.loads(sent), json.loads(kept)
@@ -107,16 +110,29 @@ class TypeVersion:
                 shapes = {frozenset(item): at for at, item in kept.items() if type(item) is dict}
         if type(sent) is dict and type(kept) is dict:
             shown = shown if type(shown) is dict else {}
-            dropped = sent.keys() - kept.keys() - shown.keys()
+            dropped = {key for key in sent.keys() - kept.keys() if (key, sent[key]) not in shown.items()}
             if dropped and any(kept.keys() <= keys and dropped - keys for keys in self._classes):
-                yield frozenset(sent), {*map(str, dropped)}
+                yield frozenset(sent), {*map(str, dropped)}, dropped <= shown.keys()
             for key in sent.keys() & kept.keys():
                 at = key
                 if 1 < len(shapes) <= len(self._classes) and type(sent[key]) is type(kept[key]) is dict:
-                    at = min(
-                        key, *shapes.values(), key=lambda each: len(sent[key].keys() ^ kept[each].keys())
-                    )
+                    at = _partner(sent[key], {each: kept[each] for each in (key, *shapes.values())})
                 yield from self._dropped(sent[key], kept[at], shown.get(at))
+
+
+def _partner(item: dict[Any, Any], candidates: dict[str, dict[Any, Any]]) -> str:
+    """Return the first candidate if it has the values of an item, or else the one that is most like it."""
+    equal = {
+        at: [
+            item[key] == other[key]
+            for key in item.keys() & other.keys()
+            if not isinstance(item[key], dict | list)
+        ]
+        for at, other in candidates.items()
+    }
+    if equal[first := next(iter(equal))] and all(equal[first]):
+        return first
+    return min(equal, key=lambda at: (-sum(equal[at]), len(item.keys() ^ candidates[at].keys())))
 
 
 def _mapping(pairs: list[tuple[Any, Any]]) -> Any:

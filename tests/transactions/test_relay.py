@@ -233,6 +233,15 @@ async def test_a_new_field_of_a_type_with_a_custom_encoding_waits(file, make):
         assert "lacks the fields ['b']" in await error_of(app)
 
 
+async def test_a_new_field_is_not_mistaken_for_that_of_another_item(file):
+    wider = msgspec.defstruct("Cash", [("cents", float), ("code", int)], tag=True)
+    both = msgspec.defstruct("Both", [("cents", float), ("code", int)], tag=True)
+    old, new = (tx.Topic("paid", tuple[list[cash | both], set[int]]) for cash in (Cash, wider))
+    async with application(file, old, [].append) as app:
+        await send(app, ([wider(1, 2), both(1, 2)], set()), topic=new)
+        assert "lacks the fields ['code']" in await error_of(app)
+
+
 async def test_an_error_is_stored_in_any_character_set(url):
     async with application(
         url + "&charset=utf8" * url.startswith("m"), NUMBERS, lambda _: int("\N{FIRE}")

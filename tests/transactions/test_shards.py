@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import random
 import sqlite3
+import types
 
 import pytest
 from sqlalchemy import text
@@ -16,7 +17,8 @@ from rpcfw.balancer import ConsistentHash, LeastInFlight, RoundRobin
 from rpcfw.middleware import Broadcast, Failsafe, only_for
 from rpcfw.registry import Registration
 from rpcfw.registry.memory import MemoryRegistry
-from rpcfw.transactions import _link
+from rpcfw.transactions import _application, _link
+from rpcfw.transactions._store import new_id
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
 from tests.seed import SEED
 from tests.transactions.shop import App, Order, Shop, eventually, raising
@@ -310,7 +312,13 @@ async def test_the_balancer_counts_steps_that_wait_for_the_log(tmp_path):
     assert servers.count(a.service) == 5
 
 
-async def test_concurrent_steps_ask_for_the_database_once(file, tmp_path):
+@pytest.fixture
+def visible_probes(monkeypatch):
+    """Pass `database` to the server's middleware, which then sees the calls that a proxy would see."""
+    monkeypatch.setattr(_application, "_DatabaseName", lambda *_: lambda handler: handler)
+
+
+async def test_concurrent_steps_ask_for_the_database_once(file, tmp_path, visible_probes):
     calls = []
 
     def observe(handler):
@@ -365,7 +373,9 @@ async def test_a_step_cannot_be_broadcast_to_several_shards(tmp_path):
         assert (await a.value(), await b.value()) == (100, 100)
 
 
-async def test_shards_that_refuse_to_name_their_database_are_all_compensated(tmp_path, caplog):
+async def test_shards_that_refuse_to_name_their_database_are_all_compensated(
+    tmp_path, caplog, visible_probes
+):
     warn_once.cache_clear()
     lose_reply = failing_once()
 
@@ -388,7 +398,7 @@ async def test_shards_that_refuse_to_name_their_database_are_all_compensated(tmp
                 raise KeyError
         await finished(app, "order")
         assert (await a.value(), await b.value()) == (100, 100)
-    assert "Shop.Transactions/database failed with PERMISSION_DENIED" in caplog.text
+    assert "Shop.Transactions/database was rejected" in caplog.text
 
 
 async def test_a_follow_up_that_has_failed_on_every_replica_finds_the_one_that_recovers(tmp_path):
@@ -501,3 +511,49 @@ async def test_a_graceful_shutdown_waits_for_a_local_follow_up(tmp_path):
             await stub.mail("ada")
         await started.wait()
     assert shop.events == ["mail"]
+
+
+async def test_a_servers_middleware_sees_the_token_of_a_step_once(file, tmp_path):
+    tokens = []
+    sign = lambda handler: lambda call: handler(call.with_metadata({"token": call.method.name}))  # noqa: E731
+    check = lambda handler: lambda call: tokens.append(call.metadata["token"]) or handler(call)  # noqa: E731
+    async with (
+        App(file, tmp_path, client={"middleware": iter([sign])}, server={"middleware": [check]}) as app,
+        app.saga(),
+    ):
+        await app.stub.pay(Order(cents=1))
+    assert tokens == ["pay"]
+
+
+async def test_a_graceful_shutdown_lets_a_local_handler_finish_its_saga(tmp_path):
+    (app, stub), shop, started = coordinator(tmp_path, []), Shop(), asyncio.Event()
+
+    async def buy(_):
+        started.set()
+        await asyncio.sleep(0.2)
+        async with app.saga():
+            await stub.pay(Order(cents=1))
+
+    shop.hooks["nested"] = buy
+    app.route(topic := tx.Topic("orders", int), lambda _: stub.nested())
+    async with app.serve(shop, grace_s=60):
+        async with app.begin() as db:
+            await db.execute(text("CREATE TABLE account (cents INTEGER)"))
+            for number in range(2):
+                await app.send(db, topic, number, key="key")
+        await started.wait()
+    assert shop.events == ["pay", "nested"]
+
+
+@pytest.mark.parametrize("has_address", [False, True])
+async def test_each_absence_of_an_unknown_shard_gets_the_whole_wait(tmp_path, monkeypatch, has_address):
+    async with participant(tmp_path, "b") as b:
+        app, _ = coordinator(tmp_path, [registry := MemoryRegistry()])
+        async with registry.register(Registration("Shop.Transactions", b.server.endpoint)), app:
+            undo = types.SimpleNamespace(gid="order", branch=new_id(), method="Shop/pay", action="undo")
+            place, steps = _link.Place(server=b.address * has_address), b.transactions._participant.steps
+            for minute, known in enumerate([steps, {}, steps]):
+                monkeypatch.setattr(_link, "now_ms", lambda after_s=0, at=minute: 1000 * (60 * at + after_s))
+                b.transactions._participant.steps = known
+                with pytest.raises(rpcfw.RpcError, match="waiting for others" if known else "not a step"):
+                    await app._act(undo, place, 30)

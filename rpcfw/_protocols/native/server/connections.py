@@ -88,11 +88,9 @@ class ServerConnections:
         await local.listen(endpoint, transport, local.accept)
 
     async def drain_local(self) -> None:
-        """Accept no more calls from the server itself, and wait for the running ones."""
-        if self._local is not None and any(connection.running for connection in self._local):
-            self._local.hang_up()
-            self._local.send_away()
-            await self._local.emptied()
+        """Wait until the server's calls to itself have ended."""
+        while any(connection.running for connection in self._local or ()):  # noqa: ASYNC110  # there is no event
+            await asyncio.sleep(0.01)
 
     def close_local(self) -> list[ServerConnection]:
         """Undo `listen_locally`, and return the connections."""
