@@ -83,18 +83,23 @@ class Reserved:
         self.dialect, self._shared = store.dialect, store
         self._store: Store = getattr(store, "_reserve", lambda _: store)(max(lease_s / 2, 1.0))
         self._first_timeout_s = min(max(lease_s / 3, 1.0), 3.0)
-        self._recent_s = 0.0  # the longest recent transaction
+        self._recent_s, self._max_first_s = (
+            0.0,
+            min(lease_s / 2, 10.0),
+        )  # recent slow commits extend the timeout
         self._turn, self._tasks = asyncio.Semaphore(connections), set[asyncio.Task[Any]]()
 
     async def transact(self, work: Callable[[Connection], Awaitable[T]]) -> T:
         """Run an idempotent function in a transaction. Retry it with more time if the database does not reply."""
         if self.dialect == "sqlite":  # it has no network, and its locks have their own timeouts
             return await transact(self._store, work)
-        timeout_s = first_s = max(self._first_timeout_s, 1.5 * self._recent_s)
+        timeout_s = first_s = max(self._first_timeout_s, min(1.5 * self._recent_s, self._max_first_s))
         now = asyncio.get_running_loop().time
 
         async def attempt() -> T:
             if timeout_s > first_s:
+                if self._store is not self._shared:  # the other open connections may be silent too
+                    await self._store._close_idle()  # type: ignore[attr-defined]
                 await end_stalled(self._store)
             start, result = now(), await transact(self._store, work)
             self._recent_s = max(now() - start, 0.9 * self._recent_s)

@@ -334,10 +334,13 @@ class SqlAlchemyStore:
 
     async def close(self) -> None:
         """Close the engine if the store created it."""
+        await self._close_idle()
+        if self._pool is None and self._owns_engine:
+            await self.engine.dispose()
+
+    async def _close_idle(self) -> None:
         if self._pool is not None:
             await greenlet_spawn(self._pool.dispose)
-        elif self._owns_engine:
-            await self.engine.dispose()
 
     @contextlib.asynccontextmanager
     async def _take_turn(self) -> AsyncIterator[None]:
