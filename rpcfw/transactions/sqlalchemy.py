@@ -422,18 +422,22 @@ class _Connection:
         def before_commit(session: Session) -> None:
             if self._has_ended:
                 raise RuntimeError(_ENDED)
+            self.set_timeout(TIMEOUT_S)
             if not session.in_nested_transaction():
                 self._has_ended = True
-                self.set_timeout(TIMEOUT_S)
                 if self._sync.in_transaction():  # PostgreSQL would silently roll back after a caught error
                     self._sync.exec_driver_sql("SELECT 1")
-                    with contextlib.suppress(sqlalchemy.exc.InvalidRequestError):  # inside `begin_nested()`
-                        session.connection()
 
-        def after_end(session: Session, *, has_failed: bool = False) -> None:
-            if not self._sync.in_transaction():
-                self._has_ended = has_failed
-                self.set_timeout(None)
+        def after_commit(session: Session) -> None:
+            if not session.in_nested_transaction():
+                self._sync.commit()  # a session without statements has not joined the connection
+                self._has_ended = False
+            self.set_timeout(None)
+
+        def after_rollback(session: Session) -> None:
+            if not (self._sync.in_transaction() or session.in_nested_transaction()):
+                self._has_ended = True
+            self.set_timeout(None)
 
         if self._session is not None:
             warn_once(
@@ -445,8 +449,8 @@ class _Connection:
         vars(sync).update(close=sync.expunge_all, reset=sync.expunge_all)  # the block owns the transaction
         event.listen(sync, "after_begin", after_begin)
         event.listen(sync, "before_commit", before_commit)
-        event.listen(sync, "after_commit", after_end)
-        event.listen(sync, "after_rollback", lambda session: after_end(session, has_failed=True))
+        event.listen(sync, "after_commit", after_commit)
+        event.listen(sync, "after_rollback", after_rollback)
         return session
 
     def commit(self) -> None:

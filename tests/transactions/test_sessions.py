@@ -346,3 +346,16 @@ async def test_commit_inside_a_savepoint_and_reset_keep_the_writes(url, tmp_path
             await add(db, 2)
             await db.reset()
         assert await app.value() == 103
+
+
+async def test_savepoints_without_statements_do_not_end_the_block(url, tmp_path):
+    async with App(url, tmp_path) as app:
+        async with app.transactions.begin() as db:
+            async with db.begin_nested():
+                await db.commit()
+            for line in "1", "invalid", "2":
+                with contextlib.suppress(ValueError):
+                    async with db.begin_nested():
+                        await add(db, int(line))
+                await db.commit()
+        assert await app.value() == 103
