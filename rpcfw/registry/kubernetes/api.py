@@ -10,6 +10,7 @@ import contextlib
 import ssl
 from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
+from typing import Any
 
 import aiohttp
 import msgspec
@@ -48,6 +49,22 @@ class _Status(msgspec.Struct):
     message: str = ""
 
 
+class _Connector(aiohttp.TCPConnector):
+    """Aborts its latest connection on close. aiohttp leaves that of a cancelled request open until TLS shuts down."""
+
+    _latest: asyncio.Transport | None = None
+
+    async def connect(self, *arguments: Any, **options: Any) -> aiohttp.connector.Connection:
+        connection = await super().connect(*arguments, **options)
+        self._latest = connection.transport
+        return connection
+
+    async def close(self, **options: Any) -> None:
+        if self._latest is not None:
+            self._latest.abort()
+        await super().close(**options)
+
+
 class ApiServer:
     """A client for the EndpointSlices of one namespace. See `KubernetesRegistry` for the arguments."""
 
@@ -73,7 +90,7 @@ class ApiServer:
         """
         try:
             async with aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(ssl=self._tls()), timeout=aiohttp.ClientTimeout()
+                connector=_Connector(ssl=self._tls()), timeout=aiohttp.ClientTimeout()
             ) as session:
                 slices, version = await self._list(session, name)
                 changed([*slices.values()])

@@ -5,9 +5,11 @@ import contextlib
 import dataclasses
 import json
 import shutil
+import signal
 import subprocess
 import sys
 
+import aiohttp
 import pytest
 
 from rpcfw.registry import open_registry
@@ -98,6 +100,27 @@ async def test_pages_are_joined_and_changes_during_an_outage_are_found(cluster, 
         await until(lambda: not registry.problem)
         await cluster.request("DELETE", f"{SLICES}/part-2")
         await wait_for_hosts(watch, "fd00::3")
+
+
+async def test_a_cancelled_watch_closes_its_socket_although_the_server_is_paused(cluster, monkeypatch):
+    sockets, watching, connect = [], asyncio.Event(), aiohttp.TCPConnector.connect
+
+    async def recorded(*arguments, **options):
+        connection = await connect(*arguments, **options)
+        sockets.append(connection.transport.get_extra_info("socket"))
+        return connection
+
+    monkeypatch.setattr(aiohttp.TCPConnector, "connect", recorded)
+    client = api.ApiServer(cluster.address, "default", cluster.folder, timeout_s=60, watch_s=60)
+    following = asyncio.create_task(client.follow("greeter", lambda _: None, watching.set))
+    await watching.wait()
+    cluster._process.send_signal(signal.SIGSTOP)
+    try:
+        following.cancel()
+        await asyncio.wait([following])
+        assert {each.fileno() for each in sockets} == {-1}
+    finally:
+        cluster._process.send_signal(signal.SIGCONT)
 
 
 async def test_rejected_tokens_are_explained_and_a_new_token_is_used(cluster, tmp_path):
