@@ -55,6 +55,7 @@ class Status:
         voters: the addresses of the voting members.
         learners: the addresses of the members that receive the log but do not vote.
         cluster: the cluster ID, or None until every member has stored it.
+        problem: the reason why the member rejects calls, or an empty string.
     """
 
     address: str
@@ -66,6 +67,7 @@ class Status:
     voters: tuple[str, ...]
     learners: tuple[str, ...]
     cluster: str | None = None
+    problem: str = ""
 
 
 class Member:
@@ -176,6 +178,7 @@ class Member:
             configuration.voters,
             configuration.learners,
             self._identity.current.cluster if self._identity.current.final else None,
+            driver.monitor.problem,
         )
 
     async def backup(self) -> bytes:
@@ -253,7 +256,8 @@ class Member:
             state = await journal.load_state(stored.snapshot)
             if state is not None:
                 self._machine.load(state)
-            _check_snapshots(self._machine)
+            if not getattr(self._machine, "__rpcfw_service_machine__", False):
+                _check_snapshots(self._machine)
             # A simulated loop provides seeded generators.
             make_rng = getattr(asyncio.get_running_loop(), "new_rng", random.Random)
             node = Node(self._address, stored, make_rng(), self._options.protocol)

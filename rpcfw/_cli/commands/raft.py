@@ -65,7 +65,7 @@ def status(*, server: ServerOptions, timeout: TimeoutOption = 2.0, as_json: Json
         rows = [
             [address, "unknown", "", "", "", each]
             if isinstance(each, str)
-            else [address, each.role, str(each.term), str(each.commit), str(each.applied), ""]
+            else [address, each.role, str(each.term), str(each.commit), str(each.applied), each.problem]
             for address, each in found.items()
         ]
         put_table(["Member", "Role", "Term", "Commit", "Applied", "Error"], rows)
