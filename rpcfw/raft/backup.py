@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Any
 
-from rpcfw.raft.core import Configuration, HardState, Ready, Snapshot
+from rpcfw._core.text.logs import get_logger
+from rpcfw.raft.core import Configuration, HardState, Ready, Snapshot, Stored
 from rpcfw.raft.identity import save_backup_digest
-from rpcfw.raft.journal import Journal
-from rpcfw.raft.machine import StateMachine, UnknownCommand
+from rpcfw.raft.journal import Journal, JournalContents
+from rpcfw.raft.machine import Diverged, UnknownCommand
+from rpcfw.raft.records import JournalDamaged, is_torn
+from rpcfw.raft.services.declaration import is_replicated
+from rpcfw.raft.services.state_machine import ServiceMachine
 from rpcfw.storage import Storage
+
+logger = get_logger("rpcfw_raft")
 
 
 async def restore(storage: Storage, state: bytes, voters: Iterable[str]) -> None:
@@ -36,29 +43,68 @@ async def restore(storage: Storage, state: bytes, voters: Iterable[str]) -> None
     await journal.close()
 
 
-async def salvage(storage: Storage, machine: StateMachine) -> bytes:
+async def salvage(storage: Storage, machine: Any, *, force: bool = False) -> bytes:
     """Recover the state from a member's disk after the majority of its cluster was permanently lost.
 
     The state includes every command that this member acknowledged, and may include commands that were never confirmed
     to a client. Surviving members can differ, so choose the one with the most recent state.
 
     Args:
-        storage: the storage of a stopped member.
-        machine: a new instance of the member's state machine.
+        storage: the storage of a stopped member. It is not modified.
+        machine: the class of a replicated service, or a new instance of the member's `StateMachine`.
+        force: whether to accept changed results, and to drop a corrupt record and everything after it.
 
     Returns:
         The serialized state, to pass to `restore`.
+
+    Raises:
+        Diverged: if a command has another result than the one that was acknowledged.
+        JournalDamaged: if the files are corrupt.
     """
-    journal, stored = await Journal.open(storage)
-    state = await journal.load_state(stored.snapshot)
+    return (await replay(storage, machine, force))[0]
+
+
+async def replay(storage: Storage, machine: Any, force: bool) -> tuple[bytes, int, int]:
+    """Return the salvaged state, and the term and index of its last log entry."""
+    cls = machine if isinstance(machine, type) else type(machine)
+    if machine is cls or is_replicated(cls):
+        machine = ServiceMachine(cls, verifies=False) if force else ServiceMachine(cls)
+    stored = await _read(storage, force)
+    state = await Journal(storage, stored, {}, 0).load_state(stored.snapshot)
     if state is not None:
         machine.load(state)
-    for entry in stored.entries:
-        if entry.data is not None and entry.index > stored.snapshot.index:
-            try:
+    entries = [entry for entry in stored.entries if entry.index > stored.snapshot.index]
+    for entry in entries:
+        try:
+            if entry.data is not None:
                 machine.apply(entry.data)
-            except UnknownCommand:
+        except Diverged as error:
+            if not force:
+                raise Diverged(
+                    f"{error}. Salvage with the code that wrote the log, or accept the new results with --force "
+                    "(force=True)"
+                ) from error
+        except Exception as error:  # the command's outcome, except that a ServiceMachine returns its outcomes
+            if isinstance(error, UnknownCommand) or isinstance(machine, ServiceMachine):
                 raise
-            except Exception:  # the error was the command's outcome
-                pass
-    return machine.save()
+    last = entries[-1] if entries else stored.snapshot
+    return machine.save(), last.term, last.index
+
+
+async def _read(storage: Storage, force: bool) -> Stored:
+    log = JournalContents(Stored())
+    try:
+        name, content, end = await log.read(storage)
+        if not is_torn(content, end):
+            raise JournalDamaged(f"journal file {name} is damaged at byte {end}")
+    except JournalDamaged as error:
+        if not force:
+            raise JournalDamaged(
+                f"{error}. Use another member's directory, or try --force (force=True) to drop all later commands"
+            ) from None
+        log = JournalContents(Stored())
+        await log.read(storage, force=True)
+        logger.warning("%s; dropped all later commands", error)
+    if log.hard_state.recovery:
+        logger.warning("this member had not caught up, so acknowledged commands may be missing")
+    return log.stored()

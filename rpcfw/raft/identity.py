@@ -13,11 +13,14 @@ import hashlib
 import random
 import zlib
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import NamedTuple
 
 import msgspec
 
-from rpcfw.raft.core import Node, Role
+from rpcfw.raft.core import Configuration, Entry, HardState, Node, Ready, Role, Stored
+from rpcfw.raft.core.log import Log
+from rpcfw.raft.journal import Journal
 from rpcfw.raft.records import JournalDamaged
 from rpcfw.storage import Storage
 
@@ -34,6 +37,7 @@ class StoredIdentity(msgspec.Struct, frozen=True):
     cluster: str = ""
     final: bool = False
     format: int = _FORMAT
+    moving: bool | msgspec.UnsetType = msgspec.UNSET  # set while a single member changes its address
 
 
 class Claim(NamedTuple):
@@ -54,22 +58,66 @@ class Claim(NamedTuple):
     members: frozenset[str]
 
 
-async def load_identity(storage: Storage, address: str) -> StoredIdentity:
-    """Read the identity file. Raises `ValueError` if the storage belongs to another member."""
+async def open_journal(
+    storage: Storage, address: str, voters: tuple[str, ...]
+) -> tuple[StoredIdentity, Journal, Stored]:
+    """Open a member's storage. If it holds a cluster of one and `address` is the only voter, move it to `address`.
+
+    Raises `ValueError` if the storage belongs to another member.
+    """
+    found = await _load_identity(storage)
+    identity = found or StoredIdentity(address)
+    first = Stored.first(*voters)
+    journal, stored = await Journal.open(storage, first)
+    if stored != first and _must_move(found, stored, address, voters):
+        await storage.replace(_FILE, msgspec.json.encode(msgspec.structs.replace(identity, moving=True)))
+        term, index = stored.hard_state.term + 1, Log(stored.snapshot, stored.entries).last_index + 1
+        entry = Entry(index, term, configuration=Configuration((address,)))
+        stored = replace(stored, hard_state=HardState(term), entries=(*stored.entries, entry))
+        await journal.write(Ready(stored.hard_state, None, (entry,), (), (), (), (), (index, 0)))
+        identity = StoredIdentity(address, identity.cluster, identity.final)
+        await storage.replace(_FILE, msgspec.json.encode(identity))
+    if identity.member != address:
+        raise ValueError(
+            f"the data directory belongs to member {identity.member} of cluster {identity.cluster}, not to {address}; "
+            "use this member's own directory or an empty one. If all members have new addresses, create a new "
+            "cluster from this directory with `rpcfw raft salvage` or rpcfw.raft.salvage"
+        )
+    # A sole voter stores its ID only after its vote is synced, so a crash cannot cause this.
+    if voters == (address,) and identity.cluster and stored == first:
+        raise JournalDamaged(
+            f"the journal of {address} is missing, but its identity.json remains. If the cluster has "
+            "other members, start this one without voters (`rpcfw run --join`). Otherwise, restore a backup, "
+            "or delete the data directory to start with an empty state"
+        )
+    return identity, journal, stored
+
+
+def _must_move(
+    identity: StoredIdentity | None, stored: Stored, address: str, voters: tuple[str, ...]
+) -> bool:
+    """Return whether the storage belongs to the only member of a cluster, whose address has changed."""
+    members = stored.configurations[-1].members
+    if len(members) != 1 or (stored.hard_state.recovery and not Log(stored.snapshot, stored.entries).is_new):
+        return False
+    if identity is not None and identity.moving is True:
+        return True
+    # The directory of a removed member can also list a single member, which is not its owner.
+    owners = (
+        {identity.member} if identity else {each for one in stored.configurations for each in one.members}
+    )
+    return voters == (address,) and address not in members and owners == members
+
+
+async def _load_identity(storage: Storage) -> StoredIdentity | None:
     if _FILE not in await storage.list_files():
-        return StoredIdentity(address)
+        return None
     try:
         stored = msgspec.json.decode(await storage.read(_FILE), type=StoredIdentity)
     except msgspec.DecodeError as error:
         raise JournalDamaged(f"{_FILE} is damaged: {error}") from error
     if stored.format > _FORMAT:
         raise ValueError(f"{_FILE} has unsupported format version {stored.format}; upgrade rpcfw")
-    if stored.member != address:
-        raise ValueError(
-            f"the data directory belongs to member {stored.member} of cluster {stored.cluster}, not to {address}; "
-            "use this member's own directory or an empty one. If all members have new addresses, create a new "
-            "cluster from this directory with rpcfw.raft.salvage and rpcfw.raft.restore"
-        )
     return stored
 
 

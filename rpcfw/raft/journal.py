@@ -6,13 +6,16 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import zlib
 from collections.abc import Iterable
+from dataclasses import replace
 
+from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
 from rpcfw.crash_points import crash_point
 from rpcfw.raft.core import Entry, HardState, Ready, Snapshot, Stored
-from rpcfw.raft.records import HEADER, JournalDamaged, Record, Restored, decode, encode
+from rpcfw.raft.records import HEADER, JournalDamaged, Record, Restored, decode, encode, is_torn
 from rpcfw.storage import Storage
 
 logger = get_logger("rpcfw_raft")
@@ -28,6 +31,32 @@ class JournalContents:
         self.hard_state = stored.hard_state
         self.snapshot = stored.snapshot
         self.entries = [*stored.entries]
+        self.segments: dict[int, int] = {}
+
+    async def read(self, storage: Storage, *, force: bool = False) -> tuple[str, bytes, int]:
+        """Replay the files without changing them. With `force`, stop at the first damage instead of raising.
+
+        Returns:
+            The name and content of the last file that was read, and the offset at which its valid records end.
+        """
+        names = [name for name in await storage.list_files() if name.startswith(_SEGMENT)]
+        name, content, end = "", b"", 0
+        for name in names:
+            number = int(name.removeprefix(_SEGMENT))
+            if self.segments and number - 1 not in self.segments:
+                raise JournalDamaged(f"journal file {_name(number - 1)} is missing")
+            content = await storage.read(name)
+            records, end = decode(content, name, force=force)
+            self.segments[number] = self.last_index
+            for record in records:
+                self.add(record)
+            if name != names[-1] and (end < len(content) or not records):
+                if force:
+                    break
+                raise JournalDamaged(
+                    f"journal file {name} is damaged at byte {end}; only the newest file may end with a partial write"
+                )
+        return name, content, end
 
     @property
     def last_index(self) -> int:
@@ -86,46 +115,50 @@ class Journal:
     ) -> tuple[Journal, Stored]:
         """Open a journal and return it with the node's stored state. A partial write left by a crash is discarded.
 
+        If the last write is corrupt, it may have been acknowledged. It is discarded too, but the node then does not
+        count towards a majority until it has caught up with a leader.
+
         Args:
             storage: the node's storage, which must not be shared.
             first: the initial state if there is no journal yet, such as `Stored.first("n1", "n2", "n3")`.
             segment_bytes: the size at which a new segment is started.
 
         Raises:
-            JournalDamaged: if synced data is missing or corrupt, except at the end of the newest file, where this
-                cannot be distinguished from a partial write.
+            JournalDamaged: if earlier data is missing or corrupt, or if no other voter can have a corrupt last write.
         """
-        names = [name for name in await storage.list_files() if name.startswith(_SEGMENT)]
-        log, segments = JournalContents(first or Stored()), dict[int, int]()
-        for name in names:
-            number = int(name.removeprefix(_SEGMENT))
-            if segments and number - 1 not in segments:
-                raise JournalDamaged(f"journal file {_name(number - 1)} is missing")
-            content = await storage.read(name)
-            records, end = decode(content, name)
-            if name != names[-1] and (end < len(content) or not records):
-                raise JournalDamaged(
-                    f"journal file {name} is damaged at byte {end}; only the newest file may end with a partial write"
-                )
-            if dropped := len(content) - (end if records else 0):
-                logger.warning(
-                    "dropped %d bytes of an incomplete write from the end of journal file %s. This is expected after "
-                    "a crash; otherwise the file was damaged, and acknowledged commands may be missing from it",
-                    dropped,
-                    name,
-                )
-            if not records:
-                await storage.remove(name)
-                break
-            segments[number] = log.last_index
-            for record in records:
-                log.add(record)
-            if name == names[-1]:
-                # Data written before a crash may exist only in the page cache, and a later sync does not persist it
-                # after a failed one. Rewrite the segment before the node acknowledges its entries.
-                await storage.replace(name, content[:end])
+        log = JournalContents(first or Stored())
+        name, content, end = await log.read(storage)
         stored = log.stored()
-        return cls(storage, stored, segments, segment_bytes), stored
+        kept = content[:end] if end > len(HEADER) else b""
+        if not is_torn(content, end):
+            damage = (
+                f"journal file {name} is damaged at byte {end}, in a write that may have been acknowledged"
+            )
+            if len(stored.configurations[-1].voters) < 2:
+                raise JournalDamaged(
+                    f"{damage}. If the cluster has another voter, restart this member with an empty directory. "
+                    "Otherwise, restore a backup, or recover the earlier commands with `rpcfw raft salvage --force`"
+                )
+            logger.error("%s; this member does not count towards a majority until it has caught up", damage)
+            # One atomic replacement removes the damage and records the recovery.
+            hard_state = replace(stored.hard_state, recovery=new_rng().getrandbits(62) + 1)
+            stored = replace(stored, hard_state=hard_state)
+            kept = (kept or HEADER) + encode(hard_state, end) + encode(stored.snapshot, end)
+        elif dropped := len(content) - len(kept):
+            logger.warning(
+                "dropped %d bytes of an incomplete write from the end of journal file %s. This is expected after "
+                "a crash; otherwise the file was damaged, and acknowledged commands may be missing from it",
+                dropped,
+                name,
+            )
+        if kept:
+            # Data written before a crash may exist only in the page cache, and a later sync does not persist it
+            # after a failed one. Rewrite the segment before the node acknowledges its entries.
+            await storage.replace(name, kept)
+        elif name:
+            await storage.remove(name)
+            log.segments.popitem()
+        return cls(storage, stored, log.segments, segment_bytes), stored
 
     # ------------------------------------------------------------------------------------------------- writing
 
@@ -222,8 +255,8 @@ class Journal:
             content = await self._storage.read(_state(snapshot))
         except FileNotFoundError:
             raise JournalDamaged(f"snapshot file {_state(snapshot)} is missing") from None
-        state = content[4:]
-        if (await asyncio.to_thread(zlib.crc32, state)).to_bytes(4, "big") != content[:4]:
+        state = await asyncio.to_thread(_verified, content)
+        if state is None:
             raise JournalDamaged(f"snapshot file {_state(snapshot)} is damaged")
         return state
 
@@ -248,6 +281,16 @@ class Journal:
         for name in await self._storage.list_files():
             if name.startswith(_STATE) and name < _state(snapshot):
                 await self._storage.remove(name)
+
+
+def _verified(content: bytes) -> bytes | None:
+    """Return the state in a snapshot file, or None if its checksum is wrong."""
+    state, checksum = io.BytesIO(), 0
+    for start in range(4, len(content), _PIECE_BYTES):  # one large copy would hold the GIL
+        piece = memoryview(content)[start : start + _PIECE_BYTES]
+        checksum = zlib.crc32(piece, checksum)
+        state.write(piece)
+    return state.getvalue() if checksum.to_bytes(4, "big") == content[:4] else None
 
 
 def _name(segment: int) -> str:

@@ -23,17 +23,14 @@ from rpcfw.raft.core import (
     Message,
     Node,
     RequestVote,
-    Stored,
     TimeoutNow,
 )
 from rpcfw.raft.driver import Driver
-from rpcfw.raft.identity import Identity, load_backup_digest, load_identity
-from rpcfw.raft.journal import Journal
+from rpcfw.raft.identity import Identity, load_backup_digest, open_journal
 from rpcfw.raft.machine import StateMachine
 from rpcfw.raft.member_options import MemberOptions
 from rpcfw.raft.monitor import Monitor
 from rpcfw.raft.peers import Peers
-from rpcfw.raft.records import JournalDamaged
 from rpcfw.raft.snapshots import Snapshots
 from rpcfw.raft.stale_reads import StaleReads
 from rpcfw.storage import FileStorage, Storage
@@ -77,7 +74,7 @@ class Member:
 
     Args:
         address: the address at which other members and clients reach this server. It identifies the member and must not
-            change.
+            change, unless this is the only member.
         machine: the state machine. Change it only through `propose`, and call `read` before reading it.
         storage: the member's storage, which must not be shared. A `FileStorage` is closed when the member stops.
         voters: the addresses of all voters of a new cluster, including this one. Use the same list on every member. If
@@ -241,18 +238,9 @@ class Member:
         async with AsyncExitStack() as stack:
             if isinstance(self._storage, FileStorage):
                 stack.push_async_callback(self._storage.close)
-            stored_identity = await load_identity(self._storage, self._address)
-            backup_digest = "" if stored_identity.cluster else await load_backup_digest(self._storage)
-            first = Stored.first(*self._voters) if self._voters else Stored()
-            journal, stored = await Journal.open(self._storage, first)
+            stored_identity, journal, stored = await open_journal(self._storage, self._address, self._voters)
             stack.push_async_callback(journal.close)
-            # A sole voter stores its ID only after its vote is synced, so a crash cannot cause this.
-            if self._voters == (self._address,) and stored_identity.cluster and stored == first:
-                raise JournalDamaged(
-                    f"the journal of {self._address} is missing, but its identity.json remains. If the cluster has "
-                    "other members, start this one without voters (`rpcfw run --join`). Otherwise, restore a backup, "
-                    "or delete the data directory to start with an empty state"
-                )
+            backup_digest = "" if stored_identity.cluster else await load_backup_digest(self._storage)
             state = await journal.load_state(stored.snapshot)
             if state is not None:
                 self._machine.load(state)

@@ -20,6 +20,8 @@ HEADER = b"raft journal %d\n" % VERSION
 _MARKER = b"\xabRec"
 _HEAD = struct.Struct(">4sIIQB")
 _CHECKED_FROM = 8  # the checksum covers what follows it
+_SECTOR_BYTES = 512
+_CRC_POLYNOMIAL = 0xEDB88320
 _HARD_STATE, _ENTRY, _SNAPSHOT, _RESTORED = range(1, 5)
 _NO_DATA, _DATA, _CONFIGURATION = range(3)
 _HAS_VOTED, _IS_RECOVERING = 1, 2
@@ -31,7 +33,7 @@ class JournalDamaged(Exception):
 
     The member must not use this journal, because it may have lost a vote or an acknowledged entry. Delete the member's
     data directory and restart the member. It then fetches the log from the other members before it votes again.
-    The only member of a cluster must be restored from a backup instead.
+    The only member of a cluster must be restored from a backup, or with `rpcfw raft salvage --force`.
     """
 
 
@@ -54,10 +56,10 @@ def encode(record: Record, synced: int) -> bytes:
     return _HEAD.pack(_MARKER, checksum, len(payload), synced, kind) + payload
 
 
-def decode(segment: bytes, name: str) -> tuple[list[Record], int]:
+def decode(segment: bytes, name: str, *, force: bool = False) -> tuple[list[Record], int]:
     """Decode a journal file, and return its complete records and the offset at which they end.
 
-    Any bytes after that offset are a partial write left by a crash.
+    Any bytes after that offset belong to the last write; see `is_torn`. With `force`, they are not examined.
 
     Raises:
         JournalDamaged: if the remaining bytes had been synced, or the segment has an unsupported version.
@@ -75,7 +77,7 @@ def decode(segment: bytes, name: str) -> tuple[list[Record], int]:
             f"journal file {name} has unsupported format version {int(version[1])}; expected version {VERSION}"
         )
     at = segment.find(_MARKER, end)
-    while at >= 0:
+    while at >= 0 and not force:
         later = _find(segment, at)
         if later is not None and later[2] > end:
             raise JournalDamaged(
@@ -83,6 +85,42 @@ def decode(segment: bytes, name: str) -> tuple[list[Record], int]:
             )
         at = segment.find(_MARKER, at + 1)
     return records, end
+
+
+def is_torn(segment: bytes, at: int) -> bool:
+    """Return whether a crash explains the unreadable bytes from offset `at`. Otherwise, they are corrupt."""
+    # A crash leaves a prefix of a write, in which sectors that were never written read as zeros.
+    rest = segment[at:]
+    first_sector = _SECTOR_BYTES - at % _SECTOR_BYTES
+    if len(rest) < _HEAD.size or not any(rest[:first_sector]):
+        return True
+    if not at:
+        return False
+    marker, checksum, length, synced, kind = _HEAD.unpack_from(rest)
+    payload = rest[_HEAD.size :]
+
+    def mismatch(size: int) -> int:
+        head = _HEAD.pack(_MARKER, 0, size, synced, kind)
+        return int(checksum) ^ zlib.crc32(payload[:size], zlib.crc32(head[_CHECKED_FROM:]))
+
+    sizes = {length, len(payload), payload.find(_MARKER), *(length ^ 1 << bit for bit in range(32))}
+    if any(0 <= size <= len(payload) and not mismatch(size) for size in sizes):
+        return False  # the record is complete, and only its marker or length is wrong
+    sectors = range(first_sector, min(len(rest), _HEAD.size + length), _SECTOR_BYTES)
+    has_hole = any(not any(rest[start : start + _SECTOR_BYTES]) for start in sectors)
+    if length > len(payload):
+        return has_hole or marker == _MARKER
+    return has_hole and not _is_one_bit(mismatch(length), _HEAD.size + length)  # the zeros may be data
+
+
+def _is_one_bit(mismatch: int, size: int) -> bool:
+    """Return whether one flipped bit, in `size` bytes or in their CRC-32, changes the checksum by `mismatch`."""
+    change = 1 << 31
+    for _ in range(32 + 8 * size):
+        if change == mismatch:
+            return True
+        change = change >> 1 ^ (_CRC_POLYNOMIAL if change & 1 else 0)
+    return False
 
 
 def _find(segment: bytes, at: int) -> tuple[int, bytes, int] | None:

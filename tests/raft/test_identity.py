@@ -138,7 +138,7 @@ def test_a_folder_of_another_member_is_rejected_at_startup():
 
 def test_a_released_folder_at_a_new_address_says_so(caplog):
     async def scenario(simulation):
-        await add(Cluster(simulation, "n1"), "a")
+        await add(Cluster(simulation, "n1 n2"), "a")
         files = folder(simulation, "n1")
         del files["identity.json"]
         put_back(simulation.host("m1").disk, files)
@@ -146,7 +146,7 @@ def test_a_released_folder_at_a_new_address_says_so(caplog):
         await asyncio.sleep(0.2)
 
     simulate(scenario)
-    assert errors(caplog, "tcp://m1:7000 is not among the members in its data directory (tcp://n1:7000)")
+    assert errors(caplog, "tcp://m1:7000 is not among the members in its data directory (tcp://n1:7000, ")
 
 
 def test_a_reused_address_does_not_mix_two_clusters(caplog):

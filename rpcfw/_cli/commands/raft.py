@@ -16,7 +16,7 @@ from rpcfw._cli.access import ServerOptions, asks_server
 from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, Group
 from rpcfw._cli.options import JsonOption, TimeoutOption
 from rpcfw._cli.output import CommandError, Exit, put, put_table, reporting, to_json
-from rpcfw._cli.replication import addresses_of
+from rpcfw._cli.replication import addresses_of, fix_hash_seed
 
 if TYPE_CHECKING:
     from rpcfw.raft import Admin, Status
@@ -110,19 +110,52 @@ def backup(file: File, *, server: ServerOptions, timeout: TimeoutOption = 600.0)
         return b"".join([chunk async for chunk in admin.backup()])
 
     with reporting():
-        state = asyncio.run(_at_leader(server, timeout, download))
+        _save(file, asyncio.run(_at_leader(server, timeout, download)))
+
+
+@app.command(cls=Command, epilog=EXIT_CODES_SHORT)
+def salvage(
+    target: Annotated[str, typer.Argument(metavar="TARGET", help="The service, such as seats.py:Seats.")],
+    file: File,
+    data: Annotated[Path, typer.Option("--data", metavar="DIR", help="The directory of a stopped member.")],
+    force: Annotated[
+        bool,
+        typer.Option("--force", help="Accept changed results, and drop the log from a corrupt record on."),
+    ] = False,
+) -> None:
+    """Create a backup from the directory of one surviving member, without changing the directory."""
+    from rpcfw import raft
+    from rpcfw._cli.serve.app_loader import load
+    from rpcfw.raft.backup import replay
+    from rpcfw.raft.services.declaration import is_replicated
+    from rpcfw.storage import FileStorage
+
+    async def read(service: type) -> tuple[bytes, int, int]:
+        async with FileStorage(data) as storage:
+            return await replay(storage, service, force)
+
+    with reporting():
+        fix_hash_seed()
+        if not any(data.glob("log-*")):
+            raise CommandError(f"{data} contains no Raft journal", Exit.USAGE)
+        if file.parent.resolve() == data.resolve():
+            raise CommandError(f"the backup file must be outside {data}", Exit.USAGE)
+        found = load(target)
+        services = [each for each in (found if isinstance(found, list) else [found]) if is_replicated(each)]
+        if len(services) != 1:
+            raise CommandError(
+                f"{target} must name one @rpcfw.raft.replicated class, as in seats.py:Seats", Exit.USAGE
+            )
         try:
-            with tempfile.TemporaryDirectory(dir=file.parent) as folder:
-                partial = Path(folder, file.name)
-                partial.touch(0o600)
-                with partial.open("wb") as output:
-                    output.write(_header(state) + state)
-                    output.flush()
-                    os.fsync(output.fileno())
-                partial.replace(file)
-        except OSError as error:
-            raise CommandError(f"cannot write {file}: {error.strerror}") from None
-        put(f"saved {len(state):,} bytes to {file}")
+            state, term, index = asyncio.run(read(services[0]))
+        except BlockingIOError:
+            raise CommandError(
+                f"{data} is in use; stop the member first. If importing {target} opens the directory, pass a copy"
+            ) from None
+        except (OSError, ValueError, raft.JournalDamaged) as error:
+            raise CommandError(str(error)) from None
+        put(f"the log ends at term {term}, index {index}")
+        _save(file, state)
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)
@@ -152,6 +185,21 @@ def restore(
         except OSError as error:
             raise CommandError(str(error)) from None
         put(f"restored {file} to {data}")
+
+
+def _save(file: Path, state: bytes) -> None:
+    try:
+        with tempfile.TemporaryDirectory(dir=file.parent) as folder:
+            partial = Path(folder, file.name)
+            partial.touch(0o600)
+            with partial.open("wb") as output:
+                output.write(_header(state) + state)
+                output.flush()
+                os.fsync(output.fileno())
+            partial.replace(file)
+    except OSError as error:
+        raise CommandError(f"cannot write {file}: {error.strerror}") from None
+    put(f"saved {len(state):,} bytes to {file}")
 
 
 def _header(state: bytes) -> bytes:

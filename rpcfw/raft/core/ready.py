@@ -16,6 +16,12 @@ class Stored:
     snapshot: Snapshot = field(default_factory=Snapshot)
     entries: tuple[Entry, ...] = ()
 
+    @property
+    def configurations(self) -> list[Configuration]:
+        """The membership at the snapshot, followed by each later one."""
+        later = (entry.configuration for entry in self.entries if entry.index > self.snapshot.index)
+        return [self.snapshot.configuration, *filter(None, later)]
+
     @classmethod
     def first(cls, *voters: str) -> Stored:
         """Return the initial state for a voter of a new cluster. Pass the same voters on every node.

@@ -1,7 +1,7 @@
 """Safe recovery of a Raft voter that may have lost its stored data.
 
 A voter that starts with an empty disk may have forgotten its votes and the entries that it acknowledged. It therefore
-does not count towards a majority until it has caught up with the leader.
+does not count towards a majority until it has caught up with the leader. The same applies if its last write is corrupt.
 """
 
 # Raft is only safe if voters never forget their votes or the entries they acknowledged. A voter that starts with an
