@@ -104,8 +104,8 @@ nav:
       - operations/troubleshooting.md
   - Data:
       - data/replicated-services.md
+      - data/raft-operations.md
       - data/raft.md
-      - data/raft-identity.md
       - data/transactions.md
       - data/sagas.md
       - data/tcc.md
