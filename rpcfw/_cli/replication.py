@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 import dataclasses
+import os
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import rpcfw
 from rpcfw._cli.notation import DEFAULT_ENDPOINT
-from rpcfw._cli.output import CommandError, Exit
-from rpcfw._core.idempotency_keys import REPLICATED
+from rpcfw._cli.output import CommandError, Exit, say
+from rpcfw._core.idempotency_keys import is_replicated_service
+
+# Saved before the application is imported, because it may change both.
+_ENVIRONMENT = dict(os.environ)
+try:
+    _DIRECTORY = Path.cwd()
+except OSError:  # it was deleted
+    _DIRECTORY = Path()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -45,10 +54,33 @@ class ReplicationOptions:
         return serve(type(served[0]), address, data=self.data, peers=peers, join=self.join, secret=secret)
 
 
+def fix_hash_seed(*, is_worker: bool = False) -> None:
+    """Restart the `rpcfw` command with `PYTHONHASHSEED=0`, so that all members iterate over sets in the same order.
+
+    The process keeps its ID. If it cannot be replaced, print a warning. Do nothing if the user has chosen a seed, or
+    if the command runs inside another program.
+    """
+    is_command = (
+        getattr(getattr(sys.modules["__main__"], "main", None), "__module__", "") == "rpcfw._cli.main"
+    )
+    is_fixed = _ENVIRONMENT.get("PYTHONHASHSEED", "").isdecimal() and not sys.flags.ignore_environment
+    if is_fixed or not (is_command or is_worker):
+        return
+    # Windows can only start a child, which would keep running when a service manager kills this process.
+    if is_worker or sys.flags.ignore_environment or sys.platform == "win32":
+        say(
+            "warning: the order of sets differs between members; "
+            "set PYTHONHASHSEED to the same number on each, and run Python without -E or -I"
+        )
+        return
+    os.chdir(_DIRECTORY)
+    os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**_ENVIRONMENT, "PYTHONHASHSEED": "0"})
+
+
 def check_not_replicated(services: Sequence[Any]) -> None:
     """Raise CommandError if a replicated service is about to be served without --data."""
     for spec in map(rpcfw.spec_of, services):
-        if any(marker.schema_name == REPLICATED for each in spec.methods.values() for marker in each.markers):
+        if is_replicated_service(spec):
             raise CommandError(f"{spec.name} is replicated; pass --data DIR to store its log", Exit.USAGE)
 
 

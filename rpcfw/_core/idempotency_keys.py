@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 from typing import Final
 
-from rpcfw._core.interface import CallKind, MethodSpec
+from rpcfw._core.interface import CallKind, MethodSpec, ServiceSpec
 from rpcfw._core.metadata import unpack_metadata
 from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, Origin, ReferenceLost, RpcError
@@ -35,6 +35,12 @@ class KeyedMetadata(bytes):
 def is_replicated_method(method: MethodSpec) -> bool:
     """Return whether a method belongs to a replicated service, which needs no `IdempotencyCache`."""
     return any(marker.schema_name == REPLICATED for marker in method.markers)
+
+
+def is_replicated_service(service: ServiceSpec) -> bool:
+    """Return whether a service is replicated. Either all of its methods have the marker, or none."""
+    method = next(iter(service.methods.values()), None)
+    return method is not None and is_replicated_method(method)
 
 
 def is_lost_call(error: RpcError) -> bool:

@@ -23,7 +23,7 @@ import rpcfw
 from rpcfw._cli.metadata import read_secret_token
 from rpcfw._cli.notation import DEFAULT_ENDPOINT
 from rpcfw._cli.output import CommandError, Exit, put, say
-from rpcfw._cli.replication import ReplicationOptions, check_not_replicated
+from rpcfw._cli.replication import ReplicationOptions, check_not_replicated, fix_hash_seed
 from rpcfw._cli.serve.app_loader import Opened, load_to_serve, origin_of
 from rpcfw._cli.serve.log import start_logging, use_json_messages
 from rpcfw._cli.serve.metrics import observe, page, serve_metrics_to_supervisor
@@ -33,6 +33,7 @@ from rpcfw._cli.serve.server_hint import hint_of
 from rpcfw._cli.serve.shutdown import Shutdown
 from rpcfw._cli.serve.systemd import READY, notify
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.idempotency_keys import is_replicated_service
 from rpcfw._server.lifespan import failed_in
 from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore
 
@@ -107,6 +108,8 @@ def run(options: RunOptions) -> None:
         if hint:
             say(*f"call it: {hint}".splitlines())
 
+    if options.replication is not None:
+        fix_hash_seed()
     with Shutdown(say) as shutdown, contextlib.ExitStack() as stack:
         probes = None
         if options.registration and options.registration.probes:
@@ -265,6 +268,8 @@ async def _server(
         if options.replication is not None:
             advertised = options.registration.advertise if options.registration else ()
             served = options.replication.server(served, [*advertised, *options.listen])
+        elif isinstance(served, rpcfw.Server) and any(map(is_replicated_service, served.specs)):
+            fix_hash_seed(is_worker=claim is not None)
         arguments: dict[str, Any] = {}
         if options.configuration is not None:
             from rpcfw._cli.configured import server_arguments
