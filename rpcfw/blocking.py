@@ -24,7 +24,6 @@ from msgspec import UNSET, UnsetType
 from rpcfw._client.client import DEFAULT_TIMEOUT_S, Client
 from rpcfw._client.client import connect as connect_async
 from rpcfw._client.cluster.options import ClusterOptions
-from rpcfw._client.replicated import is_replicated
 from rpcfw._client.rules import RuleProvider
 from rpcfw._client.thread_streams import Feed, Pipe
 from rpcfw._core.call import Call, Middleware
@@ -35,7 +34,7 @@ from rpcfw._core.interface import MethodSpec, ServiceSpec, spec_of, specs_of
 from rpcfw._core.metadata import MetadataChanges
 from rpcfw._core.observers.observer import Observer
 from rpcfw._imports import _keeper
-from rpcfw._protocols.calls.stub import Stub, bind_arguments
+from rpcfw._protocols.calls.stub import Stub, bind_arguments, caller_for
 from rpcfw._protocols.native.client.options import ConnectionOptions
 from rpcfw._server.references.proxies import Handle, Proxy, release
 from rpcfw.balancer import Balancer
@@ -223,8 +222,7 @@ class BlockingStub:
 
     def __init__(self, client: BlockingClient) -> None:
         self._client = client
-        needs_keys = hasattr(self, "service") and is_replicated(self.service)
-        self._stub = Stub(client.client._replicated_caller() if needs_keys else client.client)
+        self._stub = Stub(caller_for(getattr(self, "service", None), client.client))
 
     @explains_names
     def with_options(

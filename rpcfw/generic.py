@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 import msgspec
 
+from rpcfw._core.idempotency_keys import KEY, REPLICATED
 from rpcfw._core.interface import REQUIRED, CallKind, Marker, MethodSpec, Parameter, Schema, ServiceSpec
 from rpcfw._core.interface.fingerprint import Fingerprint, Fingerprints
 from rpcfw._core.metadata import Metadata
@@ -28,6 +29,7 @@ from rpcfw._protocols.calls.stub import (
     Stub,
     as_coroutine_function,
     bind_arguments,
+    caller_for,
     make_stub,
     with_options,
 )
@@ -72,6 +74,8 @@ async def _reflect(
     grpc: Callable[[ReflectionClient], Awaitable[_T]],
 ) -> _T:
     """Query the reflection service of the protocol that a client uses."""
+    if metadata:  # an idempotency key is meant for the call that follows
+        metadata = {name: value for name, value in metadata.items() if name != KEY}
     if not _uses_grpc(client):
         try:
             return await native(with_options(make_stub(Reflection, client), metadata=metadata))
@@ -124,7 +128,7 @@ class GenericStub(Stub):
     """
 
     def __init__(self, client: Caller, spec: ServiceSpec) -> None:
-        super().__init__(client)
+        super().__init__(caller_for(spec, client))
         self.spec = spec
 
     @as_coroutine_function
@@ -221,6 +225,10 @@ def service_from_schema(schema: Schema) -> ServiceSpec:
     return ServiceSpec(name, schema["version"], methods, GenericStub, schema["doc"], schema)
 
 
+class _Replicated(Marker, schema_name=REPLICATED):
+    """Marks a method that its schema describes as replicated."""
+
+
 def _method(
     service: str,
     schema: Schema,
@@ -237,6 +245,8 @@ def _method(
         default = REQUIRED if parameter["required"] else msgspec.UNSET
         streams = bool(parameter.get("stream"))
         parameters.append(Parameter(parameter["name"], Any, default, streams, keyword_only=True))
+    if any(marker["name"] == REPLICATED for marker in schema.get("markers", ())):
+        markers = (*markers, _Replicated())
     return MethodSpec(
         service,
         schema["name"],

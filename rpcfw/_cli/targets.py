@@ -18,12 +18,14 @@ from rpcfw._cli.protocol_detection import other_protocol
 from rpcfw._client.client import DEFAULT_TIMEOUT_S
 from rpcfw._core.endpoint import SCHEMES, Endpoint, plain_url
 from rpcfw._core.endpoint import without_password as shown
+from rpcfw._core.idempotency_keys import is_replicated_method
 from rpcfw._core.interface import Schema, service_schema, spec_of
 from rpcfw._core.reflection import REFLECTION, Reflection, ServiceInfo
 from rpcfw._protocols.native.client.channel import Channel
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.generic import schema_from, services_of
 from rpcfw.health import HEALTH, Health
+from rpcfw.middleware.retry import Retry
 from rpcfw.registry import Registration, Registry, is_registry_url, open_registry
 from rpcfw.registry.opening import near_scheme, registry_schemes
 from rpcfw.transport import TlsConfig, TlsTransport, Transport, default_transports
@@ -49,6 +51,12 @@ _UNREACHABLE_ERRORS = (
 """Connection errors that indicate an unreachable server."""
 
 
+def retry_if_replicated(handler: rpcfw.Handler) -> rpcfw.Handler:
+    """Retry only the calls of replicated services, which would otherwise fail during an election."""
+    retrying = Retry()(handler)
+    return lambda call: (retrying if is_replicated_method(call.method) else handler)(call)
+
+
 class TargetServers:
     """An async context manager that connects to the server or service registry given on the command line.
 
@@ -58,7 +66,7 @@ class TargetServers:
         show_notices: Print a notice on stderr if the server is slow to respond.
 
     Attributes:
-        client: The client for making calls. It retries only if there are several servers.
+        client: The client for making calls. It retries only if there are several servers, or the service is replicated.
 
     Raises:
         CommandError: If the URL is invalid.
@@ -85,7 +93,9 @@ class TargetServers:
         try:
             if Endpoint.parse(url).is_grpc:
                 self._is_grpc, self._own = True, grpc_schemas()
-            self.client = rpcfw.connect(url, timeout_s=timeout_s, middleware=(), transports=transports)
+            self.client = rpcfw.connect(
+                url, timeout_s=timeout_s, middleware=[retry_if_replicated], transports=transports
+            )
         except ValueError as error:
             raise CommandError(str(error), Exit.USAGE) from None
 

@@ -21,7 +21,7 @@ from rpcfw._client.cluster.events import EventKind
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.node_hook import NodeHook
 from rpcfw._client.cluster.options import ClusterOptions
-from rpcfw._client.replicated import ReplicatedCaller, is_replicated
+from rpcfw._client.replicated import ReplicatedCaller
 from rpcfw._client.rules import RuleProvider, subscribe
 from rpcfw._client.waiting_channel import MAX_BACKOFF_S, WaitingChannel
 from rpcfw._core.call import Call, Handler, Middleware, chain, check_timeout
@@ -248,10 +248,7 @@ class Client:
 
     def stub(self, interface: Callable[..., S]) -> S:
         """Return a stub for an interface. The stub is typed as the interface and needs no generated code."""
-        stub = make_stub(interface, self)
-        if not is_replicated(type(stub).service):  # type: ignore[attr-defined]  # every stub has it
-            return stub
-        return make_stub(interface, self._replicated_caller())
+        return make_stub(interface, self)
 
     def _replicated_caller(self) -> ReplicatedCaller:
         """Return the caller for the stubs of replicated services, which adds idempotency keys."""

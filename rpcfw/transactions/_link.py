@@ -9,9 +9,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from rpcfw._client.client import DEFAULT_TIMEOUT_S, connect
-from rpcfw._client.replicated import is_replicated
 from rpcfw._core.call import MAX_TIMEOUT_S, Call, Handler
 from rpcfw._core.call_route import ExactRoute
+from rpcfw._core.idempotency_keys import is_replicated_service
 from rpcfw._core.interface import spec_of, specs_of
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
@@ -84,7 +84,7 @@ class Link:
     def stub(self, interface: Any) -> Any:
         """Return a stub whose default timeout is long enough for each step."""
         stub, self.name = self.client.stub(interface), spec_of(interface).name
-        if is_replicated(spec_of(interface)):
+        if is_replicated_service(spec_of(interface)):
             return stub
         base, longer = stub_class(interface), {}
         for method in (method for spec in specs_of(interface) for method in spec.methods.values()):

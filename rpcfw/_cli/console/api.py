@@ -14,6 +14,7 @@ from rpcfw._cli.call.inventory import SERVING, Entry
 from rpcfw._cli.console.fleet import Fleet
 from rpcfw._cli.console.forms import arguments_of, documentation
 from rpcfw._cli.output import describe_error, to_json
+from rpcfw._cli.targets import retry_if_replicated
 from rpcfw._cli.values import parse_json
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw.config.rules.editing import list_rules, read_rules, set_rule, unset_rule
@@ -127,7 +128,9 @@ class Console:
             endpoint = entry.registration.endpoint
             if entry.registration.service == service and address in ("", endpoint.address):
                 transports = self._credentials.transports
-                return rpcfw.connect(endpoint, timeout_s=_TIMEOUT_S, middleware=(), transports=transports)
+                return rpcfw.connect(
+                    endpoint, timeout_s=_TIMEOUT_S, middleware=[retry_if_replicated], transports=transports
+                )
         where = f" at {address!r:.200}" if address else ""
         raise RpcError(Code.NOT_FOUND, f"the registry lists no instance of {service!r:.200}{where}")
 

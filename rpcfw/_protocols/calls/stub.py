@@ -21,6 +21,7 @@ from rpcfw._core.call import Call, Handler, check_timeout, serving
 from rpcfw._core.call_route import CallRoute
 from rpcfw._core.checks.arguments import explains_names
 from rpcfw._core.hints import signature_of
+from rpcfw._core.idempotency_keys import is_replicated_service
 from rpcfw._core.interface import REQUIRED, CallKind, MethodSpec, ServiceSpec, spec_of, specs_of
 from rpcfw._core.metadata import MetadataChanges, add_metadata
 from rpcfw._core.runtime.running_loop import ASKS_SYSTEM, NO_THREAD, AskedLoop, mark_of_thread, telling
@@ -58,6 +59,13 @@ class Caller(Protocol):
         ...
 
 
+def caller_for(service: object, client: Caller) -> Caller:
+    """Return the client, or for a replicated service a wrapper that adds idempotency keys."""
+    if isinstance(service, ServiceSpec) and is_replicated_service(service):
+        return getattr(client, "_replicated_caller", lambda: client)()
+    return client
+
+
 class Stub(core.Stub):
     """The base class of stubs.
 
@@ -75,7 +83,7 @@ class Stub(core.Stub):
     service: ClassVar[ServiceSpec]
 
     def __init__(self, client: Caller) -> None:
-        self._client = client
+        self._client = client = caller_for(getattr(self, "service", None), client)
         # A traffic rule replaces the default timeout, but not one that was set by `with_options`.
         rules = getattr(client, "rules", None)
         self._handler: Handler = client.handler if rules is None else rules.with_timeouts(client.handler)
