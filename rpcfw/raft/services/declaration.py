@@ -5,27 +5,40 @@ from __future__ import annotations
 import copy
 import dataclasses
 import dis
+import enum
 import functools
 import inspect
+import types
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, ClassVar, TypeVar
+
+import msgspec
 
 import rpcfw
 from rpcfw._core.codec import plan_of
-from rpcfw._core.codec.pydantic_types import nested_types
-from rpcfw._core.hints import class_hints
+from rpcfw._core.codec.pydantic_types import _TEXT_LIKE, nested_schemas, nested_types
+from rpcfw._core.codec.structure import OUTSIDE_MODELS, bare
+from rpcfw._core.custom_types import custom_of, described_of
+from rpcfw._core.hints import ARRAYS, MAPS, SETS, class_hints
+from rpcfw._core.hints.annotations import NO_NAMES
+from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.idempotency_keys import REPLICATED
 from rpcfw._core.interface import CallKind, Marker, MethodSpec
+from rpcfw._core.interface.dependencies import warn_once
+from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.guards import checks_of
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE, layers_of, schema_of_markers
 from rpcfw._core.method_codec import codec_of
 from rpcfw.errors import InterfaceError
+from rpcfw.raft.services.initial_state import is_mutable, record_constants
 
 C = TypeVar("C", bound=type)
 F = TypeVar("F", bound=Callable[..., Any])
 
 _STATE = "__rpcfw_state__"
+_WRAPPERS: tuple[Any, ...] = (typing.Annotated, typing.Union, types.UnionType)
+_STORED = (enum.Enum, msgspec.Raw, msgspec.UnsetType, msgspec.msgpack.Ext, *_TEXT_LIKE)
 _EMPTY = (dict, list, int, float, bool, str, bytes)
 
 
@@ -49,7 +62,8 @@ def replicated(cls: C) -> C:
     marked with `reads`. Commands must be deterministic and cannot use `await`.
 
     Raises:
-        InterfaceError: if a command awaits or is marked as idempotent, or the state cannot be serialized.
+        InterfaceError: if a command awaits or is marked as idempotent, or the state has no annotation or cannot
+            be serialized.
 
     Example:
         ```python
@@ -73,6 +87,7 @@ def replicated(cls: C) -> C:
     }
     for name, declared in state.items():
         _check_state(f"{cls.__name__}.{name}", declared)
+    record_constants(cls, class_hints(cls))
     for name in sorted({*dir(cls)} - {method.attribute for method in spec.methods.values()}):
         owner = next((base for base in cls.__mro__ if name in vars(base)), cls)
         if any(map(checks_of, layers_of(owner, name))):
@@ -104,9 +119,55 @@ def state_of(cls: type) -> Mapping[str, Any]:
 def _check_state(name: str, declared: Any) -> None:
     try:
         plan_of(declared)
-    except TypeError as error:
+        outside_models = [*nested_types(declared, OUTSIDE_MODELS)]
+        for part in nested_types(declared):
+            kind = typing.get_origin(part) or part
+            if (
+                isinstance(kind, type)
+                and kind not in _WRAPPERS
+                and not (described_of(part) or custom_of(part))
+            ):
+                if part in outside_models:
+                    _check_stored(kind, part)
+                for risk in _risks(kind):
+                    warn_once(f"{name}: {risk}")
+    except (TypeError, InterfaceError) as error:
         raise InterfaceError(f"{name} cannot be stored in a snapshot: {error}") from None
     _check_ordered(name, declared)
+
+
+def _check_stored(kind: Any, declared: Any) -> None:
+    """Raise an error for a class that a snapshot cannot restore. Snapshots support more types than interfaces."""
+    if kind in MAPS:
+        for key in map(bare, typing.get_args(declared)[:1]):
+            if (origin := typing.get_origin(key) or key) in ARRAYS or is_mutable(origin):
+                raise TypeError(f"{key} cannot be a dict key, because it is mutable")
+    elif sort_of(kind) == "model":
+        schemas = [*nested_schemas(kind.__pydantic_core_schema__)]
+        if not any("serialization" in schema for schema in schemas):
+            for schema in schemas:
+                if schema["type"] == "is-instance":
+                    Describer(NO_NAMES).describe(schema["cls"], kind.__name__)
+    elif sort_of(kind):
+        for name, hint in class_hints(kind).items() if hasattr(kind, "__post_init__") else ():
+            if isinstance(hint, dataclasses.InitVar) and not hasattr(kind, name):
+                raise TypeError(f"{kind.__name__}.{name} is an InitVar; make it a regular field")
+    elif not (issubclass(kind, _STORED) or hasattr(kind, "__attrs_attrs__")):
+        Describer(NO_NAMES).describe(kind)
+
+
+def _risks(kind: Any) -> Iterator[str]:
+    """Yield the ways in which a snapshot may change an instance. They are harmless for caches and derived values."""
+    for name in getattr(kind, "__private_attributes__", ()):
+        yield f"snapshots do not store {kind.__name__}.{name}; make it a field if it is state"
+    if hasattr(kind, "__post_init__") and sort_of(kind) == "dataclass":
+        for name in (field.name for field in dataclasses.fields(kind) if not field.init):
+            yield (
+                f"__post_init__ runs when a snapshot is loaded, and may reset {kind.__name__}.{name}; "
+                "use a default or a property instead"
+            )
+    if kind in SETS and kind not in (set, frozenset):  # those are rejected
+        yield "a snapshot may change the order of a set; use a dict or a list instead"
 
 
 def _check_ordered(name: str, declared: Any) -> None:
