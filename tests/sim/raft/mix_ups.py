@@ -43,7 +43,7 @@ class MixUps:
         self._earlier: dict[str, Disk] = {}
         self._machines: list[Words] = []
         self._empty = {*names}  # members that have not been seen with a log
-        self._revived: set[str] = set()  # hosts that have served their earlier folder
+        self._revived: set[str] = set()  # hosts that currently serve their earlier folder
         self.replaced: set[str] = set()  # hosts that currently serve a foreign member
         self.is_over = False
 
@@ -83,7 +83,12 @@ class MixUps:
         try:
             await self._replace(host)
         finally:
-            self.replaced.discard(host.name)
+            self.end(host.name)
+
+    def end(self, name: str) -> None:
+        """Record that a host no longer serves a foreign member. Call this after a crash, which skips cleanup."""
+        self.replaced.discard(name)
+        self._revived.discard(name)
 
     async def _replace(self, host: Host) -> None:
         kind, voters = self._rng.choice(KINDS), [*map(address, self._founders)]
@@ -101,10 +106,12 @@ class MixUps:
 
     def _is_detectable(self, name: str) -> bool:
         """Return whether every member can recognize the mix-up if this host also serves its earlier folder."""
-        # A majority of earlier folders is the earlier cluster. An empty member joins it, as after a disk loss.
+        # A simultaneous majority of earlier folders is the earlier cluster. An empty member joins it, as after a
+        # disk loss.
         hosts = self._simulation.hosts
         self._empty = {one for one in self._empty if not (hosts[one].is_up and _has_log(hosts[one].disk))}
-        return not self._empty or len(self._revived | {name}) * 2 < len(self._names)
+        running = {one for one in self._revived if hosts[one].is_up}
+        return not self._empty or len(running | {name}) * 2 < len(self._names)
 
     async def _serve(self, host: Host, disk: Disk, voters: list[str], duration_s: float) -> None:
         self._machines.append(Words())

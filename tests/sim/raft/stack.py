@@ -141,6 +141,8 @@ class Cluster:
         """Have a host serve a member, whenever it has power."""
 
         async def main(host: Host) -> None:
+            if self.mix_ups is not None:
+                self.mix_ups.end(name)
             while await serve(host) and self.mix_ups is not None:
                 del self.members[name]
                 await self.mix_ups.replace(host)
