@@ -14,6 +14,7 @@ from rpcfw.raft.member_options import MemberOptions
 from rpcfw.raft.records import JournalDamaged
 from rpcfw.raft.services.admin import Admin
 from rpcfw.raft.services.declaration import reads, replicated
+from rpcfw.raft.services.determinism import check_determinism
 from rpcfw.raft.services.server import serve
 from rpcfw.raft.services.state_machine import now, random
 from rpcfw.raft.sessions import Sessions
@@ -29,6 +30,7 @@ __all__ = [
     "StateMachine",
     "Status",
     "UnknownCommand",
+    "check_determinism",
     "now",
     "random",
     "reads",
