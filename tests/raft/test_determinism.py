@@ -65,6 +65,7 @@ async def test_a_scenario_uses_an_ordinary_stub():
         for _ in range(2):
             await rpcfw.with_options(notes, metadata={":key": "k"}).note("safe")
         assert (await notes.count(), await notes.echo(source="caller")) == (1, "ada")
+        await notes.alias()  # snapshots keep shared objects
         await notes.reject()
 
     login = Login(StaticTokens({hash_token("t"): rpcfw.Principal("ada")}))
@@ -81,7 +82,6 @@ async def test_a_scenario_uses_an_ordinary_stub():
             lambda notes: notes.echo(source="counter"),
             r"command 2, echo\('counter'\): the result is '\d+', but",
         ),
-        (lambda notes: notes.alias(), r"command 2, .*groups\['b'\] are the same object"),
         (lambda notes: notes.default(), r"command 2, .*groups is a defaultdict"),
         (lambda notes: notes.misfit(), r"command 2, misfit\(\): a snapshot cannot store"),
         (lambda notes: notes.take(), r"the read take after command 1, .*Notes.notes is"),

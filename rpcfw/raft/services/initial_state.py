@@ -91,12 +91,15 @@ def _compare(value: Any, restored: Any, seen: dict[int, Any], root: tuple[str, A
         )
     if is_mutable(kind):
         if id(value) in seen:
+            first_root, first_copy = seen[id(value)]
+            if first_copy is restored:
+                return
             found = _Difference(
                 "are the same object, but a snapshot restores them as two; assign a separate object to each"
             )
-            found.other = f"{_find(value, *seen[id(value)])} and "
+            found.other = f"{_find(value, *first_root)} and "
             raise found
-        seen[id(value)] = root
+        seen[id(value)] = root, restored
     if parts := _parts(value):
         copies = restored if other is dict else dict(_parts(restored) or ())
         for key, part in parts:
