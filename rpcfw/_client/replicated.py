@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from rpcfw._core.call import Call
-from rpcfw._core.idempotency_keys import REDIRECTS, is_replicated_method
+from rpcfw._core.idempotency_keys import CHOSEN, KEY, REDIRECTS, is_replicated_method
 from rpcfw._core.interface import ServiceSpec
 from rpcfw._core.metadata import add_metadata, pack_metadata
 from rpcfw._protocols.calls.stub import Caller
@@ -55,7 +55,9 @@ class ReplicatedCaller:
         """Send a call, with an idempotency key unless its method is idempotent."""
         had_metadata = call.metadata_bytes
         if not call.method.idempotent:
-            call = self._keys.with_key(call)
+            given, call = call, self._keys.with_key(call)
+            if call is given and isinstance(call.metadata[KEY], bytes):
+                call = call.with_metadata({CHOSEN: "1"})
         if self._follows_leader:
             if had_metadata:
                 metadata = add_metadata(call.metadata_bytes, {REDIRECTS: "1"})

@@ -28,7 +28,7 @@ from rpcfw._core.metadata import (
     pack_metadata,
     unpack_metadata,
 )
-from rpcfw._core.principal import NOBODY, Principal, acting_for
+from rpcfw._core.principal import NOBODY, Principal, acting_for, replicating
 from rpcfw._core.speedups import choice
 from rpcfw._core.speedups.carrier import list_current_task, make_carrier
 from rpcfw.errors import RpcError
@@ -340,6 +340,9 @@ def current_call() -> Call:
     """
     call = serving()
     if call is None:
+        if (machine := replicating.get(None)) is not None:
+            command: Call = machine.current_call()
+            return command
         raise LookupError(
             "current_call() can only be called inside a handler, or in a task started by a handler"
         )

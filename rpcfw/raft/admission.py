@@ -77,6 +77,13 @@ class Admission:
             if not identity.is_saved:
                 await identity.flush()
 
+    def sender_of(self, token: str) -> str:
+        """Return the member that created a token. Raises `RpcError` unless it belongs to this cluster."""
+        decoded = self._decode(token)
+        sender = decoded[1].member if decoded else "an unknown caller"
+        self._check(sender, token or " ")
+        return sender
+
     def accepts_reply(self, sender: str, answer: PeerReply) -> bool:
         """Return whether a reply comes from the member of this cluster that was called."""
         reply = answer.append or answer.heartbeat or answer.vote

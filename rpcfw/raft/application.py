@@ -16,7 +16,7 @@ from typing import Any
 import rpcfw
 from rpcfw._core.text.logs import get_logger
 from rpcfw.raft.core import Entry, Node, ReadIndex, Snapshot, StateReport
-from rpcfw.raft.machine import StateMachine, UnknownCommand
+from rpcfw.raft.machine import Diverged, StateMachine, UnknownCommand
 from rpcfw.raft.member_options import MemberOptions
 from rpcfw.raft.pending_reads import PendingReads
 from rpcfw.raft.proposals import Proposals
@@ -48,6 +48,9 @@ class Application:
         state_bytes: the size of the state when it was last saved or loaded.
         proposals: calls that wait for a command to be applied.
         reads: calls that wait to read the state machine.
+        repairs: the fatal errors that only pause this member, because it can copy the state from another.
+        obstacle: the error that paused this member. If it came from an entry, `failed_at` is that entry's index.
+        skips_until: the last entry that a copied state already reflects.
     """
 
     def __init__(
@@ -63,6 +66,11 @@ class Application:
         self.state_bytes = 0
         self.proposals = Proposals(options)
         self.reads = PendingReads()
+        self.is_paused = False
+        self.on_pause: Callable[[], None] = lambda: None
+        self.repairs: tuple[type[Exception], ...] = ()
+        self.obstacle: Exception | None = None
+        self.failed_at = self.skips_until = 0
         self._node = node
         self._machine = machine
         self._on_applied = on_applied
@@ -72,7 +80,7 @@ class Application:
         self._turn: asyncio.Handle | None = None
         loop = asyncio.get_running_loop()
         # The clock of uvloop stands still during a callback, and a simulation must not depend on real time.
-        self._clock = loop.time if hasattr(loop, "new_rng") else time.monotonic
+        self.clock = loop.time if hasattr(loop, "new_rng") else time.monotonic
         self._outcomes: tuple[type[Exception], ...] = (
             (Exception,) if options.raises is None else (rpcfw.RpcError, *options.raises)
         )
@@ -84,18 +92,46 @@ class Application:
     def load(self, snapshot: Snapshot, state: bytes) -> None:
         """Replace the contents of the state machine with a snapshot received from the leader."""
         self._backlog.clear()
-        self._machine.load(state)
+        if snapshot.index > self.skips_until:
+            self.adopt(snapshot.index, state)
         self.applied = self._raised_after = snapshot.index
-        self.state_bytes = len(state)
         self._raised.clear()
-        self.proposals.give_up(f"{self._node.id} received a snapshot", last_index=self.applied)
         self.reads.on_applied(self.applied)
+
+    def adopt(self, index: int, state: bytes) -> None:
+        """Load the state after a committed entry, which this member may not have received yet."""
+        self._machine.load(state)
+        self.skips_until, self.state_bytes, self.obstacle = index, len(state), None
+        self.proposals.give_up(f"{self._node.id} received a snapshot", last_index=index)
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the state machine holds the state after entry `applied`, and will keep it."""
+        return not self.is_paused and self.applied >= self.skips_until
+
+    def pause(self) -> None:
+        """Stop applying entries until `resume` is called."""
+        self.is_paused = True
+        self.on_pause()
+
+    def resume(self) -> None:
+        """Continue to apply entries, unless an error prevents it."""
+        self.is_paused = self.obstacle is not None
+        if self._turn is None:
+            self._apply_backlog()
+
+    def obstruct(self, error: Exception) -> None:
+        """Pause because the state is wrong, or stop the member if the state cannot be repaired."""
+        self.obstacle = error
+        self.pause()
+        if not isinstance(error, self.repairs):
+            self._fail(error)
 
     def take(self, entries: Sequence[Entry]) -> None:
         """Apply committed entries. A large backlog is spread over several event loop iterations."""
         if entries:
             self._backlog += entries
-            if self._turn is None:
+            if self._turn is None and not self.is_paused:
                 self._context.copy().run(self._apply)  # access rules must not see the leader as the caller
 
     def save(self) -> bytes:
@@ -119,10 +155,10 @@ class Application:
                 self._compute_checksum()
 
     def _compute_checksum(self) -> None:
-        if self.state_bytes <= _MAX_CHECKSUM_BYTES:
+        is_compared = hasattr(self._machine, "__rpcfw_service_machine__")  # see `services.checkpoints`
+        if self.state_bytes <= _MAX_CHECKSUM_BYTES and not is_compared:
             try:
-                state = getattr(self._machine, "__rpcfw_compared_state__", self.save)()
-                self._checksum, self.state_bytes = zlib.crc32(state), len(state)
+                self._checksum = zlib.crc32(self.save())
             except Exception:
                 logger.exception(
                     "save() failed on Raft member %s, which will stop at its next snapshot", self._node.id
@@ -136,13 +172,14 @@ class Application:
         """Stop applying entries and fail all waiting calls."""
         if self._turn is not None:
             self._turn.cancel()
+        self._backlog.clear()
         self.proposals.give_up(why)
         self.reads.give_up(why)
 
     def _apply_backlog(self) -> None:
         self._turn = None
         try:
-            if self._backlog:
+            if self._backlog and not self.is_paused:
                 self._apply()
         except Exception as error:
             self._fail(error)
@@ -153,7 +190,7 @@ class Application:
         waiting, backlog, clock, checksum_at = (
             proposals.waiting,
             self._backlog,
-            self._clock,
+            self.clock,
             self._checksum_at,
         )
         until = clock() + _SLICE_S
@@ -161,10 +198,15 @@ class Application:
             entry = backlog.popleft()
             result: Any = None
             failure: Exception | None = None
-            if entry.data is not None:
+            if entry.data is not None and entry.index > self.skips_until:
                 self.applied_bytes += len(entry.data) + _ENTRY_BYTES
                 try:
                     result = apply(entry.data)
+                except self.repairs as error:
+                    backlog.appendleft(entry)
+                    self.failed_at = entry.index
+                    self.obstruct(error)
+                    return
                 except Exception as error:
                     failure = self._as_outcome(error, entry.index)
             self.applied = entry.index
@@ -181,7 +223,9 @@ class Application:
 
     def _as_outcome(self, error: Exception, index: int) -> Exception:
         """Return the exception for the proposer of a failed command, or raise it if it must stop the member."""
-        is_outcome = isinstance(error, self._outcomes) and not isinstance(error, MemoryError | UnknownCommand)
+        is_outcome = isinstance(error, self._outcomes) and not isinstance(
+            error, MemoryError | UnknownCommand | Diverged
+        )
         if isinstance(error, StopIteration):
             error = RuntimeError(f"apply raised {error!r}")  # futures reject StopIteration
         if not is_outcome:

@@ -178,14 +178,25 @@ class Driver:
     async def read(self) -> None:
         """Wait until the state machine can serve a linearizable read."""
         self._guard(self._catch_up)
-        self._check()
-        if self.node.role is not Role.LEADER:
-            await self._redirects.find()
-            self._check()
+        await self.lead()
         ticket = self.node.read()
         waiter = self.application.reads.add(ticket)
         self.schedule()
         await waiter
+
+    async def lead(self) -> None:
+        """Raise `Redirect` unless this member is the leader, or soon becomes it."""
+        self._check()
+        if self.node.role is not Role.LEADER:
+            await self._redirects.find()
+            self._check()
+
+    def learn_commit(self, term: int, index: int) -> None:
+        """Apply the entries that another member has applied, without waiting for the leader's next message."""
+        self._check()
+        if index > self.node.commit:
+            self.node.learn_commit(term, index)
+            self._context.copy().run(self._guard, self._do_all)
 
     def _check(self) -> None:
         if self.failed.done():

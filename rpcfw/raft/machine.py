@@ -16,7 +16,8 @@ class UnknownCommand(ValueError):
 class Diverged(ValueError):
     """Stops a member on which a command had a different outcome than on a majority of the members.
 
-    The command raised an exception on this member but not on the others, or the reverse.
+    The command raised an exception on this member but not on the others, or the reverse. Members of a replicated
+    service also compare results and attributes, including those of a replay.
     """
 
 

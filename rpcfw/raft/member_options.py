@@ -25,6 +25,7 @@ class MemberOptions:
         raises: the exceptions from `apply` that are a command's outcome, in addition to `RpcError`. Any other exception
             stops the member. If None, every exception is an outcome.
         compare_state_s: the interval at which members compare checksums of their state, or None to disable this.
+            A replicated service also compares its state after commands.
     """
 
     protocol: Options = field(default_factory=Options)

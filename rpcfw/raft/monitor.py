@@ -23,6 +23,7 @@ class Monitor:
     Attributes:
         address: the member's address.
         is_ready: whether the member is in contact with a leader, and therefore with a majority.
+        problem: the reason why the member rejects calls although it has a leader, or an empty string.
     """
 
     def __init__(
@@ -30,6 +31,7 @@ class Monitor:
     ) -> None:
         self.address = node.id
         self.is_ready = False
+        self.problem = ""
         self._node = node
         self._application = application
         self._audit = audit
@@ -49,6 +51,7 @@ class Monitor:
 
     def set_ready(self, is_ready: bool) -> None:
         """Change the member's readiness."""
+        is_ready = is_ready and not self.problem
         if is_ready != self.is_ready:
             self.is_ready = is_ready
             if self._on_ready is not None:

@@ -33,14 +33,22 @@ class PendingReads:
         else:
             waiter.set_result(None)
 
+    async def wait_for(self, index: int, applied: int) -> None:
+        """Wait until the entry with the given index has been applied."""
+        if index > applied:
+            self._early.append((index, waiter := asyncio.get_running_loop().create_future()))
+            await waiter
+
     def on_applied(self, applied: int) -> None:
         """Wake the read requests that were waiting for log entries that have now been applied."""
         if self._early:
             early, self._early = self._early, []
             for index, waiter in early:
+                if waiter.done():
+                    continue
                 if index > applied:
                     self._early.append((index, waiter))
-                elif not waiter.done():
+                else:
                     waiter.set_result(None)
 
     def give_up(self, why: str) -> None:

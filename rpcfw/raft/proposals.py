@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Callable
 from typing import Any
 
 import rpcfw
@@ -24,10 +25,12 @@ class Proposals:
 
     Attributes:
         waiting: the term, size and result future of each pending command, by log index.
+        hold: if set, receives each future and its result, and completes the future later.
     """
 
     def __init__(self, options: MemberOptions) -> None:
         self.waiting: dict[int, tuple[int, int, asyncio.Future[Any]]] = {}
+        self.hold: Callable[[asyncio.Future[Any], Any], None] | None = None
         self._options = options
         self._bytes = 0
 
@@ -76,6 +79,8 @@ class Proposals:
             )
         elif error is not None:
             waiter.set_exception(error)
+        elif self.hold is not None:
+            self.hold(waiter, result)
         else:
             waiter.set_result(detach(result))
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 
 import rpcfw
 from rpcfw._core.text.logs import get_logger
@@ -32,12 +32,21 @@ _MAX_POSTPONE_FACTOR = 4
 
 
 class Snapshots:
-    """Takes, sends and receives the snapshots of one member."""
+    """Takes, sends and receives the snapshots of one member.
+
+    Attributes:
+        save: returns the state for a snapshot, or None if the log must be kept.
+        prepared: returns a context in which a received state can be loaded quickly.
+    """
 
     def __init__(
         self, driver: Driver, journal: Journal, machine: StateMachine, peers: Peers, options: MemberOptions
     ) -> None:
         del machine  # part of the released signature; the driver saves and loads the state machine
+        self.save: Callable[[], bytes | None] = driver.application.save
+        self.prepared: Callable[[bytes], contextlib.AbstractAsyncContextManager[object]] = (
+            contextlib.nullcontext
+        )
         self._driver = driver
         self._journal = journal
         self._peers = peers
@@ -57,30 +66,33 @@ class Snapshots:
         """Take a snapshot if the log has become too long."""
         size = self._driver.application.applied_bytes - self._compacted_bytes
         limit = self._options.compact_after_bytes
-        if (
-            size >= limit
-            and not self._compacting
-            and (not self._sending or size >= _MAX_POSTPONE_FACTOR * limit)
-        ):
-            self._compacting = True
-            self._begin(self._compact())
+        if size >= limit and (not self._sending or size >= _MAX_POSTPONE_FACTOR * limit):
+            self.begin(self.save)
 
-    async def _compact(self) -> None:
+    def begin(self, save: Callable[[], bytes | None]) -> None:
+        """Start to take a snapshot, unless one is being taken."""
+        if not self._compacting:
+            self._compacting = True
+            self._begin(self.compact(save))
+
+    async def compact(self, save: Callable[[], bytes | None]) -> None:
+        """Take a snapshot, and discard the entries that it replaces."""
         driver, options = self._driver, self._options
         growth = driver.application.applied_bytes - self._compacted_bytes
-        async with self._disk, self._pause(driver.application.state_bytes + growth):
+        async with self._disk, self.pause(driver.application.state_bytes + growth):
             self._compacted_bytes = driver.application.applied_bytes
             # A snapshot from the leader may have just arrived. After a fatal error, the state may be inconsistent.
-            if driver.application.applied > driver.node.log.snapshot.index and not driver.failed.done():
+            is_due = driver.application.applied > driver.node.log.snapshot.index and not driver.failed.done()
+            if is_due and (state := save()) is not None:
                 snapshot = driver.node.snapshot_at(driver.application.applied)
                 keep = driver.node.log.count_within(snapshot.index, options.keep_entries, options.keep_bytes)
-                await self._journal.compact(snapshot, driver.application.save(), first=snapshot.index - keep)
+                await self._journal.compact(snapshot, state, first=snapshot.index - keep)
                 if snapshot.index > driver.node.log.snapshot.index:
                     driver.node.compact(snapshot, keep)
             self._compacting = False
 
     @contextlib.asynccontextmanager
-    async def _pause(self, state_bytes: int) -> AsyncIterator[None]:
+    async def pause(self, state_bytes: int) -> AsyncIterator[None]:
         """Ask the other members to tolerate silence while this member handles a state of the given size."""
         node = self._driver.node
         if state_bytes < _LARGE_BYTES or node.log.configuration.members == {node.id}:
@@ -106,13 +118,13 @@ class Snapshots:
 
     async def _send(self, to: str, message: InstallSnapshot) -> None:
         try:
-            async with self._disk, self._pause(self._driver.application.state_bytes):
+            async with self._disk, self.pause(self._driver.application.state_bytes):
                 snapshot = self._driver.node.log.snapshot
                 state = await self._journal.load_state(snapshot) or b""
             message = InstallSnapshot(message.term, message.sender, snapshot)
             try:
                 async with asyncio.timeout(_TRANSFER_S):
-                    answer = await self._peers.install_snapshot(to, message, _pieces(state))
+                    answer = await self._peers.install_snapshot(to, message, pieces_of(state))
             except (rpcfw.RpcError, TimeoutError) as error:
                 why = error.code.name if isinstance(error, rpcfw.RpcError) else "timeout"
                 if self._errors.get(to) != why:
@@ -133,8 +145,8 @@ class Snapshots:
             raise rpcfw.RpcError(rpcfw.Code.RESOURCE_EXHAUSTED, "another snapshot is being received")
         self._receiving = True
         try:
-            state = await self._read_state(pieces)
-            async with self._pause(len(state)):
+            state = await self.read_state(pieces)
+            async with self.pause(len(state)), self.prepared(state):
                 async with self._disk:
                     if message.snapshot.index > self._driver.node.log.snapshot.index:
                         await self._journal.save_state(message.snapshot, state)
@@ -147,7 +159,7 @@ class Snapshots:
         finally:
             self._receiving = False
 
-    async def _read_state(self, pieces: AsyncIterator[bytes]) -> bytes:
+    async def read_state(self, pieces: AsyncIterator[bytes]) -> bytes:
         """Read an incoming snapshot to the end. Raise `RpcError` on timeout or if the snapshot is too large."""
         received: list[bytes] = []
         size, most = 0, self._options.max_state_bytes
@@ -188,7 +200,8 @@ class Snapshots:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def _pieces(state: bytes) -> AsyncIterator[bytes]:
+async def pieces_of(state: bytes) -> AsyncIterator[bytes]:
+    """Yield a state in pieces that are small enough to stream."""
     for start in range(0, len(state), _PIECE_BYTES):
         yield state[start : start + _PIECE_BYTES]
         await asyncio.sleep(0)  # a fast receiver never makes the sender wait

@@ -6,7 +6,6 @@ import contextlib
 import dataclasses
 import datetime
 import uuid
-import zlib
 
 import msgspec
 import pytest
@@ -314,9 +313,9 @@ async def test_a_reused_key_is_rejected_without_changing_the_compared_state(tmp_
         replica = replica_of(*servers.values())
         machine, older, entries = replica._machine, ServiceMachine(Counter), []
         older.load(machine.save())
-        propose = replica._member.propose
-        monkeypatch.setattr(replica._member, "propose", lambda entry: entries.append(entry) or propose(entry))
-        for count, key in enumerate(["a", b"b", "c", "a"], 1):
+        apply = machine.apply
+        monkeypatch.setattr(machine, "apply", lambda entry: entries.append(entry) or apply(entry))
+        for count, key in enumerate(["a", b"b", uuid.uuid4().bytes, "d"], 1):
             counter = rpcfw.with_options(client.stub(Counter), metadata={":key": key})
             assert [await counter.add(Step(1)) for _ in range(2)] == [count, count]
             machine.load(machine.save())
@@ -325,10 +324,12 @@ async def test_a_reused_key_is_rejected_without_changing_the_compared_state(tmp_
         for entry in entries:  # rpcfw 0.3 ignores the digests
             *command, _ = msgspec.msgpack.decode(entry[HEADER.size :])
             older.apply(entry[: HEADER.size] + msgspec.msgpack.encode((*command, [])))
-        application = replica._member._driver.application
-        application.request_checksum(application.applied)
-        assert application.report().checksum == zlib.crc32(older.save())
-        assert len(machine._digests) == 2
+        assert (older.instance.count, older.outcomes.stored) == (4, machine.outcomes.stored)
+        assert len(machine.outcomes.digests) == 2
+        with pytest.raises(rpcfw.RpcError, match=r"FAILED_PRECONDITION.*too late"):
+            await rpcfw.with_options(counter, metadata={":key": "a"}).add(Step(1))
+        older.load(machine.save())
+        older.outcomes.digests.clear()
         machine.load(older.save())
         assert await counter.add(Step(2)) == 4
 
@@ -352,9 +353,9 @@ async def test_an_older_member_accepts_a_new_parameter_only_at_its_default(tmp_p
 
     async with cluster(tmp_path, Newer, size=1) as servers, rpcfw.connect(*servers) as client:
         entries, (server,) = [], servers.values()
-        member = replica_of(server)._member
-        propose = member.propose
-        monkeypatch.setattr(member, "propose", lambda entry: entries.append(entry) or propose(entry))
+        driver = replica_of(server)._member._driver
+        propose = driver.propose
+        monkeypatch.setattr(driver, "propose", lambda entry: entries.append(entry) or propose(entry))
         await client.stub(Newer).add()
         await client.stub(Newer).add(note="window")
     older = ServiceMachine(Seats)

@@ -307,6 +307,11 @@ class Node:
         """Process a Raft message from another node. Messages may be delayed, duplicated or reordered."""
         _STEPS[type(message)](self, message)
 
+    def learn_commit(self, term: int, index: int) -> None:
+        """Advance a follower's commit index to an entry that another node, in the given term, knows to be committed."""
+        if self._following is not None and term == self.term == self.log.term_at(index):
+            self._replica.commit_to(index)
+
     def _on_request_vote(self, request: RequestVote) -> None:
         ticks = self._replica.options.election_ticks
         hears_leader = (self._leadership is not None or self._silence < ticks) and not request.transfer

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from hashlib import blake2b
@@ -13,33 +12,43 @@ from typing import Any, TypeVar
 import msgspec
 
 import rpcfw
-from rpcfw._core.idempotency_keys import AGE, KEY, REDIRECTS
+from rpcfw._core.idempotency_keys import AGE, CHOSEN, KEY, REDIRECTS
 from rpcfw._core.interface import REQUIRED
 from rpcfw._core.method_codec import MethodCodec
+from rpcfw._core.results import detach, detach_error
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw.middleware.idempotency.digest import digest_of, given_arguments
-from rpcfw.raft.machine import Diverged
+from rpcfw.raft.driver import TICK_S
 from rpcfw.raft.member import Member
+from rpcfw.raft.services.agreement import Agreement
+from rpcfw.raft.services.checkpoints import Checkpoints
+from rpcfw.raft.services.command_context import caller_text
+from rpcfw.raft.services.ledger import Votes
+from rpcfw.raft.services.repair import Repair
+from rpcfw.raft.services.roster import Profile, Roster
 from rpcfw.raft.services.state_machine import (
     DIGEST,
-    FORMAT,
-    HEADER,
+    RETRIED,
+    TOO_LATE,
+    Command,
     Outcome,
     ServiceMachine,
     result_of,
 )
 
 T = TypeVar("T")
-_CATCH_UP_S = 0.002
-_CONFIRM_S = 0.05
+_REDIRECT_S = 0.05
 
 
-class _Metadata(msgspec.Struct, rename={"key": KEY, "age_s": AGE, "redirects": REDIRECTS}, gc=False):
+class _Metadata(
+    msgspec.Struct, rename={"key": KEY, "age_s": AGE, "redirects": REDIRECTS, "chosen": CHOSEN}, gc=False
+):
     """The metadata entries that a command uses. Decoding only these is faster than `Call.metadata`."""
 
     key: Any = b""
     age_s: float = 0.0
     redirects: Any = None
+    chosen: Any = None
 
 
 _decode_metadata = msgspec.msgpack.Decoder(_Metadata, strict=False).decode
@@ -50,20 +59,34 @@ _encode = msgspec.msgpack.Encoder().encode
 class Replica:
     """The service that the members of a replicated service call on each other."""
 
+    _agreement: Agreement
+    _repair: Repair
+
     def __init__(self, member: Member, machine: ServiceMachine, connect: Callable[..., rpcfw.Client]) -> None:
-        self._member, self._machine, self._connect = member, machine, connect
-        self._clients: dict[str, rpcfw.Client] = {}
+        self._member, self._machine = member, machine
+        self._roster = Roster(member, machine, connect, Replica)
         self._rng = new_rng()
-        self._has_diverged = False
-        self._has_failed = asyncio.Event()
-        machine.on_failure = self._has_failed.set
 
     async def propose(self, command: bytes) -> tuple[str, bytes]:
         """Replicate a command that another member received, and return its outcome."""
-        self._machine.check(command)
-        outcome = await self._propose(command)
-        await self.confirmed()
-        return outcome
+        return await self._propose(self._machine.check(command))
+
+    async def compare(self, token: str, term: int, index: int, start: int, checksums: bytes) -> bytes:
+        """Return this member's checksums of the same entries. The caller has applied the log up to `index`."""
+        self._member._admission.sender_of(token)
+        return await self._agreement.vote(term, index, start, checksums)
+
+    async def introduce(self, token: str, profile: Profile) -> Profile:
+        """Store the caller's profile, and return this member's."""
+        if (sender := self._member._admission.sender_of(token)) in self._roster.others:
+            self._roster.note(sender, profile)
+        return self._roster.own
+
+    async def copy_state(self, token: str, index: int) -> AsyncIterator[bytes]:
+        """Stream a log index of at least `index`, and the state after that entry."""
+        self._member._admission.sender_of(token)
+        async for piece in self._repair.send(index):
+            yield piece
 
     async def read_index(self) -> int:
         """Return the log index that a member must have applied to serve a linearizable read."""
@@ -92,25 +115,26 @@ class Replica:
             except Exception:  # the full check explains the error
                 self._machine.check(_encode((name, arguments, b"", 0.0, [])))
                 raise
-            defaulted = [each.name for at, each in optional if (values[at] == each.default) is True]
+            principal = call.principal
+            defaulted = [caller_text(principal)]
+            if optional:
+                defaulted += [each.name for at, each in optional if (values[at] == each.default) is True]
             key = b""
             if metadata.key:
-                key = blake2b(_encode((metadata.key, name, call.principal.name)), digest_size=16).digest()
-                if (
-                    type(metadata.key) is str or len(metadata.key) != 16
-                ):  # a stub never reuses its random keys
+                key = blake2b(_encode((metadata.key, name, principal.name)), digest_size=16).digest()
+                # A stub never reuses its random keys.
+                if metadata.chosen or type(metadata.key) is str or len(metadata.key) != 16:
                     digest = digest_of((given_arguments(codec.spec, values),), generated=False)
                     defaulted.append(DIGEST + digest.hex())
-            command = _encode((name, arguments, key, metadata.age_s, defaulted))
+                elif metadata.age_s:
+                    defaulted.append(DIGEST + RETRIED)
+            command = name, arguments, key, metadata.age_s, defaulted
             try:
                 outcome = await self._propose(command)
             except rpcfw.Redirect as redirect:
                 if metadata.redirects:
                     raise
-                outcome = await self._forward(redirect, lambda leader: leader.propose(command))
-            else:
-                if self._machine.unconfirmed:
-                    await self.confirmed()
+                outcome = await self._forward(redirect, lambda leader: leader.propose(_encode(command)))
             return result_of(codec, outcome)
 
         return handle
@@ -121,95 +145,90 @@ class Replica:
         function = getattr(self._machine.instance, attribute)
 
         async def handle(_: object, /, *args: Any, **kwargs: Any) -> Any:
+            driver, ledger = self._member._driver, self._machine.ledger
+            application = driver.application
             try:
                 await self._member.read()
             except rpcfw.Redirect as redirect:
                 if REDIRECTS in rpcfw.current_call().metadata:
                     raise
                 index = await self._forward(redirect, lambda leader: leader.read_index())
-                while self._member.status.applied < index:  # noqa: ASYNC110  # members have no event for this
-                    await asyncio.sleep(_CATCH_UP_S)
-            await self.confirmed()
-            return await function(*args, **kwargs)
+                await application.reads.wait_for(index, application.applied)
+            while application.is_paused:  # noqa: ASYNC110  # rare, and limited by the call's deadline
+                await asyncio.sleep(TICK_S)
+            if driver.monitor.problem:
+                raise self._agreement.rejection()
+            try:
+                result = await function(*args, **kwargs)
+            except Exception as error:
+                detach_error(error)
+                await self.confirmed()
+                raise
+            if ledger.confirmed < ledger.last:
+                result = detach(rpcfw.current_call(), result)
+                await self.confirmed()
+            return result
 
         return handle
 
     @rpcfw.local
     async def confirmed(self) -> None:
-        """Wait until a majority has confirmed that every command that failed here has failed there too."""
-        while self._machine.unconfirmed:  # rare, and limited by the call's deadline
-            if self._has_diverged:
-                message = "this member has diverged from the others, and is stopping"
-                raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, message, {"outcome": "unknown"})
-            await asyncio.sleep(_CONFIRM_S)
+        """Wait until a majority has confirmed the outcome of every command that has run here."""
+        await self._agreement.wait()
 
     @rpcfw.local
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Run the member. The block fails if this member's state diverges from the majority's."""
+        member, machine, roster = self._member, self._machine, self._roster
+        machine.attributes.clock = getattr(asyncio.get_running_loop(), "wall_clock", time.time)
+        votes = Votes(machine.ledger, member._storage)
         try:
-            async with self._member, asyncio.TaskGroup() as tasks:
-                checking = tasks.create_task(self._check_failures())
+            async with member, asyncio.TaskGroup() as tasks:
+                application = member._driver.application
+                self._agreement = agreement = Agreement(member._driver, machine, roster, votes)
+                self._repair = repair = Repair(member, machine, roster, agreement)
+                checkpoints = Checkpoints(member, machine, roster, agreement)
+                application.proposals.hold, machine.timer = agreement.hold, application.clock
+                member._running[1].prepared = machine.prepared
+                await votes.load()
+                work = [
+                    tasks.create_task(each())
+                    for each in (agreement.run, repair.run, repair.end_replay, checkpoints.run)
+                ]
                 yield
-                checking.cancel()
+                await member.hand_over()
+                for task in work:
+                    task.cancel()
+                await checkpoints.finish()
         except BaseExceptionGroup as group:
             raise group.exceptions[0] from None
         finally:
-            await asyncio.gather(*(client.close() for client in self._clients.values()))
+            votes.close()
+            await roster.close()
 
-    def _propose(self, command: bytes) -> Awaitable[Outcome]:
-        return self._member.propose(HEADER.pack(FORMAT, time.time(), self._rng.getrandbits(64)) + command)
+    async def _propose(self, command: Command) -> Outcome:
+        driver, machine = self._member._driver, self._machine
+        if driver.monitor.problem:
+            raise self._agreement.rejection()
+        if not self._roster.is_uniform(driver.node.log.configuration):
+            await driver.lead()
+            await self._roster.check(command)
+        while True:
+            outcome: Outcome = await driver.propose(machine.entry(command, self._rng.getrandbits(64)))
+            if outcome is not TOO_LATE or machine.is_duplicate(command[2], command[3]):
+                return outcome
 
     async def _forward(self, redirect: rpcfw.Redirect, send: Callable[[Replica], Awaitable[T]]) -> T:
         if redirect.to is None:
             raise redirect
         try:
-            return await send(self._stub(redirect.to))
+            return await send(self._roster.stub(redirect.to))
         except rpcfw.RpcError as error:
             message = f"forwarding to the leader {redirect.to} failed: {error.message}"
             if error.executed is False and error.code is rpcfw.Code.UNAVAILABLE:
-                raise rpcfw.Redirect(None, message, retry_after_s=_CONFIRM_S) from error
+                raise rpcfw.Redirect(None, message, retry_after_s=_REDIRECT_S) from error
             details = {} if error.executed is False else {"outcome": "unknown"}
             raise rpcfw.RpcError(
                 error.code, message, error.details | details, executed=error.executed
             ) from error
-
-    def _stub(self, address: str) -> Replica:
-        if address not in self._clients:
-            options = rpcfw.ConnectionOptions(
-                max_backoff_s=0.2, attempt_s=1.0, keepalive_s=1.5, keepalive_timeout_s=1.0, idle_s=10
-            )
-            self._clients[address] = self._connect(address, retry=None, options=options)
-        return self._clients[address].stub(Replica)
-
-    async def _check_failures(self) -> None:
-        """Compare each undeclared exception with the other voters, and raise if the majority did not have it."""
-        machine = self._machine
-        while True:
-            await self._has_failed.wait()
-            self._has_failed.clear()
-            while number := machine.unconfirmed:
-                status, own = self._member.status, machine.failures_until(number)
-                counts = await asyncio.gather(
-                    *map(functools.partial(self._failures_at, number), status.voters)
-                )
-                majority = len(status.voters) // 2 + 1
-                if counts.count(own) >= majority:
-                    if machine.unconfirmed == number:
-                        machine.unconfirmed = 0
-                elif sum(count not in (own, None) for count in counts) >= majority:
-                    self._has_diverged = True
-                    raise Diverged(
-                        f"{status.address} has diverged: a command raised an exception here, but not on a majority "
-                        "of the members; fix the cause and restart this member"
-                    )
-                else:
-                    await asyncio.sleep(_CONFIRM_S)
-
-    async def _failures_at(self, number: int, address: str) -> int | None:
-        if address == self._member.status.address:
-            return self._machine.failures_until(number)
-        try:
-            return await rpcfw.with_options(self._stub(address), timeout_s=1.0).failures_until(number)
-        except rpcfw.RpcError:
-            return None

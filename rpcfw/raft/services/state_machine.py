@@ -5,26 +5,32 @@ Everything here must be deterministic. The clock and the random seed come from t
 
 from __future__ import annotations
 
+import asyncio
 import bisect
+import contextlib
 import datetime
+import math
 import struct
-from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from random import Random
+from time import monotonic
 from typing import Any
+from zlib import crc32
 
 import msgspec
 
 import rpcfw
-from rpcfw._core.codec import ArgumentsPlan, Encoded, plan_of_arguments
-from rpcfw._core.interface import REQUIRED
+from rpcfw._core.call import outside_call
 from rpcfw._core.method_codec import MethodCodec, codec_of
 from rpcfw._core.principal import replicating
 from rpcfw._core.text.logs import get_logger
-from rpcfw.errors import InterfaceError
 from rpcfw.raft.machine import UnknownCommand
-from rpcfw.raft.services.declaration import Reads, state_of
-from rpcfw.raft.services.initial_state import check_restored
+from rpcfw.raft.services.attributes import Attributes
+from rpcfw.raft.services.command_context import call_of
+from rpcfw.raft.services.declaration import Reads
+from rpcfw.raft.services.ledger import NOT_RUN, UNKNOWN, Ledger, pack
+from rpcfw.raft.services.outcomes import Outcomes, Stored
+from rpcfw.raft.services.values import canonical, checksum_of, joined, layout_of
 
 logger = get_logger("rpcfw_raft")
 
@@ -37,8 +43,14 @@ MAX_OUTCOME_BYTES = 16 * 1024 * 1024
 RESULT, RPC_ERROR = "", "."
 DIGEST = ":digest="
 """Marks argument digests among a command's defaulted parameters and a snapshot's attributes, where rpcfw 0.3 ignores
-them. Members can therefore know different digests, so a digest may affect a reply, but never the state."""
-_OUTCOME_BYTES = 200
+them."""
+RETRIED = "-"
+"""The digest of a retry whose key was generated."""
+_HISTORY = ":history"
+_CONTROL = b"\xc1"
+"""The first byte of a `Record` or `CompareState` in place of arguments. Valid msgpack never starts with it."""
+_EXACT = (None, type(None), bool, int, str, bytes)
+_STEP_S = 2e-6
 _CLOCK_SKEW_S = 1.0
 _MAX_FAILURES = 1000
 
@@ -47,9 +59,34 @@ Command = tuple[str, bytes, bytes, float, list[str]]
 that have their default values. A member may lack those parameters, as during a rolling upgrade."""
 Outcome = tuple[str, bytes]
 """`RESULT`, `RPC_ERROR` or the name of a declared error, and the encoded value."""
-_Stored = tuple[float, str, bytes]
-_Snapshot = tuple[int, str, bytes, int, float, float, dict[bytes, _Stored], int, list[int]]
+_Snapshot = tuple[int, str, memoryview, int, float, float, dict[bytes, Stored], int, list[int]]
 
+
+class Record(msgspec.Struct, tag=1, array_like=True):
+    """A log entry with the majority's checksums of the entries after `start`."""
+
+    start: int
+    checksums: bytes
+
+
+class CompareState(msgspec.Struct, tag=2, array_like=True):
+    """A log entry whose checksum covers a part of an attribute. `is_first` starts a pass over the whole state."""
+
+    attribute: str
+    part: int
+    parts: int
+    is_first: bool
+
+
+class _History(msgspec.Struct):
+    recorded: int = 0
+    checksums: bytes = b""
+    last_command: str = ""
+    evicted: dict[int, bytearray] = {}
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_control = msgspec.msgpack.Decoder(Record | CompareState).decode
 _decode_command = msgspec.msgpack.Decoder(Command).decode
 _decode_names = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 
@@ -80,46 +117,59 @@ def _current(function: str) -> ServiceMachine:
 class ServiceMachine:
     """Applies log entries to an instance of a replicated service.
 
+    Args:
+        verifies: whether to raise `Diverged` if an outcome differs from the one that the log has recorded.
+
     Attributes:
         instance: the service object that holds the state.
         commands: the codec of each command, by method name.
-        applied: the number of commands in the log so far.
-        unconfirmed: the number of the last command that raised an undeclared exception, or 0 once a majority of the
-            members has confirmed that it failed there too.
-        on_failure: called when `unconfirmed` is set.
+        applied: the number of entries that have been applied to the state.
+        commands_run: the number of commands that this process has run.
+        first_comparison: the number of the first `CompareState` entry that this process has applied.
+        comparing_s: the time spent on such entries. `pass_s` is the part since the last of `passes` began.
+        on_load: called after a snapshot has replaced the state.
     """
 
-    def __init__(self, cls: type) -> None:
-        self._cls, self._state = cls, state_of(cls)
-        self.instance: Any = cls()
-        if different := sorted(vars(self.instance).keys() ^ self._state.keys()):
-            raise InterfaceError(
-                f"{cls.__name__}.{different[0]} requires both a type annotation in the class and an initial value"
-            )
+    __rpcfw_service_machine__ = True
+
+    def __init__(self, cls: type, *, verifies: bool = True) -> None:
+        self.attributes = Attributes(cls)
+        self._cls, self._state, self._verifies = cls, self.attributes.types, verifies
+        self.instance = self.attributes.instance
         methods = rpcfw.spec_of(cls).methods
         self.commands = {
             name: codec_of(each, stored=True) for name, each in methods.items() if not each.marker(Reads)
         }
-        self.applied = self.unconfirmed = self.seed = 0
-        self.on_failure: Callable[[], None] = lambda: None
-        self.time = 0.0
+        self.applied = self.seed = self.commands_run = self.passes = 0
+        self.time = self.comparing_s = self.pass_s = self._proposed_at = 0.0
+        self.first_comparison = math.inf
         self.rng: Random | None = None
-        self._outcomes: OrderedDict[bytes, _Stored] = OrderedDict()
-        self._digests: dict[bytes, str] = {}
-        self._outcome_bytes = 0
-        self._evicted_until = 0.0
+        self.timer: Callable[[], float] = monotonic
+        self.on_load: Callable[[], None] = lambda: None
+        self.ledger, self.outcomes = Ledger(), Outcomes({}, {}, {}, 0.0)
+        self._tags = {
+            name: self.ledger.tag(f"the outcome of {codec.path}", layout_of(codec.spec.result))
+            for name, codec in self.commands.items()
+        }
+        self._exact = {name for name, codec in self.commands.items() if codec.spec.result in _EXACT}
         self._failures: list[int] = []
         self._earlier_failures = 0
-        self._name = rpcfw.spec_of(cls).name
-        self._plan = self._state_plan()
-        seen: dict[int, str] = {}
-        for name, restored in zip(self._state, self._encode_state()[1], strict=True):
-            check_restored(f"{cls.__name__}.{name}", getattr(self.instance, name), restored, seen)
+        self._name, self._last_command = rpcfw.spec_of(cls).name, ""
+        self._call: Any = None
+        self._prepared: dict[int, Callable[[], None]] = {}
 
-    def check(self, command: bytes) -> None:
-        """Raise `RpcError` for a `Command` that must not be proposed, because applying it would stop this member."""
+    def current_call(self) -> rpcfw.Call:
+        """Return the call of the running command."""
+        if self._call is None:
+            raise LookupError(
+                "current_call() cannot be called while the arguments of a command are validated"
+            )
+        return call_of(*self._call)
+
+    def check(self, command: bytes) -> Command:
+        """Decode a `Command`. Raise `RpcError` if this member could not apply it."""
         try:
-            name, arguments, _, _, defaulted = _decode_command(command)
+            name, arguments, _, _, defaulted = decoded = _decode_command(command)
             codec = self.commands[name]
         except (KeyError, msgspec.DecodeError) as error:
             message = f"the leader does not support this command: {error}"
@@ -128,6 +178,34 @@ class ServiceMachine:
             _decode_arguments(codec, arguments, defaulted)
         except (UnknownCommand, RecursionError) as error:
             raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, str(error), executed=False) from None
+        return decoded
+
+    def is_duplicate(self, key: bytes, age_s: float) -> bool:
+        """Return whether a command has run, or is a retry that is too late to tell."""
+        if key and self.outcomes.has_run(key):
+            return True
+        return bool(age_s) and self.attributes.clock() - age_s - _CLOCK_SKEW_S <= self.outcomes.evicted_until
+
+    def entry(self, command: Command, seed: int) -> bytes:
+        """Return the log entry for a command, on the leader."""
+        name, arguments, key, age_s, defaulted = command
+        time = self.attributes.clock()
+        if time < self._proposed_at + _STEP_S or time < self.time + _STEP_S:
+            time = max(self._proposed_at, self.time) + _STEP_S
+        self._proposed_at = time
+        # Only the leader looks up evicted keys. It passes on its decision as an age, which rpcfw 0.3 also obeys.
+        if self.is_duplicate(key, age_s):
+            age_s = math.inf
+        elif (
+            key
+        ):  # too late only if an entry that is still in flight, which may be a duplicate, is evicted first
+            age_s = time - self.time - _CLOCK_SKEW_S - _STEP_S / 2
+        return HEADER.pack(FORMAT, time, seed) + _encode((name, arguments, key, age_s, defaulted))
+
+    def entry_for(self, request: Record | CompareState) -> bytes:
+        """Return the log entry for a request. To rpcfw 0.3, it is a retry that is too late to run."""
+        name = self._last_command if self._last_command in self.commands else next(iter(self.commands))
+        return HEADER.pack(FORMAT, 0, 0) + _encode((name, _CONTROL + _encode(request), b"", math.inf, []))
 
     def apply(self, command: bytes) -> Outcome:
         """Run a command and return its outcome, or return the stored outcome of a retried command."""
@@ -135,28 +213,25 @@ class ServiceMachine:
             raise UnknownCommand("the log was not written by this version of rpcfw.raft.replicated")
         _, time, self.seed = HEADER.unpack_from(command)
         name, arguments, key, age_s, defaulted = _decode_command(command[HEADER.size :])
-        codec = self.commands.get(name)
+        if not time and arguments[:1] == _CONTROL:
+            self._control(_decode_control(arguments[1:]))
+            return TOO_LATE
+        codec, outcomes, ledger = self.commands.get(name), self.outcomes, self.ledger
         if codec is None:
             raise UnknownCommand(f"{self._cls.__name__} has no command {name!r}; upgrade this member")
-        self.applied += 1
-        self.rng = None
+        ledger.last = self.applied = self.applied + 1
         if time > self.time:  # faster than max()
             self.time = time
-        if stored := self._outcomes.get(key):
-            if (digest := _digest_in(defaulted)) and digest != self._digests.get(key, digest):
-                message = (
-                    f"{codec.path}: the key was already used with other arguments, so this call was not run; "
-                    "use a unique idempotency key for each call. If this is a retry, the first attempt may have run: "
-                    "a value that a validator generates differs each time, so always send it"
-                )
-                return _rpc_error(rpcfw.Code.INVALID_ARGUMENT, message, {})
-            return stored[1:]
-        if age_s and time - age_s - _CLOCK_SKEW_S <= self._evicted_until:
-            message = "the retry is too late to be deduplicated; the command may or may not have been applied"
-            return _rpc_error(rpcfw.Code.FAILED_PRECONDITION, message, {"outcome": "unknown"})
+        if key in outcomes.stored or (age_s and time - age_s - _CLOCK_SKEW_S <= outcomes.evicted_until):
+            ledger.checksums += pack(self._tags[name] | NOT_RUN, 0)
+            return self._repeat(codec, key, _digest_in(defaulted))
+        self.rng, self._last_command = None, name
+        self.commands_run += 1
         token = replicating.set(self)
         try:
-            outcome = self._run(codec, _decode_arguments(codec, arguments, defaulted))
+            values = _decode_arguments(codec, arguments, defaulted)
+            self._call = codec.spec, values, defaulted
+            outcome = self._run(codec, values)
         except UnknownCommand:
             raise
         except Exception:
@@ -164,11 +239,52 @@ class ServiceMachine:
             outcome = self._fail(codec)
         finally:
             replicating.reset(token)
+            self._call = None
+        kind, value = outcome
+        if kind:  # a deployment may reword an error, so only its class or code is compared
+            crc = crc32(value[:2] if kind == RPC_ERROR else kind.encode())
+            ledger.checksums += pack(self._tags[name] | 1 + crc % (NOT_RUN - 1), crc)
+        else:
+            crc = crc32(value if name in self._exact else canonical(codec.result, value))
+            ledger.checksums += pack(self._tags[name], crc)
         if key:
-            if defaulted and (digest := _digest_in(defaulted)):
-                self._digests[key] = digest
-            self._store(key, outcome)
+            if defaulted and DIGEST in defaulted[-1]:
+                outcomes.digests[key] = _digest_in(defaulted)
+            outcomes.add(key, (self.time, kind, value), MAX_OUTCOME_BYTES)
         return outcome
+
+    def _repeat(self, codec: MethodCodec, key: bytes, digest: str) -> Outcome:
+        """Return the outcome of a command that must not run again."""
+        stored, digests = self.outcomes.stored.get(key), self.outcomes.digests
+        if stored is None:
+            return TOO_LATE
+        if digest == RETRIED:
+            digests.setdefault(key, RETRIED)
+        elif digest and digests.get(key, digest) not in (digest, RETRIED):
+            message = (
+                f"{codec.path}: the key was already used with other arguments, so this call was not run; "
+                "use a unique idempotency key for each call. If this is a retry, the first attempt may have run: "
+                "a value that a validator generates differs each time, so always send it"
+            )
+            return _rpc_error(rpcfw.Code.INVALID_ARGUMENT, message, {})
+        return stored[1:]
+
+    def _control(self, request: Record | CompareState) -> None:
+        ledger, checksum = self.ledger, UNKNOWN
+        if isinstance(request, Record):
+            ledger.record(request.start, request.checksums, verifies=self._verifies)
+        elif (name := request.attribute) in self._state:
+            began, value = self.timer(), getattr(self.instance, name, None)
+            tag = ledger.tag(f"the attribute {name!r}", tuple(self.attributes.origins[name]))
+            checksum = pack(tag, checksum_of(self._state[name], value, request.part, request.parts))
+            spent_s = self.timer() - began
+            self.comparing_s += spent_s
+            self.pass_s = spent_s if request.is_first else self.pass_s + spent_s
+            self.passes += request.is_first
+            ledger.last = self.applied + 1
+            self.first_comparison = min(self.first_comparison, ledger.last)
+        self.applied += 1
+        ledger.checksums += checksum
 
     def failures_until(self, number: int) -> int | None:
         """Return how many of the first `number` commands raised undeclared exceptions, or None if it is unknown."""
@@ -176,36 +292,34 @@ class ServiceMachine:
             return None
         return self._earlier_failures + bisect.bisect_right(self._failures, number)
 
-    def __rpcfw_compared_state__(self) -> bytes:
-        """Serialize the part of a snapshot that must be equal on all members."""
-        return self.save(with_digests=False)
-
-    def save(self, *, with_digests: bool = True) -> bytes:
+    def save(self) -> bytes:
         """Serialize the state and the stored outcomes."""
-        state, _ = self._encode_state()
-        if with_digests and self._digests:
-            state = msgspec.msgpack.encode({**_decode_names(state), DIGEST: self._digests})
-        times, failures = (self.time, self._evicted_until), (self._earlier_failures, self._failures)
-        return msgspec.msgpack.encode(
-            (FORMAT, self._name, state, self.applied, *times, self._outcomes, *failures)
-        )
-
-    def _encode_state(self) -> tuple[bytes, tuple[Any, ...]]:
-        """Return the encoded attributes, and the values that loading them would restore."""
-        state = _joined(self._plan.encode(tuple(getattr(self.instance, name) for name in self._state)))
-        try:
-            return state, self._plan.decode_stored(state)
-        except Exception as error:  # the snapshot would replace the log, but could never be loaded
-            problem = self._plan.decoding_error(error, state)
-            raise ValueError(
-                f"the state of {self._cls.__name__} does not match its annotations: {problem}"
-            ) from error
+        outcomes, ledger = self.outcomes, self.ledger
+        history = _History(ledger.recorded, bytes(ledger.checksums), self._last_command, outcomes.evicted)
+        state = _encode({**self.attributes.encode(), DIGEST: outcomes.digests, _HISTORY: history})
+        times, failures = (self.time, outcomes.evicted_until), (self._earlier_failures, self._failures)
+        return _encode((FORMAT, self._name, state, self.applied, *times, outcomes.stored, *failures))
 
     def load(self, state: bytes) -> None:
         """Restore a snapshot. Attributes that it does not contain get their initial values."""
+        (self._prepared.pop(id(state), None) or self._decode(state))()
+        self.on_load()
+
+    @contextlib.asynccontextmanager
+    async def prepared(self, state: bytes) -> AsyncIterator[None]:
+        """Decode a snapshot in a thread, so that `load` is fast inside the block."""
+        with contextlib.suppress(ValueError), outside_call():  # `load` reports the error
+            self._prepared[id(state)] = await asyncio.to_thread(self._decode, state)
+        try:
+            yield
+        finally:
+            self._prepared.pop(id(state), None)
+
+    def _decode(self, state: bytes) -> Callable[[], None]:
+        """Decode a snapshot, and return a function that makes it the current state."""
         if state[1:2] != _FORMAT_BYTE:
             raise ValueError("the snapshot was not written by this version of rpcfw.raft.replicated")
-        _, name, values, applied, time, evicted, outcomes, earlier, failures = msgspec.msgpack.decode(
+        _, name, values, applied, time, evicted, stored, earlier, failures = msgspec.msgpack.decode(
             state, type=_Snapshot
         )
         if name != self._name:
@@ -213,27 +327,24 @@ class ServiceMachine:
                 f"the snapshot belongs to the service {name}, not {self._name}; "
                 f'if you renamed the class, keep its name with @rpcfw.service("{name}")'
             )
-        plan = self._state_plan()
-        try:
-            decoded = plan.decode_stored(values)
-        except Exception as error:
-            problem = plan.decoding_error(error, values)
-            raise ValueError(
-                f"the snapshot does not match the state of {self._cls.__name__}: {problem}"
-            ) from error
-        vars(self.instance).update(zip(self._state, decoded, strict=True))
-        self.applied, self.time, self._evicted_until = applied, time, evicted
-        self._outcomes = OrderedDict(outcomes)
-        self._digests = msgspec.msgpack.decode(_decode_names(values).get(DIGEST, b"\x80"))
-        self._outcome_bytes = sum(_OUTCOME_BYTES + len(stored[2]) for stored in outcomes.values())
-        self._earlier_failures, self._failures = earlier, failures
-        self.unconfirmed = failures[-1] if failures else 0
-        self.on_failure()
+        entries = _decode_names(values)
+        attributes = self.attributes.decode(entries)
+        history = msgspec.msgpack.decode(entries.get(_HISTORY, b"\x80"), type=_History)
+        outcomes = Outcomes(
+            stored, msgspec.msgpack.decode(entries.get(DIGEST, b"\x80")), history.evicted, evicted
+        )
 
-    def _state_plan(self) -> ArgumentsPlan:
-        initial = vars(self._cls())
-        fields = [(name, declared, initial[name]) for name, declared in self._state.items()]
-        return plan_of_arguments(f"{self._cls.__name__}_state", fields, REQUIRED, stored=True)
+        def install() -> None:
+            self.attributes.install(attributes, applied)
+            self.ledger.restore(applied, history.recorded, history.checksums)
+            self.applied, self.time, self.outcomes = applied, time, outcomes
+            self._earlier_failures, self._failures, self._last_command = (
+                earlier,
+                failures,
+                history.last_command,
+            )
+
+        return install
 
     def _run(self, codec: MethodCodec, values: tuple[Any, ...]) -> Outcome:
         method = codec.spec
@@ -247,7 +358,7 @@ class ServiceMachine:
         try:
             running.send(None)
         except StopIteration as returned:
-            outcome = RESULT, _joined(codec.result.encode(returned.value))
+            outcome = RESULT, joined(codec.result.encode(returned.value))
         except method.raises as error:
             name = next(kind.__name__ for kind in type(error).__mro__ if kind in method.raises)
             outcome = name, codec.errors[name].encode(error)
@@ -269,18 +380,7 @@ class ServiceMachine:
         if len(self._failures) > _MAX_FAILURES:
             del self._failures[0]
             self._earlier_failures += 1
-        self.unconfirmed = self.applied
-        self.on_failure()
         return _rpc_error(rpcfw.Code.INTERNAL, f"{codec.path} raised an exception; see the server's log", {})
-
-    def _store(self, key: bytes, outcome: Outcome) -> None:
-        self._outcomes[key] = self.time, outcome[0], outcome[1]
-        self._outcome_bytes += _OUTCOME_BYTES + len(outcome[1])
-        while self._outcome_bytes > MAX_OUTCOME_BYTES:
-            evicted, (self._evicted_until, _, value) = self._outcomes.popitem(last=False)
-            if self._digests:
-                self._digests.pop(evicted, None)
-            self._outcome_bytes -= _OUTCOME_BYTES + len(value)
 
 
 def result_of(codec: MethodCodec, outcome: Outcome) -> Any:
@@ -322,5 +422,8 @@ def _rpc_error(code: rpcfw.Code, message: str, details: Any) -> Outcome:
     return RPC_ERROR, msgspec.msgpack.encode((code, message, details))
 
 
-def _joined(encoded: Encoded) -> bytes:
-    return encoded if isinstance(encoded, bytes) else b"".join(encoded)
+TOO_LATE = _rpc_error(
+    rpcfw.Code.FAILED_PRECONDITION,
+    "the retry is too late to be deduplicated; the command may or may not have been applied",
+    {"outcome": "unknown"},
+)

@@ -1,0 +1,193 @@
+"""Holds each reply until a majority of the voters has computed the same outcomes as this member."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import Any
+
+import rpcfw
+from rpcfw._core.text.logs import get_logger
+from rpcfw.raft.driver import TICK_S, Driver
+from rpcfw.raft.services.ledger import MAX_RANGE, SIZE, Votes, matching
+from rpcfw.raft.services.roster import Roster
+from rpcfw.raft.services.state_machine import ServiceMachine
+
+logger = get_logger("rpcfw_raft")
+
+_HEDGE_S = 0.02
+_DISPUTE_S = 0.2
+_STALLED_S, _LEADERLESS_S = 5.0, 1.0
+
+
+class Agreement:
+    """Compares this member's checksums with those of the other voters."""
+
+    def __init__(self, driver: Driver, machine: ServiceMachine, roster: Roster, votes: Votes) -> None:
+        self._driver, self._machine, self._roster, self._votes = driver, machine, roster, votes
+        self._ledger = machine.ledger
+        self._loop = asyncio.get_running_loop()
+        self._held: deque[tuple[int, asyncio.Future[Any], Any]] = deque()
+        self._due = asyncio.Event()
+        self._code = rpcfw.Code.UNAVAILABLE
+        self._last_error = "they are behind"
+        self._generation = 0
+        driver.failed.add_done_callback(lambda _: self.give_up(f"{driver.node.id} has stopped"))
+
+    def hold(self, waiter: asyncio.Future[Any], result: Any) -> None:
+        """Set the result of a future once all entries so far are confirmed."""
+        if not self._held:
+            self._due.set()
+        self._held.append((self._ledger.last, waiter, result))
+
+    async def wait(self) -> None:
+        """Wait until all entries so far are confirmed. Raises `RpcError` if they cannot be."""
+        if self._driver.failed.done():
+            raise rpcfw.Redirect(message=f"{self._driver.node.id} has stopped; try another member")
+        self.hold(waiter := self._loop.create_future(), None)
+        await waiter
+
+    def request(self) -> None:
+        """Start a comparison, although no reply waits for it."""
+        self._due.set()
+
+    def rejection(self) -> rpcfw.RpcError:
+        """Return the error for a call that arrives while the members disagree."""
+        return rpcfw.RpcError(self._code, self._driver.monitor.problem, executed=False)
+
+    def give_up(self, why: str, code: rpcfw.Code = rpcfw.Code.UNAVAILABLE) -> None:
+        """Fail all held replies, and abandon the comparison in progress."""
+        self._generation += 1
+        while self._held:
+            if not (waiter := self._held.popleft()[1]).done():
+                waiter.set_exception(rpcfw.RpcError(code, why, {"outcome": "unknown"}))
+
+    async def vote(self, term: int, index: int, start: int, theirs: bytes) -> bytes:
+        """Return this member's checksums for the entries that another member asks about, or nothing if it has none."""
+        application, end = self._driver.application, start + len(theirs) // SIZE
+        self._driver.learn_commit(term, index)
+        if self._machine.applied < end:
+            await application.reads.wait_for(index, application.applied)
+        if application.obstacle or self._machine.applied < end or start < self._ledger.recorded:
+            return b""
+        ours = self._votes.between(start, end)
+        if agreed := matching(ours, theirs):
+            await self._votes.keep(start + agreed)
+        if start + agreed < end:
+            self.request()
+        return ours
+
+    async def run(self) -> None:
+        """Compare checksums whenever that is requested."""
+        ledger, driver, held = self._ledger, self._driver, self._held
+        while True:
+            await self._due.wait()
+            goal, progressed_at = ledger.last, self._loop.time()
+            while True:
+                before = ledger.confirmed
+                if before < ledger.last and not driver.application.obstacle:
+                    await self._compare()
+                while held and held[0][0] <= ledger.confirmed:
+                    _, waiter, result = held.popleft()
+                    if not waiter.done():
+                        waiter.set_result(result)
+                if ledger.confirmed > before or before >= ledger.last:
+                    progressed_at, driver.monitor.problem = self._loop.time(), ""
+                    if not held and ledger.confirmed >= min(goal, ledger.last):
+                        break
+                    continue
+                stalled_s = self._loop.time() - progressed_at
+                if stalled_s > (_STALLED_S if driver.node.leader else _LEADERLESS_S):
+                    self.give_up(f"too few members have confirmed the outcome: {self._last_error}")
+                await asyncio.sleep(
+                    _DISPUTE_S if driver.monitor.problem or stalled_s > _LEADERLESS_S else TICK_S
+                )
+            self._due.clear()
+
+    async def _compare(self) -> None:
+        """Ask as few voters as possible about the unconfirmed entries, and act on their answers."""
+        ledger, node, generation = self._ledger, self._driver.node, self._generation
+        configuration, matches, start = node.log.configuration, node.matches, ledger.confirmed
+        end = min(ledger.last, start + MAX_RANGE)
+        ours = ledger.between(start, end)
+        answers = {node.id: self._votes.between(start, end)}
+        voters = sorted(
+            {*configuration.voters, *configuration.outgoing} - {node.id},
+            key=lambda each: (
+                each not in self._roster.profiles,
+                -matches.get(each, each == node.leader),
+                each,
+            ),
+        )
+        calls: dict[asyncio.Task[bytes], str] = {}
+        count = len(configuration.voters) // 2
+        try:
+            while not (
+                agreed := configuration.reached({at: matching(ours, each) for at, each in answers.items()})
+            ):
+                calls |= {
+                    self._loop.create_task(self._ask(each, start, ours)): each for each in voters[:count]
+                }
+                del voters[:count]
+                if not (calls or voters):
+                    break
+                if calls:
+                    await asyncio.wait(
+                        calls, timeout=_HEDGE_S if voters else None, return_when="FIRST_COMPLETED"
+                    )
+                new = {calls.pop(call): call.result() for call in [*calls] if call.done()}
+                answers |= new
+                count = 0 if calls and {*new.values()} == {ours} else len(voters)
+        finally:
+            for call in calls:
+                call.cancel()
+        if agreed and generation == self._generation:
+            await self._votes.keep(start + agreed)
+        if generation == self._generation:
+            if agreed:
+                ledger.confirm(start + agreed)
+            elif start == ledger.confirmed:
+                self._judge(start + 1, ours[:SIZE], {at: each[:SIZE] for at, each in answers.items()})
+
+    def _judge(self, number: int, ours: bytes, answers: dict[str, bytes]) -> None:
+        """Handle an entry that no majority has confirmed."""
+        driver = self._driver
+        others = {at: each for at, each in answers.items() if each and not matching(ours, each)}
+        for theirs in others.values():
+            if driver.node.log.configuration.reached(
+                {at: matching(theirs, each) for at, each in others.items()}
+            ):
+                self.give_up("this member has diverged from the others")
+                driver.application.obstruct(self._ledger.diverged(number))
+                return
+        if others:
+            problem = (
+                f"the members have diverged, and no majority agrees on {self._ledger.describe(number)}. Start any "
+                "stopped members, or make the commands deterministic and restart all members, or restore a backup"
+            )
+            if problem != driver.monitor.problem:
+                logger.error("%s rejects all calls: %s", driver.node.id, problem)
+            driver.monitor.problem = problem
+            driver.monitor.set_ready(False)
+            self._code = rpcfw.Code.FAILED_PRECONDITION if all(answers.values()) else rpcfw.Code.UNAVAILABLE
+            self.give_up(problem, self._code)
+
+    async def _ask(self, address: str, start: int, ours: bytes) -> bytes:
+        driver, peer, applied = self._driver, self._roster.urgent(address), self._machine.applied
+        token, failures = self._roster.token(address), self._machine.failures_until(applied)
+        try:
+            try:
+                theirs: bytes = await peer.compare(
+                    token, driver.node.term, driver.application.applied, start, ours
+                )
+                return theirs
+            except rpcfw.RpcError as error:
+                if error.code is not rpcfw.Code.UNIMPLEMENTED:
+                    raise
+            for _ in range(100):  # rpcfw 0.3 only counts undeclared exceptions
+                if (count := await peer.failures_until(applied)) is not None:
+                    return ours if count == failures else bytes(byte ^ 1 for byte in ours)
+                await asyncio.sleep(TICK_S)
+        except rpcfw.RpcError as error:
+            self._last_error = f"{address}: {error.message}"
+        return b""

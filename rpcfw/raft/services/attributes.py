@@ -1,0 +1,151 @@
+"""Stores the attributes of a replicated service, including those that only another version of it declares."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import msgspec
+
+from rpcfw._core.text.logs import get_logger
+from rpcfw.errors import InterfaceError
+from rpcfw.raft.services import values
+from rpcfw.raft.services.declaration import state_of
+from rpcfw.raft.services.initial_state import changed_constants, check_restored
+from rpcfw.raft.services.sharing import Columns, Link
+
+logger = get_logger("rpcfw_raft")
+
+_NOTES = ":attributes"
+_KEEP_S = 30 * 24 * 3600
+
+
+class Origin(NamedTuple):
+    """An attribute's type, and the Unix time at which a member added it or changed its type, or 0.
+
+    Members are upgraded at different points in the log, so only values of the same origin must be equal.
+    """
+
+    layout: str
+    since: float = 0.0
+
+
+class _Notes(msgspec.Struct):
+    origins: dict[str, Origin] = {}
+    kept: dict[str, tuple[int, float]] = {}
+    links: list[Link] = []
+
+
+class Decoded(NamedTuple):
+    """The attributes of a snapshot."""
+
+    known: dict[str, Any]
+    unknown: dict[str, msgspec.Raw]
+    notes: _Notes
+
+
+class Attributes:
+    """The state of a service object.
+
+    Attributes:
+        types: the declared type of each attribute.
+        origins: the origin of each attribute.
+        kept: for each attribute that this version lacks, the last entry that it reflects, the time at which it
+            expires, and its encoded value.
+        stale: the last entry that each attribute reflects, if the last loaded snapshot added or removed it.
+        is_outdated: whether the last loaded snapshot has other attributes or types.
+        losses: the ways in which the last saved snapshot differs from the state.
+    """
+
+    def __init__(self, cls: type) -> None:
+        self._cls, self.types = cls, state_of(cls)
+        self.instance: Any = cls()
+        if different := sorted(vars(self.instance).keys() ^ self.types.keys()):
+            raise InterfaceError(
+                f"{cls.__name__}.{different[0]} requires both a type annotation in the class and an initial value"
+            )
+        self.clock: Callable[[], float] = time.time
+        self.origins = {name: Origin(values.layout_of(declared)) for name, declared in self.types.items()}
+        self.kept: dict[str, tuple[int, float, msgspec.Raw]] = {}
+        self.stale: dict[str, int] = {}
+        self.is_outdated = False
+        self.losses: list[str] = []
+        seen: dict[int, Any] = {}
+        for name, restored in self._round_trip()[1].items():
+            check_restored(f"{cls.__name__}.{name}", getattr(self.instance, name), restored, seen)
+
+    def _round_trip(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the encoded attributes, and the values that loading them would restore."""
+        try:  # a snapshot replaces the log, so it must be possible to load it
+            types = self.types.items()
+            encoded = {name: values.encode(name, kind, getattr(self.instance, name)) for name, kind in types}
+            return encoded, {name: values.decode(name, kind, encoded[name]) for name, kind in types}
+        except ValueError as error:
+            raise ValueError(
+                f"the state of {self._cls.__name__} does not match its annotations: {error}"
+            ) from error
+
+    def encode(self) -> dict[str, Any]:
+        """Return the entries for a snapshot. Raises `ValueError` if the state cannot be stored."""
+        for name in changed_constants(self._cls):
+            raise ValueError(
+                f"{self._cls.__name__}.{name} has changed, but is not part of the state; annotate it"
+            )
+        encoded, restored = self._round_trip()
+        before, after = Columns({name: getattr(self.instance, name) for name in restored}), Columns(restored)
+        links, changed = before.links(), before.changed_in(after)
+        self.losses = [
+            f"{path} holds a {kind}, which is not its annotated type" for path, kind in changed.items()
+        ]
+        self.losses += [
+            f"{path} shares an object with another place" for path in sorted({*after.link(links)})
+        ]
+        self.kept = {name: kept for name, kept in self.kept.items() if kept[1] > self.clock()}
+        notes = _Notes(self.origins, {name: kept[:2] for name, kept in self.kept.items()}, links)
+        return {**encoded, **{name: kept[2] for name, kept in self.kept.items()}, _NOTES: notes}
+
+    def decode(self, entries: dict[str, msgspec.Raw]) -> Decoded:
+        """Decode the entries of a snapshot. This does not change the state, so it can run in a thread."""
+        notes = msgspec.msgpack.decode(entries.get(_NOTES, b"\x80"), type=_Notes)
+        known, unknown = dict[str, Any](), dict[str, msgspec.Raw]()
+        for name, encoded in entries.items():
+            try:
+                if name in self.types:
+                    known[name] = values.decode_in_parts(name, self.types[name], encoded)
+                elif name.isidentifier():
+                    unknown[name] = encoded.copy()
+            except ValueError as error:
+                problem = f"the snapshot does not match the state of {self._cls.__name__}: {error}"
+                if name not in notes.kept:
+                    raise ValueError(problem) from error
+                logger.warning("%s; the attribute had been removed, so it starts with its default", problem)
+        if notes.links:
+            [*Columns(known).link(notes.links)]
+        return Decoded(known, unknown, notes)
+
+    def install(self, decoded: Decoded, applied: int) -> None:
+        """Replace the state. Attributes that the snapshot does not contain get their initial values."""
+        known, unknown, notes = decoded
+        now, self.stale = self.clock(), {}
+        vars(self.instance).update(known if len(known) == len(self.types) else vars(self._cls()) | known)
+        for name, (layout, _) in self.origins.items():
+            stored = notes.origins.get(name, Origin(layout))
+            if name in notes.kept or name not in known:
+                self.stale[name] = notes.kept.get(name, (0,))[0]
+            is_same = stored.layout == layout and name not in self.stale
+            self.origins[name] = stored if is_same else Origin(layout, now)
+            if lost := sorted(
+                {word[1:] for word in {*stored.layout.split()} - {*layout.split()} if word[0] == "."}
+            ):
+                logger.warning(
+                    "the type of %s.%s lacks fields that the snapshot has, so their values are discarded: %s",
+                    *(self._cls.__name__, name, ", ".join(lost)),
+                )
+        for name, encoded in unknown.items():
+            number, expires_at = notes.kept.get(name, (applied, now + _KEEP_S))
+            if number >= self.kept.get(name, (0,))[0]:
+                self.kept[name] = number, expires_at, encoded
+            if name not in notes.kept:
+                self.stale[name] = number
+        self.is_outdated = self.origins != notes.origins

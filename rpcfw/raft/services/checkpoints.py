@@ -1,0 +1,125 @@
+"""Records the checksums of a replicated service in its log, compares its state, and takes snapshots."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import math
+
+from rpcfw._core.text.logs import get_logger
+from rpcfw.raft.member import Member
+from rpcfw.raft.services.agreement import Agreement
+from rpcfw.raft.services.ledger import MAX_RANGE
+from rpcfw.raft.services.roster import Roster
+from rpcfw.raft.services.state_machine import CompareState, Record, ServiceMachine
+
+logger = get_logger("rpcfw_raft")
+
+_TICK_S = 0.1
+_BUSY_SHARE, _IDLE_SHARE = 0.01, 0.1
+"""The fraction of the time that comparing the state may take, with and without new commands."""
+_PART_S, _PART_BYTES, _MAX_PARTS = 0.01, 256 * 1024, 256
+_REPLAY_S, _REPLAY_PASSES = 5.0, 5
+"""A replay repeats the comparisons in the log, so a snapshot is due when they exceed both limits."""
+
+
+class Checkpoints:
+    """The periodic work of a member."""
+
+    def __init__(self, member: Member, machine: ServiceMachine, roster: Roster, agreement: Agreement) -> None:
+        self._machine, self._roster, self._agreement = machine, roster, agreement
+        self._driver, self._snapshots, _ = member._running
+        self._interval_s = member._options.compare_state_s
+        self._snapshots.save = self._save
+        self._loop = asyncio.get_running_loop()
+        self._posted = 0, 0  # the term and index of this leader's last entry
+        self._part = self._parts = 0
+        self._covered: tuple[int, ...] = ()  # the events before the current pass over the state
+        self._stepped_at, self._spent_s, self._commands = -math.inf, 0.0, 0
+        self._saved = 0.0, 0
+        self._has_tried = False
+
+    async def run(self) -> None:
+        """Do the work that is due, ten times per second."""
+        machine, ledger, driver = self._machine, self._machine.ledger, self._driver
+        earlier = [0] * 3
+        while True:
+            await asyncio.sleep(_TICK_S)
+            earlier.append(ledger.last)
+            if ledger.confirmed < earlier.pop(0):  # usually, the leader's records have confirmed it by now
+                self._agreement.request()
+            if not driver.application.is_current or driver.failed.done() or driver.monitor.problem:
+                continue
+            node, applied = driver.node, driver.application.applied
+            is_leading = node.takes_commands and node.log.term_at(applied) == node.term
+            if is_leading and machine.applied and machine.commands and (node.term, applied) >= self._posted:
+                self._lead()
+            is_checked = ledger.recorded >= (machine.first_comparison if self._interval_s else 1)
+            is_first = is_checked and not (node.log.snapshot.index or self._has_tried)
+            is_slow = (
+                machine.comparing_s > self._saved[0] + _REPLAY_S
+                and machine.passes > self._saved[1] + _REPLAY_PASSES
+            )
+            if is_first or is_slow or (machine.attributes.is_outdated and applied > node.log.snapshot.index):
+                self._snapshots.begin(functools.partial(self._save, is_optional=not is_slow))
+
+    def _lead(self) -> None:
+        machine, ledger, now = self._machine, self._machine.ledger, self._loop.time()
+        if ledger.confirmed > ledger.start:
+            self._post(
+                Record(
+                    ledger.start,
+                    ledger.between(ledger.start, min(ledger.confirmed, ledger.start + MAX_RANGE)),
+                )
+            )
+        if ledger.confirmed < ledger.last:
+            self._agreement.request()
+        share = _IDLE_SHARE if machine.commands_run == self._commands else _BUSY_SHARE
+        events = machine.commands_run, self._driver.node.term, self._roster.starts
+        if self._covered[1:2] != events[1:2]:  # the earlier comparisons were another leader's
+            self._spent_s, self._part = machine.comparing_s, self._parts
+        self._commands = machine.commands_run
+        if not self._interval_s or now < self._stepped_at + (machine.comparing_s - self._spent_s) / share:
+            return
+        if self._part == self._parts:
+            if events == self._covered and now < self._stepped_at + self._interval_s:
+                return
+            parts = (
+                machine.pass_s / _PART_S
+                if self._covered[1:2] == events[1:2]
+                else self._driver.application.state_bytes / _PART_BYTES
+            )
+            self._covered, self._part, self._parts = events, 0, min(int(parts) + 1, _MAX_PARTS)
+        for at, name in enumerate(machine.attributes.types):
+            self._post(CompareState(name, self._part, self._parts, is_first=not (at or self._part)))
+        self._part, self._stepped_at, self._spent_s = self._part + 1, now, machine.comparing_s
+
+    def _post(self, request: Record | CompareState) -> None:
+        entry = self._driver.node.propose(self._machine.entry_for(request))
+        self._posted = entry.term, entry.index
+        self._driver.schedule()
+
+    async def finish(self) -> None:
+        """Take a snapshot before the member stops, so that the next version of the code replays nothing."""
+        if self._machine.commands_run or self._machine.attributes.is_outdated:
+            await self._snapshots.compact(functools.partial(self._save, is_optional=True))
+
+    def _save(self, *, is_optional: bool = False) -> bytes | None:
+        """Return the state for a snapshot, or None if the log must be kept instead."""
+        machine, driver = self._machine, self._driver
+        if driver.monitor.problem or not driver.application.is_current:
+            return None
+        self._saved, self._has_tried = (machine.comparing_s, machine.passes), True
+        machine.attributes.is_outdated = False
+        try:
+            state = driver.application.save()
+        except ValueError as error:
+            logger.error(
+                "%s cannot take a snapshot, so its log grows until you correct this: %s",
+                driver.node.id,
+                error,
+            )
+            return None
+        if losses := machine.attributes.losses:
+            logger.warning("a snapshot cannot restore the state exactly: %s", "; ".join(losses))
+        return None if losses and is_optional else state

@@ -1,0 +1,72 @@
+"""The `Call` that a replicated command sees. It comes from the log entry, so it is the same on every member."""
+
+from __future__ import annotations
+
+import base64
+import dataclasses
+from collections.abc import Mapping
+from typing import Any, NoReturn
+
+import msgspec
+
+from rpcfw._core.call import Call
+from rpcfw._core.interface import MethodSpec
+from rpcfw._core.principal import NOBODY, Principal
+
+CALLER = ":caller="
+"""Marks the caller among a command's defaulted parameters, where rpcfw 0.3 ignores it."""
+_encode = msgspec.msgpack.Encoder(
+    enc_hook=lambda claim: dict(claim) if isinstance(claim, Mapping) else str(claim)
+).encode
+
+
+def caller_text(principal: Principal) -> str:
+    """Return the text that stores a caller in a log entry."""
+    if principal is NOBODY:
+        return CALLER
+    try:
+        encoded = _encode(principal)
+    except (OverflowError, UnicodeError):  # a JSON claim that msgpack cannot represent
+        claims = {name: _storable(claim) for name, claim in principal.claims.items()}
+        encoded = _encode(dataclasses.replace(principal, claims=claims))
+    return CALLER + base64.b64encode(encoded).decode()
+
+
+def _storable(claim: Any) -> Any:
+    try:
+        return msgspec.Raw(_encode(claim))
+    except (OverflowError, UnicodeError):
+        return ascii(claim)
+
+
+def call_of(method: MethodSpec, arguments: tuple[Any, ...], defaulted: list[str]) -> Call:
+    """Return the call of a log entry. Raises `LookupError` if the entry has no caller."""
+    if not (defaulted and defaulted[0].startswith(CALLER)):
+        raise LookupError("current_call() is not available in a command that rpcfw 0.3 received")
+    encoded = base64.b64decode(defaulted[0].removeprefix(CALLER))
+    principal = msgspec.msgpack.decode(encoded, type=Principal) if encoded else NOBODY
+    return _CommandCall(method, arguments, exchange=_Context(principal))
+
+
+def _not_replicated(name: str) -> NoReturn:
+    raise LookupError(f"a replicated command cannot use {name}; use its arguments and its result instead")
+
+
+class _CommandCall(Call, frozen=True, eq=False):
+    @property
+    def metadata(self) -> NoReturn:
+        _not_replicated("the call's metadata")
+
+
+@dataclasses.dataclass
+class _Context:
+    principal: Principal
+    peer = ""
+    ended = orphaned = False
+
+    @property
+    def certificate(self) -> NoReturn:
+        _not_replicated("the caller's certificate")
+
+    def set_reply_metadata(self, metadata: object) -> None:
+        _not_replicated("reply metadata")

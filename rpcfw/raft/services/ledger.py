@@ -1,0 +1,160 @@
+"""Checksums of what each log entry did on this member. Members compare them, and record them in the log.
+
+A checksum has 8 bytes: a tag for the command and its result type (3), the kind of outcome (1) and a CRC of the value
+(4). Values with different tags come from different versions of a service, and cannot be compared.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+import struct
+import zlib
+
+from rpcfw.raft.machine import Diverged
+from rpcfw.storage import FileStorage, Storage
+
+SIZE = 8
+UNKNOWN = bytes(SIZE)
+"""The checksum that matches every other."""
+MAX_RANGE = 32_768
+"""The maximum number of checksums in a message or log entry."""
+NOT_RUN = 255
+"""The kind of outcome of a duplicate. A result is 0, and the numbers in between are errors."""
+pack = struct.Struct(">II").pack
+_FILE = "acknowledged"
+_FILE_HEADER = struct.Struct(">BQII")
+"""The format, the number of the preceding entry, and the size and CRC of the checksums that follow."""
+
+
+def matching(ours: bytes, theirs: bytes) -> int:
+    """Return the number of checksums before the first one that differs."""
+    size = min(len(ours), len(theirs))
+    if ours != theirs:
+        for at in range(0, size, SIZE):
+            one, other = ours[at : at + SIZE], theirs[at : at + SIZE]
+            if one != other and UNKNOWN not in (one, other) and (one[:3] == other[:3] or one[3] != other[3]):
+                return at // SIZE
+    return size // SIZE
+
+
+class Ledger:
+    """The checksums that the log does not contain yet. Entries are numbered as in `ServiceMachine.applied`.
+
+    Attributes:
+        checksums: the checksums of the entries after `start`.
+        last: the last entry whose checksum requires confirmation.
+        confirmed: the entry up to which a majority has the same checksums.
+        recorded: the entry up to which the log contains the majority's checksums.
+    """
+
+    def __init__(self) -> None:
+        self._labels: dict[int, str] = {}
+        self.restore(0, 0, b"")
+
+    def restore(self, applied: int, recorded: int, checksums: bytes) -> None:
+        """Continue from a snapshot."""
+        self.checksums, self.recorded = bytearray(checksums), recorded
+        self.start = self.confirmed = applied - len(checksums) // SIZE
+        self.last = applied if any(checksums) else self.start
+
+    def tag(self, label: str, version: object) -> int:
+        """Return the first half of the checksum for a result. `label` describes the value in error messages."""
+        tag = zlib.crc32(f"{label} {version}".encode()) >> 8
+        self._labels[tag] = label
+        return tag << 8
+
+    def between(self, start: int, end: int) -> bytes:
+        """Return the checksums of the entries after `start`, up to and including `end`."""
+        held = self.checksums[max(0, start - self.start) * SIZE : max(0, end - self.start) * SIZE]
+        return UNKNOWN * (min(self.start, end) - start) + held
+
+    def describe(self, number: int) -> str:
+        """Return the name of the value whose checksum an entry has."""
+        tag = int.from_bytes(self.between(number - 1, number)[:3])
+        return f"{self._labels.get(tag, 'an outcome')} (entry {number})"
+
+    def confirm(self, end: int) -> None:
+        """Note that a majority agrees with this member up to an entry."""
+        self.confirmed = max(self.confirmed, end)
+        self._discard(end - MAX_RANGE)  # a leader that runs rpcfw 0.3 records nothing
+
+    def record(self, start: int, checksums: bytes, *, verifies: bool) -> None:
+        """Apply the majority's checksums from the log. Raises `Diverged` if this member has others."""
+        end = start + len(checksums) // SIZE
+        agreed = start + matching(self.between(start, end), checksums)
+        if agreed < end and verifies:
+            raise self.diverged(agreed + 1)
+        self.recorded = max(self.recorded, end)
+        self.confirm(end)
+        self._discard(end)
+
+    def diverged(self, number: int) -> Diverged:
+        """Return the error for an entry on which a majority contradicts this member."""
+        return Diverged(
+            f"this member has diverged: {self.describe(number)} differs from what a majority of the members "
+            "computed, so a command is not deterministic, or its code has changed. Fix the cause and restart this "
+            "member, which then copies the state from another. If there is none, run the previous code and stop it "
+            "gracefully, or accept the new results with `rpcfw raft salvage --force`"
+        )
+
+    def _discard(self, end: int) -> None:
+        if end > self.start:
+            del self.checksums[: (end - self.start) * SIZE]
+            self.start = end
+
+
+class Votes:
+    """Remembers the checksums that this member has acknowledged, until the log contains them.
+
+    After a crash, the member votes with these instead of the checksums of its replay, which may run other code.
+    """
+
+    def __init__(self, ledger: Ledger, storage: Storage) -> None:
+        self._ledger, self._storage = ledger, storage
+        self._start, self._earlier, self._end = 0, b"", 0
+        self._file: io.FileIO | None = None
+        self._writing = asyncio.Lock()
+
+    async def load(self) -> None:
+        """Read the votes of the previous process. A power failure may have left the file incomplete."""
+        with contextlib.suppress(FileNotFoundError, struct.error):
+            content = await self._storage.read(_FILE)
+            version, start, size, crc = _FILE_HEADER.unpack_from(content)
+            checksums = content[_FILE_HEADER.size :][:size]
+            if version == 1 and zlib.crc32(checksums, start) == crc:
+                self._start, self._earlier, self._end = start, checksums, start + size // SIZE
+
+    def between(self, start: int, end: int) -> bytes:
+        """Return this member's votes for the entries after `start`, up to and including `end`."""
+        votes, offset = self._ledger.between(start, end), (self._start - start) * SIZE
+        first, last = max(0, offset), min(len(votes), offset + len(self._earlier))
+        if first >= last:
+            return votes
+        return votes[:first] + self._earlier[first - offset : last - offset] + votes[last:]
+
+    async def keep(self, end: int) -> None:
+        """Write the votes up to an entry."""
+        if end <= self._end:
+            return
+        start = self._ledger.start
+        votes = self.between(start, end)
+        content = _FILE_HEADER.pack(1, start, len(votes), zlib.crc32(votes, start)) + votes
+        if isinstance(self._storage, FileStorage):  # without a sync, this is much faster than a thread
+            if self._file is None:
+                path = self._storage._directory.path / _FILE
+                path.touch(0o600)
+                self._file = io.FileIO(path, "r+")
+            self._file.seek(0)
+            self._file.write(content)
+        else:
+            async with self._writing:
+                if end > self._end:
+                    await self._storage.replace(_FILE, content)
+        self._end = max(self._end, end)
+
+    def close(self) -> None:
+        """Close the file."""
+        if self._file is not None:
+            self._file.close()

@@ -1,0 +1,168 @@
+"""Copies the state from another member if this member cannot derive it from its own log.
+
+That is the case if a replay has other outcomes, if the log has a command that this version lacks, or if a deployment
+added an attribute, which each member would otherwise start to maintain at another point in the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
+import rpcfw
+from rpcfw._core.text.logs import get_logger
+from rpcfw.raft.driver import TICK_S
+from rpcfw.raft.machine import Diverged, UnknownCommand
+from rpcfw.raft.member import Member
+from rpcfw.raft.services.agreement import Agreement
+from rpcfw.raft.services.roster import Profile, Roster
+from rpcfw.raft.services.state_machine import ServiceMachine
+from rpcfw.raft.snapshots import pieces_of
+
+logger = get_logger("rpcfw_raft")
+
+_REFRESH_S = 1.0
+_RETRY_S = 0.1
+_GIVE_UP_S = 5.0
+_TRANSFER_S = 600.0
+
+
+class Repair:
+    """Decides which state a member uses. The member applies no entries until the first decision."""
+
+    def __init__(self, member: Member, machine: ServiceMachine, roster: Roster, agreement: Agreement) -> None:
+        self._member, self._machine, self._roster, self._agreement = member, machine, roster, agreement
+        self._driver, self._snapshots, _ = member._running
+        self._application = self._driver.application
+        self._due = asyncio.Event()
+        self._application.repairs = (Diverged, UnknownCommand)
+        self._application.on_pause = self._on_pause
+        self._application.pause()
+        machine.on_load = self._application.pause
+
+    def _on_pause(self) -> None:
+        self._agreement.give_up("this member is replacing its state")
+        self._due.set()
+
+    async def end_replay(self) -> None:
+        """Wait until the member has caught up. From then on, another outcome is a bug and stops the member."""
+        while True:
+            with contextlib.suppress(rpcfw.RpcError):
+                await self._member.read_stale()
+                await self._agreement.wait()
+                if not self._application.is_paused:
+                    self._application.repairs = (UnknownCommand,)
+                    return
+            await asyncio.sleep(_RETRY_S)
+
+    async def run(self) -> None:
+        """Exchange profiles regularly, and copy the state when necessary."""
+        node = self._driver.node
+        while not (node.leader and node.commit):  # noqa: ASYNC110  # members have no event for this
+            await asyncio.sleep(TICK_S)
+        while True:
+            if not self._driver.is_removed:
+                await self._settle()
+            self._due.clear()
+            self._machine.attributes.stale.clear()
+            self._application.resume()
+            timer = asyncio.get_running_loop().call_later(_REFRESH_S, self._due.set)
+            try:
+                await self._due.wait()
+            finally:
+                timer.cancel()
+
+    async def _settle(self) -> None:
+        application, loop = self._application, asyncio.get_running_loop()
+        end = loop.time() + _GIVE_UP_S
+        while True:
+            await self._roster.refresh()
+            sources = self._sources()
+            if not (sources or application.obstacle):
+                return
+            for address in sources:
+                if await self._copy(address):
+                    return
+            if application.obstacle and (loop.time() >= end or not self._roster.others):
+                raise application.obstacle
+            if loop.time() >= end + _GIVE_UP_S and not self._driver.node.log.snapshot.index:
+                return  # the whole log is still available
+            await asyncio.sleep(_RETRY_S if loop.time() < end else _REFRESH_S)
+
+    def _sources(self) -> list[str]:
+        """Return the members whose state should replace this member's, best first."""
+        roster, own = self._roster, self._roster.own
+        peers = {
+            at: roster.profiles[at]
+            for at in roster.others
+            if at in roster.profiles and at not in roster.unreachable
+        }
+        alike = [each for each in (own, *peers.values()) if _layouts(each) == _layouts(own)]
+
+        def rank(profile: Profile) -> tuple[object, ...]:
+            """Prefer the state that most members serve, then the one that was upgraded first."""
+            holders = [each for each in alike if each.origins == profile.origins and each.has_snapshot]
+            settled = sum(each.is_settled for each in holders)
+            progress = 0 if settled else max((sum(each.reflects.values()) for each in holders), default=0)
+            return -settled, -len(holders), -progress, sorted(profile.origins.items())
+
+        ranked = sorted(peers, key=lambda at: (rank(peers[at]), at == self._driver.node.leader))
+        if self._application.obstacle:
+            return ranked
+        ranked = [at for at in ranked if peers[at].has_snapshot]
+        if not (own.has_snapshot or own.is_settled or self._machine.applied):  # the defaults may have changed
+            return ranked
+        if better := [at for at in ranked if peers[at] in alike and rank(peers[at]) < rank(own)]:
+            return better
+        stale = self._machine.attributes.stale.items()
+        gains = {at: sum(peers[at].reflects.get(name, 0) - number for name, number in stale) for at in ranked}
+        return sorted(
+            (at for at in ranked if gains[at] > 0 and peers[at].is_settled), key=lambda at: -gains[at]
+        )
+
+    async def _copy(self, address: str) -> bool:
+        """Replace the state with another member's, and return whether that succeeded."""
+        application, roster = self._application, self._roster
+        application.pause()
+        peer = rpcfw.with_options(roster.stub(address), timeout_s=_TRANSFER_S)
+        index = max(application.failed_at, application.applied, application.skips_until)
+        try:
+            async with contextlib.aclosing(peer.copy_state(roster.token(address), index)) as pieces:
+                index = int(await anext(pieces))
+                state = await self._snapshots.read_state(pieces)
+            async with self._snapshots.pause(len(state)), self._machine.prepared(state):
+                if index < application.applied:  # a snapshot arrived in the meantime
+                    return False
+                if application.obstacle:
+                    logger.warning(
+                        "copying the state from %s, because %s",
+                        address,
+                        str(application.obstacle).split(". ")[0],
+                    )
+                application.adopt(index, state)
+        except (rpcfw.RpcError, ValueError) as error:
+            if getattr(error, "code", None) is not rpcfw.Code.UNAVAILABLE:
+                logger.warning("failed to copy the state from %s: %s", address, error)
+            return False
+        logger.info("copied a state of %d bytes from %s", len(state), address)
+        self._machine.attributes.is_outdated = True
+        return True
+
+    async def send(self, index: int) -> AsyncIterator[bytes]:
+        """Yield a log index of at least `index`, and then the pieces of the state after that entry."""
+        application = self._application
+        async with self._snapshots.pause(application.state_bytes):
+            if application.applied < index or not application.is_current or self._driver.monitor.problem:
+                raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "this member has no state to offer yet")
+            try:
+                index, state = application.applied, application.save()
+            except ValueError as error:
+                raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, str(error)) from error
+        yield b"%d" % index
+        async for piece in pieces_of(state):
+            yield piece
+
+
+def _layouts(profile: Profile) -> dict[str, str]:
+    return {name: origin.layout for name, origin in profile.origins.items()}

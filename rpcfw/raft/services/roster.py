@@ -1,0 +1,184 @@
+"""Connects a member of a replicated service to the others, and tracks which version of the service each one runs."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import math
+import zlib
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+import rpcfw
+from rpcfw._core.interface.schema import described_method
+from rpcfw._core.text.logs import get_logger
+from rpcfw.raft.member import Member
+from rpcfw.raft.services.attributes import Origin
+from rpcfw.raft.services.state_machine import Command, ServiceMachine
+
+logger = get_logger("rpcfw_raft")
+
+_OPTIONS = rpcfw.ConnectionOptions(
+    first_backoff_s=0.05,
+    max_backoff_s=0.2,
+    attempt_s=1.0,
+    keepalive_s=1.5,
+    keepalive_timeout_s=1.0,
+    idle_s=10,
+)
+_CALL_S = 1.0
+
+
+@dataclasses.dataclass(frozen=True)
+class Profile:
+    """Describes the code and the state of a member.
+
+    Attributes:
+        signatures: a checksum of each command's parameters.
+        origins: the origin of each attribute.
+        reflects: the last entry that each attribute reflects, including those that the member's version lacks.
+        has_snapshot: whether the state is independent of the defaults in the member's code.
+        is_settled: whether the member has decided which state to use.
+        string_hash: the hash of a fixed string, which reveals different hash seeds.
+    """
+
+    signatures: dict[str, int]
+    origins: dict[str, Origin]
+    reflects: dict[str, int]
+    has_snapshot: bool
+    is_settled: bool
+    string_hash: int
+
+
+class Roster:
+    """The other members of the cluster.
+
+    Attributes:
+        profiles: the last known profile of each member. Members that run rpcfw 0.3 have none.
+        unreachable: the members that did not answer the last call.
+        starts: the number of times that another member was seen starting.
+    """
+
+    def __init__(
+        self, member: Member, machine: ServiceMachine, connect: Callable[..., rpcfw.Client], service: type
+    ) -> None:
+        self.profiles: dict[str, Profile] = {}
+        self.unreachable: set[str] = set()
+        self.starts = 0
+        self._member, self._machine, self._connect, self._service = member, machine, connect, service
+        self._clients: dict[str, rpcfw.Client] = {}
+        self._urgent: dict[str, Any] = {}
+        self._signatures: dict[str, int] = {}
+        for name, codec in machine.commands.items():
+            method, definitions = described_method(codec.spec)
+            self._signatures[name] = zlib.crc32(repr((method["parameters"], definitions)).encode())
+        self._uniform: object = None  # the membership, while every reachable member has the same signatures
+        self._has_warned = False
+
+    def stub(self, address: str) -> Any:
+        """Return a stub for another member's `Replica`."""
+        if address not in self._clients:
+            self._clients[address] = self._connect(address, retry=None, options=_OPTIONS)
+        return self._clients[address].stub(self._service)
+
+    def urgent(self, address: str) -> Any:
+        """Return a stub whose calls time out quickly, and which an overloaded member still serves."""
+        if address not in self._urgent:
+            metadata = {":priority": "critical"}
+            self._urgent[address] = rpcfw.with_options(
+                self.stub(address), timeout_s=_CALL_S, metadata=metadata
+            )
+        return self._urgent[address]
+
+    def token(self, address: str) -> str:
+        """Return the text that identifies this member to another."""
+        return self._member._admission.token(address)
+
+    async def close(self) -> None:
+        """Close all connections."""
+        await asyncio.gather(*(client.close() for client in self._clients.values()))
+
+    @property
+    def others(self) -> list[str]:
+        """The addresses of the other voters and learners."""
+        node = self._member._driver.node
+        return sorted({*node.log.configuration.members, node.leader or node.id} - {node.id})
+
+    @property
+    def own(self) -> Profile:
+        """This member's profile."""
+        driver, attributes = self._member._driver, self._machine.attributes
+        reflects = dict.fromkeys(attributes.types, self._machine.applied)
+        reflects |= {name: kept[0] for name, kept in attributes.kept.items()} | attributes.stale
+        has_snapshot, is_settled = driver.node.log.snapshot.index > 0, not driver.application.is_paused
+        string_hash = hash("rpcfw") & 0xFFFF | 0x10000
+        return Profile(
+            self._signatures, {**attributes.origins}, reflects, has_snapshot, is_settled, string_hash
+        )
+
+    def note(self, address: str, profile: Profile) -> None:
+        """Store the profile of another member."""
+        self.profiles[address], self._uniform = profile, None
+        self.unreachable.discard(address)
+        self.starts += not profile.is_settled
+        if not self._has_warned and profile.string_hash != self.own.string_hash:
+            self._has_warned = True
+            logger.warning(
+                "%s iterates over sets of strings in another order than this member; "
+                "set PYTHONHASHSEED to the same number on all members, or use `rpcfw run`",
+                address,
+            )
+
+    async def refresh(self) -> None:
+        """Exchange profiles with all other members."""
+        await asyncio.gather(*map(self._introduce, self.others))
+
+    async def _introduce(self, address: str) -> None:
+        try:
+            self.note(address, await self.urgent(address).introduce(self.token(address), self.own))
+        except rpcfw.RpcError as error:
+            self._uniform = None
+            self.unreachable.add(address)
+            if error.code is rpcfw.Code.UNIMPLEMENTED:
+                self.profiles.pop(address, None)
+                self.unreachable.remove(address)
+
+    def is_uniform(self, configuration: object) -> bool:
+        """Return whether all members accept the same commands, as far as this member can know."""
+        if self._uniform is not configuration and all(
+            self.profiles[each].signatures == self._signatures
+            if each in self.profiles
+            else each in self.unreachable
+            for each in self.others
+        ):
+            self._uniform = configuration
+        return self._uniform is configuration
+
+    async def check(self, command: Command) -> None:
+        """Raise `RpcError` if another member runs a version that cannot apply a command."""
+        name, arguments, _, _, defaulted = command
+        for address in self.others:
+            problem, profile = "", self.profiles.get(address)
+            if profile and name not in profile.signatures:
+                problem = "it has no such command"
+            elif address not in self.unreachable and not (
+                profile and profile.signatures[name] == self._signatures[name]
+            ):
+                try:  # a follower validates the command and then redirects it; its age keeps a leader from running it
+                    await self.urgent(address).propose(
+                        msgspec.msgpack.encode((name, arguments, b"", math.inf, defaulted))
+                    )
+                except rpcfw.Redirect:
+                    pass
+                except rpcfw.RpcError as error:
+                    if error.code is rpcfw.Code.UNIMPLEMENTED:
+                        problem = "it has no such command"
+                    elif error.code is rpcfw.Code.INVALID_ARGUMENT:
+                        problem = error.message
+                    else:
+                        self.unreachable.add(address)
+            if problem:
+                message = f"upgrade or remove {address} before you make this call of {name}: {problem}"
+                raise rpcfw.RpcError(rpcfw.Code.UNIMPLEMENTED, message, executed=False)

@@ -1,0 +1,150 @@
+"""Encodes the values of a replicated service, and handles large ones in parts that do not block the event loop."""
+
+from __future__ import annotations
+
+import itertools
+import typing
+import zlib
+from collections.abc import Iterator, Mapping, MutableMapping, MutableSequence, Sequence
+from typing import Any
+
+import msgspec
+
+from rpcfw._core.codec import ArgumentsPlan, Encoded, Plan, plan_of_arguments
+from rpcfw._core.codec.pydantic_types import nested_types
+from rpcfw._core.codec.structure import bare, fields_of, parts_of
+from rpcfw._core.hints.shape import REQUIRED, sort_of
+from rpcfw.middleware.idempotency.digest import digest_of
+
+_PART_BYTES = 256 * 1024
+_MAPS, _LISTS = (dict, Mapping, MutableMapping), (list, Sequence, MutableSequence)
+_decode_items = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+
+
+def joined(encoded: Encoded) -> bytes:
+    """Return an encoded value as one buffer."""
+    return encoded if isinstance(encoded, bytes) else b"".join(encoded)
+
+
+def layout_of(declared: Any) -> str:
+    """Describe how a type is encoded. Field names start with a dot, and the names of message classes are omitted."""
+    words = []
+    for part in nested_types(declared):
+        words.append(_label(part))
+        if sort_of(typing.get_origin(part) or part):
+            words += [f".{field.name} {_label(field.type)}" for field in fields_of(part)]
+        else:
+            words += map(_label, parts_of(part))
+    return " ".join(words)
+
+
+def _label(declared: Any) -> str:
+    kind = typing.get_origin(declared) or declared
+    return sort_of(kind) or getattr(kind, "__name__", "").removesuffix("Type")
+
+
+def canonical(plan: Plan, encoded: bytes) -> bytes:
+    """Return the encoding that a value has after a snapshot, which turns 0 into 0.0 in a `float`, for example."""
+    try:
+        return joined(plan.encode(plan.decode_stored(encoded)))
+    except Exception:
+        return encoded
+
+
+def _plan(name: str, declared: Any) -> ArgumentsPlan:
+    return plan_of_arguments("state", [(name, declared, REQUIRED)], REQUIRED, stored=True)
+
+
+def encode(name: str, declared: Any, value: Any) -> msgspec.Raw:
+    """Encode an attribute. Raises `ValueError` with the location of an invalid value."""
+    plan = _plan(name, declared)
+    try:
+        encoded = joined(plan.encode((value,)))
+    except Exception as error:
+        raise ValueError(str(plan.encoding_error(error, (value,)))) from error
+    return msgspec.Raw(memoryview(encoded)[1 + len(msgspec.msgpack.encode(name)) :])
+
+
+def decode(name: str, declared: Any, encoded: Any) -> Any:
+    """Decode an attribute. Raises `ValueError` with the location of an invalid value."""
+    plan, data = _plan(name, declared), b"".join((b"\x81", msgspec.msgpack.encode(name), encoded))
+    try:
+        return plan.decode_stored(data)[0]
+    except Exception as error:
+        raise ValueError(str(plan.decoding_error(error, data))) from error
+
+
+def decode_in_parts(name: str, declared: Any, encoded: Any) -> Any:
+    """Decode an attribute in short steps, between which another thread can run."""
+    kind, view = typing.get_origin(declared) or declared, memoryview(encoded)
+    is_map = view[0] >> 4 == 0x8 or view[0] in b"\xde\xdf"
+    is_list = view[0] >> 4 == 0x9 or view[0] in b"\xdc\xdd"
+    if len(view) <= _PART_BYTES or not ((is_map and kind in _MAPS) or (is_list and kind in _LISTS)):
+        return decode(name, declared, view)
+    types = typing.get_args(declared) or (Any, Any)
+    width, items = 1 + is_map, _items(view, 1 + is_map)
+    whole: Any = {} if is_map else []
+    start, count = 0, 1
+    while part := items[start : start + count * width]:
+        size = sum(map(len, part))
+        if size > _PART_BYTES and count > 1:
+            count //= 2
+            continue
+        if size > _PART_BYTES:
+            item = decode_in_parts(name, types[-1], part[-1])
+            decoded = {decode(name, types[0], part[0]): item} if is_map else [item]
+        else:
+            head = (b"\xdf" if is_map else b"\xdd") + (len(part) // width).to_bytes(4)
+            decoded = decode(name, declared, head + b"".join(part))
+        (whole.update if is_map else whole.extend)(decoded)
+        items[start : start + len(part)] = [None] * len(part)
+        start, count = start + len(part), max(1, min(2 * count, count * _PART_BYTES // (size + size // 8)))
+    return whole
+
+
+def _items(view: memoryview, width: int) -> list[Any]:
+    """Return the encoded items of a msgpack array, or the alternating keys and values of a map."""
+    head = 1 if view[0] < 0xA0 else 5 if view[0] & 1 else 3
+    count = view[0] & 0xF if head == 1 else int.from_bytes(view[1:head])
+    array = bytearray(b"\xdd" + (count * width).to_bytes(4))
+    for start in range(head, len(view), _PART_BYTES):
+        array += view[start : start + _PART_BYTES]
+    return _decode_items(array)
+
+
+def checksum_of(declared: Any, value: Any, part: int, parts: int) -> int:
+    """Return the CRC of one of several parts of a value. Together, the parts cover the whole value."""
+    crc = 0
+    for kind, piece in _pieces(declared, value, part, parts):
+        try:
+            plan = _plan("value", kind)
+            encoded = canonical(plan, joined(plan.encode((piece,))))
+        except Exception:  # such as an integer beyond 64 bits
+            encoded = digest_of((piece,))
+        crc = zlib.crc32(encoded, crc)
+    return crc
+
+
+def _pieces(declared: Any, value: Any, part: int, parts: int) -> Iterator[tuple[Any, Any]]:
+    inner = bare(declared)
+    if _label(inner) == "Union" and len(members := {*typing.get_args(inner)} - {type(None)}) == 1:
+        inner = bare(members.pop())
+    kind, types = typing.get_origin(inner) or inner, typing.get_args(inner) or (Any, Any)
+    is_map = kind in _MAPS and isinstance(value, Mapping)
+    if parts == 1:
+        yield declared, value
+    elif is_map or (kind in (*_LISTS, bytes, str) and isinstance(value, list | tuple | bytes | str)):
+        yield int, (size := len(value))
+        start, end = size * part // parts, size * (part + 1) // parts
+        if 0 < size < parts and kind not in (bytes, str):  # several parts share each item
+            at = part % size
+            key = next(itertools.islice(value, at, None)) if is_map else at
+            yield types[0] if is_map else int, key
+            yield from _pieces(types[-1], value[key], part // size, len(range(at, parts, size)))
+        else:
+            yield inner, dict(itertools.islice(value.items(), start, end)) if is_map else value[start:end]
+    elif sort_of(kind) in ("dataclass", "struct", "model") and isinstance(value, kind):
+        for field in fields_of(inner):
+            yield from _pieces(field.type, getattr(value, field.attribute or field.name, None), part, parts)
+    elif not part:
+        yield declared, value
