@@ -12,20 +12,13 @@ from typing import Any
 import msgspec
 
 from rpcfw._core.call import Call
-from rpcfw._core.idempotency_keys import CHOSEN, KEY, REDIRECTS, is_replicated_method
-from rpcfw._core.interface import ServiceSpec
+from rpcfw._core.idempotency_keys import CHOSEN, KEY, REDIRECTS
 from rpcfw._core.metadata import add_metadata, pack_metadata
 from rpcfw._protocols.calls.stub import Caller
 from rpcfw.middleware.idempotency.keys import IdempotencyKeys
 
 _ONE_ENTRY = pack_metadata({REDIRECTS: "1"})
 _TWO_ENTRIES = b"\x82" + _ONE_ENTRY[1:]
-
-
-def is_replicated(service: ServiceSpec) -> bool:
-    """Return whether a service is replicated. Either all of its methods have the marker, or none."""
-    method = next(iter(service.methods.values()), None)
-    return method is not None and is_replicated_method(method)
 
 
 class ReplicatedCaller:

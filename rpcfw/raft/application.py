@@ -48,7 +48,7 @@ class Application:
         state_bytes: the size of the state when it was last saved or loaded.
         proposals: calls that wait for a command to be applied.
         reads: calls that wait to read the state machine.
-        repairs: the fatal errors that only pause this member, because it can copy the state from another.
+        repairs: returns whether a fatal error only pauses this member, because it can copy the state from another.
         obstacle: the error that paused this member. If it came from an entry, `failed_at` is that entry's index.
         skips_until: the last entry that a copied state already reflects.
     """
@@ -68,7 +68,7 @@ class Application:
         self.reads = PendingReads()
         self.is_paused = False
         self.on_pause: Callable[[], None] = lambda: None
-        self.repairs: tuple[type[Exception], ...] = ()
+        self.repairs: Callable[[Exception], bool] = lambda _: False
         self.obstacle: Exception | None = None
         self.failed_at = self.skips_until = 0
         self._node = node
@@ -124,7 +124,7 @@ class Application:
         """Pause because the state is wrong, or stop the member if the state cannot be repaired."""
         self.obstacle = error
         self.pause()
-        if not isinstance(error, self.repairs):
+        if not self.repairs(error):
             self._fail(error)
 
     def take(self, entries: Sequence[Entry]) -> None:
@@ -202,12 +202,12 @@ class Application:
                 self.applied_bytes += len(entry.data) + _ENTRY_BYTES
                 try:
                     result = apply(entry.data)
-                except self.repairs as error:
-                    backlog.appendleft(entry)
-                    self.failed_at = entry.index
-                    self.obstruct(error)
-                    return
                 except Exception as error:
+                    if self.repairs(error):
+                        backlog.appendleft(entry)
+                        self.failed_at = entry.index
+                        self.obstruct(error)
+                        return
                     failure = self._as_outcome(error, entry.index)
             self.applied = entry.index
             if waiting:

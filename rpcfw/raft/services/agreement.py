@@ -68,7 +68,11 @@ class Agreement:
         self._driver.learn_commit(term, index)
         if self._machine.applied < end:
             await application.reads.wait_for(index, application.applied)
-        if application.obstacle or self._machine.applied < end or start < self._ledger.recorded:
+        if (
+            application.obstacle
+            or self._machine.applied < end
+            or start < min(self._ledger.start, self._ledger.recorded)
+        ):
             return b""
         ours = self._votes.between(start, end)
         if agreed := matching(ours, theirs):

@@ -9,7 +9,6 @@ import math
 from rpcfw._core.text.logs import get_logger
 from rpcfw.raft.member import Member
 from rpcfw.raft.services.agreement import Agreement
-from rpcfw.raft.services.ledger import MAX_RANGE
 from rpcfw.raft.services.roster import Roster
 from rpcfw.raft.services.state_machine import CompareState, Record, ServiceMachine
 
@@ -65,13 +64,8 @@ class Checkpoints:
 
     def _lead(self) -> None:
         machine, ledger, now = self._machine, self._machine.ledger, self._loop.time()
-        if ledger.confirmed > ledger.start:
-            self._post(
-                Record(
-                    ledger.start,
-                    ledger.between(ledger.start, min(ledger.confirmed, ledger.start + MAX_RANGE)),
-                )
-            )
+        if ledger.confirmed > (start := ledger.unrecorded):
+            self._post(Record(start, ledger.between(start, ledger.confirmed)))
         if ledger.confirmed < ledger.last:
             self._agreement.request()
         share = _IDLE_SHARE if machine.commands_run == self._commands else _BUSY_SHARE

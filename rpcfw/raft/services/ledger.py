@@ -40,7 +40,7 @@ def matching(ours: bytes, theirs: bytes) -> int:
 
 
 class Ledger:
-    """The checksums that the log does not contain yet. Entries are numbered as in `ServiceMachine.applied`.
+    """The checksums of recent entries. Entries are numbered as in `ServiceMachine.applied`.
 
     Attributes:
         checksums: the checksums of the entries after `start`.
@@ -78,7 +78,14 @@ class Ledger:
     def confirm(self, end: int) -> None:
         """Note that a majority agrees with this member up to an entry."""
         self.confirmed = max(self.confirmed, end)
-        self._discard(end - MAX_RANGE)  # a leader that runs rpcfw 0.3 records nothing
+        if (surplus := end - MAX_RANGE - self.start) > 0:
+            del self.checksums[: surplus * SIZE]
+            self.start += surplus
+
+    @property
+    def unrecorded(self) -> int:
+        """The entry after which this member has checksums that the log lacks."""
+        return max(self.start, self.recorded)
 
     def record(self, start: int, checksums: bytes, *, verifies: bool) -> None:
         """Apply the majority's checksums from the log. Raises `Diverged` if this member has others."""
@@ -88,7 +95,6 @@ class Ledger:
             raise self.diverged(agreed + 1)
         self.recorded = max(self.recorded, end)
         self.confirm(end)
-        self._discard(end)
 
     def diverged(self, number: int) -> Diverged:
         """Return the error for an entry on which a majority contradicts this member."""
@@ -98,11 +104,6 @@ class Ledger:
             "member, which then copies the state from another. If there is none, run the previous code and stop it "
             "gracefully, or accept the new results with `rpcfw raft salvage --force`"
         )
-
-    def _discard(self, end: int) -> None:
-        if end > self.start:
-            del self.checksums[: (end - self.start) * SIZE]
-            self.start = end
 
 
 class Votes:
@@ -136,9 +137,9 @@ class Votes:
 
     async def keep(self, end: int) -> None:
         """Write the votes up to an entry."""
-        if end <= self._end:
+        start = self._ledger.unrecorded
+        if end <= max(self._end, start):
             return
-        start = self._ledger.start
         votes = self.between(start, end)
         content = _FILE_HEADER.pack(1, start, len(votes), zlib.crc32(votes, start)) + votes
         if isinstance(self._storage, FileStorage):  # without a sync, this is much faster than a thread

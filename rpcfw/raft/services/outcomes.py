@@ -43,7 +43,7 @@ class Outcomes:
             key, (self.evicted_until, _, value) = self.stored.popitem(last=False)
             self._bytes -= _OUTCOME_BYTES + len(value)
             at, limit = key[-1] << 4 | key[0] & 15, _GENERATED_BYTES
-            if self.digests and self.digests.pop(key, None):
+            if self.digests.pop(key, ""):
                 at, limit = at + _BUCKETS, _CHOSEN_BYTES
             bucket = self.evicted.get(at) or self.evicted.setdefault(at, bytearray())
             bucket += key[:_KEY_BYTES]

@@ -32,11 +32,12 @@ class Repair:
     """Decides which state a member uses. The member applies no entries until the first decision."""
 
     def __init__(self, member: Member, machine: ServiceMachine, roster: Roster, agreement: Agreement) -> None:
-        self._member, self._machine, self._roster, self._agreement = member, machine, roster, agreement
+        self._machine, self._roster, self._agreement = machine, roster, agreement
         self._driver, self._snapshots, _ = member._running
         self._application = self._driver.application
         self._due = asyncio.Event()
-        self._application.repairs = (Diverged, UnknownCommand)
+        self._started_at = machine.attributes.clock()
+        self._application.repairs = self._repairs
         self._application.on_pause = self._on_pause
         self._application.pause()
         machine.on_load = self._application.pause
@@ -45,16 +46,10 @@ class Repair:
         self._agreement.give_up("this member is replacing its state")
         self._due.set()
 
-    async def end_replay(self) -> None:
-        """Wait until the member has caught up. From then on, another outcome is a bug and stops the member."""
-        while True:
-            with contextlib.suppress(rpcfw.RpcError):
-                await self._member.read_stale()
-                await self._agreement.wait()
-                if not self._application.is_paused:
-                    self._application.repairs = (UnknownCommand,)
-                    return
-            await asyncio.sleep(_RETRY_S)
+    def _repairs(self, error: Exception) -> bool:
+        """Return whether a copy can correct an error. A new command with another outcome indicates a bug instead."""
+        is_replay = self._machine.time < self._started_at
+        return isinstance(error, UnknownCommand) or (isinstance(error, Diverged) and is_replay)
 
     async def run(self) -> None:
         """Exchange profiles regularly, and copy the state when necessary."""

@@ -192,10 +192,7 @@ class Replica:
                 application.proposals.hold, machine.timer = agreement.hold, application.clock
                 member._running[1].prepared = machine.prepared
                 await votes.load()
-                work = [
-                    tasks.create_task(each())
-                    for each in (agreement.run, repair.run, repair.end_replay, checkpoints.run)
-                ]
+                work = [tasks.create_task(each()) for each in (agreement.run, repair.run, checkpoints.run)]
                 yield
                 await member.hand_over()
                 for task in work:

@@ -295,7 +295,8 @@ class ServiceMachine:
     def save(self) -> bytes:
         """Serialize the state and the stored outcomes."""
         outcomes, ledger = self.outcomes, self.ledger
-        history = _History(ledger.recorded, bytes(ledger.checksums), self._last_command, outcomes.evicted)
+        checksums = ledger.between(ledger.unrecorded, self.applied)
+        history = _History(ledger.recorded, checksums, self._last_command, outcomes.evicted)
         state = _encode({**self.attributes.encode(), DIGEST: outcomes.digests, _HISTORY: history})
         times, failures = (self.time, outcomes.evicted_until), (self._earlier_failures, self._failures)
         return _encode((FORMAT, self._name, state, self.applied, *times, outcomes.stored, *failures))
