@@ -131,4 +131,5 @@ nav:
       - internals/design-decisions.md
       - internals/custom-protocols.md
       - internals/simulation.md
+      - internals/raft-testing.md
       - internals/benchmarks.md

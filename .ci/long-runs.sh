@@ -5,10 +5,11 @@ make fuzz
 make sim SEEDS=60
 make sim-cluster SEEDS=100
 make sim-consensus sim-paxos SEEDS=200
-make sim-replication sim-transactions SEEDS=20
+make sim-replicated sim-replication sim-transactions SEEDS=20
 make faults-cluster ROUNDS=2 KILLS=6
 make faults-consensus ROUNDS=4
 make faults-consensus ROUNDS=3 ARGS=--decorated
+make faults-upgrade ARGS="--writes 100"
 make faults-transactions ROUNDS=1
 make faults-coordinators FAILOVERS=4
 make elections KILLS=3 ARGS="--p50 1 --p99 2" # higher limits, because the machine may be busy

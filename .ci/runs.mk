@@ -24,6 +24,8 @@ sim-cluster: env-test ## a simulated cluster with crashes, partitions, pauses an
 	@$(SIM) tests/sim/cluster.py:scenario --seeds $(SEEDS)
 sim-consensus: env-test ## Raft with faults: its core with SEEDS seeds, whole services with a tenth of them
 	@$(SIM) tests/sim/raft/scenario.py:scenario --seeds $(SEEDS) && $(SIM) tests/sim/raft/stack.py:scenario --seeds $$(( ($(SEEDS) + 9) / 10 ))
+sim-replicated: env-test ## a @replicated service with nondeterminism, deploys, duplicates and damaged journals (SEEDS)
+	@$(SIM) tests/sim/raft/services/scenario.py:scenario --seeds $(SEEDS)
 sim-paxos: env-test ## Paxos with crashes, partitions and message loss (SEEDS)
 	@$(SIM) tests/sim/paxos/shuffle.py:scenario --seeds $(SEEDS)
 sim-replication: env-test ## master-slave failover and active-active replication (SEEDS)
@@ -42,6 +44,8 @@ faults-idempotency: servers env-test ## duplicate calls with 10,000 keys to work
 	@$(RUN) tests.faults.idempotency $(ARGS)
 faults-consensus: env-test ## kill, stop and partition a replicated store (ROUNDS=50; HISTORY=out.jsonl saves the history; ARGS=--decorated tests @replicated)
 	@$(RUN) tests.faults.consensus --rounds $(or $(ROUNDS),50) $(if $(HISTORY),--history $(HISTORY)) $(ARGS)
+faults-upgrade: env-test ## restart the members of a @replicated service under load (ARGS='--upgrade-from 326b8b0b' upgrades from that release and rolls back)
+	@$(RUN) tests.faults.upgrade $(ARGS)
 faults-transactions: env-test ## kill the shop's servers at each crash point (ROUNDS=3)
 	@$(RUN) tests.faults.transactions --rounds $(or $(ROUNDS),3) $(ARGS)
 faults-sagas: servers env-test ## audit a sharded saga shop after kills (KILLS=50), pauses, a deployment and database faults (ARGS='--upgrade-from 326b8b0b' starts on that release)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import compileall
 import contextlib
 import signal
+import subprocess
 import sys
+import tempfile
 from asyncio.subprocess import DEVNULL, PIPE, STDOUT, Process
 from collections import deque
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
@@ -129,3 +132,13 @@ async def running(servers: Sequence[Server]) -> AsyncIterator[None]:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(PATIENCE_S):
                 await asyncio.gather(*(server._process.wait() for server in servers if server._process))
+
+
+@contextlib.contextmanager
+def exported(commit: str) -> Iterator[Path]:
+    """Yield a temporary folder with the library of a commit."""
+    with tempfile.TemporaryDirectory(prefix="rpcfw-release-") as folder:
+        archive = subprocess.check_output(["git", "archive", commit, "rpcfw"], cwd=ROOT)
+        subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+        compileall.compile_dir(folder, quiet=1)  # for faster restarts
+        yield Path(folder)

@@ -21,23 +21,19 @@ pgbouncer has mixed up prepared statements.
 
 import argparse
 import asyncio
-import compileall
 import contextlib
 import logging
 import random
 import re
-import subprocess
 import sys
-import tempfile
 import time
 from collections import Counter
-from pathlib import Path
 
 import rpcfw
 from rpcfw import transactions as tx
 from tests.examples.transactions.database_servers import Postgresql
 from tests.faults import saga_audit
-from tests.faults.processes import ROOT, Died
+from tests.faults.processes import ROOT, Died, exported
 from tests.faults.report import show
 from tests.faults.saga_cluster import COORDINATORS, MESSAGE, NOTED_MESSAGE, SERVICES, Cluster, Stalled
 from tests.faults.saga_network import Pgbouncer
@@ -321,21 +317,11 @@ class Run:
         return await self.cluster.until(lambda: self.cluster.query(database, query, *values), expectation)
 
 
-@contextlib.contextmanager
-def _exported(commit):
-    """Yield a temporary folder with the library of a commit."""
-    with tempfile.TemporaryDirectory(prefix="rpcfw-release-") as folder:
-        archive = subprocess.check_output(["git", "archive", commit, "rpcfw"], cwd=ROOT)
-        subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
-        compileall.compile_dir(folder, quiet=1)  # for faster restarts
-        yield Path(folder)
-
-
 @contextlib.asynccontextmanager
 async def shop(seed, faults=FAULTS, upgrade_from=None):
     """Yield a run with its own PostgreSQL and pgbouncer."""
     with (
-        _exported(upgrade_from) if upgrade_from else contextlib.nullcontext() as release,
+        exported(upgrade_from) if upgrade_from else contextlib.nullcontext() as release,
         owned(Postgresql("--max_connections=300")) as postgresql,
         owned(Pgbouncer(postgresql, pool_size=50)) as pgbouncer,  # larger than the pools of both coordinators
     ):
