@@ -20,6 +20,7 @@ HEADER = b"raft journal %d\n" % VERSION
 _MARKER = b"\xabRec"
 _HEAD = struct.Struct(">4sIIQB")
 _CHECKED_FROM = 8  # the checksum covers what follows it
+_COMMAND = struct.Struct(">IQBQQB")  # the part of a command's record between the checksum and the data
 _SECTOR_BYTES = 512
 _CRC_POLYNOMIAL = 0xEDB88320
 _HARD_STATE, _ENTRY, _SNAPSHOT, _RESTORED = range(1, 5)
@@ -50,10 +51,12 @@ Record: TypeAlias = HardState | Entry | Snapshot | Restored
 
 def encode(record: Record, synced: int) -> bytes:
     """Encode a record. `synced` is the number of bytes of its segment that are known to be on disk."""
-    kind, payload = _encode(record)
-    head = _HEAD.pack(_MARKER, 0, len(payload), synced, kind)
-    checksum = zlib.crc32(payload, zlib.crc32(head[_CHECKED_FROM:]))
-    return _HEAD.pack(_MARKER, checksum, len(payload), synced, kind) + payload
+    if type(record) is Entry and (data := record.data) is not None and record.configuration is None:
+        head = _COMMAND.pack(_PLACE.size + 1 + len(data), synced, _ENTRY, record.index, record.term, _DATA)
+    else:
+        kind, data = _encode(record)
+        head = _HEAD.pack(_MARKER, 0, len(data), synced, kind)[_CHECKED_FROM:]
+    return _MARKER + zlib.crc32(data, zlib.crc32(head)).to_bytes(4) + head + data
 
 
 def decode(segment: bytes, name: str, *, force: bool = False) -> tuple[list[Record], int]:
@@ -143,8 +146,6 @@ def _encode(record: Record) -> tuple[int, bytes]:
         place = _PLACE.pack(record.index, record.term)
         if record.configuration is not None:
             return _ENTRY, place + bytes([_CONFIGURATION]) + _encode_configuration(record.configuration)
-        if record.data is not None:
-            return _ENTRY, place + bytes([_DATA]) + record.data
         return _ENTRY, place + bytes([_NO_DATA])
     if isinstance(record, HardState):
         flags = _HAS_VOTED * (record.vote is not None) + _IS_RECOVERING * (record.recovery != 0)

@@ -10,12 +10,12 @@ import rpcfw
 from rpcfw._core.text.logs import get_logger
 from rpcfw.raft.driver import TICK_S, Driver
 from rpcfw.raft.services.ledger import MAX_RANGE, SIZE, Votes, matching
-from rpcfw.raft.services.roster import Roster
+from rpcfw.raft.services.roster import CALL_S, Roster
 from rpcfw.raft.services.state_machine import ServiceMachine
 
 logger = get_logger("rpcfw_raft")
 
-_HEDGE_S = 0.02
+_PARTNER_S = 0.1
 _DISPUTE_S = 0.2
 _STALLED_S, _LEADERLESS_S = 5.0, 1.0
 
@@ -32,6 +32,7 @@ class Agreement:
         self._code = rpcfw.Code.UNAVAILABLE
         self._last_error = "they are behind"
         self._generation = 0
+        self._partner, self._partner_s = "", 0.0
         driver.failed.add_done_callback(lambda _: self.give_up(f"{driver.node.id} has stopped"))
 
     def hold(self, waiter: asyncio.Future[Any], result: Any) -> None:
@@ -63,7 +64,7 @@ class Agreement:
                 waiter.set_exception(rpcfw.RpcError(code, why, {"outcome": "unknown"}))
 
     async def vote(self, term: int, index: int, start: int, theirs: bytes) -> bytes:
-        """Return this member's checksums for the entries that another member asks about, or nothing if it has none."""
+        """Return this member's checksums for the entries that another member asks about, if it has them."""
         application, end = self._driver.application, start + len(theirs) // SIZE
         self._driver.learn_commit(term, index)
         if self._machine.applied < end:
@@ -109,42 +110,17 @@ class Agreement:
             self._due.clear()
 
     async def _compare(self) -> None:
-        """Ask as few voters as possible about the unconfirmed entries, and act on their answers."""
+        """Ask other voters about the unconfirmed entries, and act on their answers."""
         ledger, node, generation = self._ledger, self._driver.node, self._generation
-        configuration, matches, start = node.log.configuration, node.matches, ledger.confirmed
+        start = ledger.confirmed
         end = min(ledger.last, start + MAX_RANGE)
-        ours = ledger.between(start, end)
-        answers = {node.id: self._votes.between(start, end)}
-        voters = sorted(
-            {*configuration.voters, *configuration.outgoing} - {node.id},
-            key=lambda each: (
-                each not in self._roster.profiles,
-                -matches.get(each, each == node.leader),
-                each,
-            ),
-        )
-        calls: dict[asyncio.Task[bytes], str] = {}
-        count = len(configuration.voters) // 2
-        try:
-            while not (
-                agreed := configuration.reached({at: matching(ours, each) for at, each in answers.items()})
-            ):
-                calls |= {
-                    self._loop.create_task(self._ask(each, start, ours)): each for each in voters[:count]
-                }
-                del voters[:count]
-                if not (calls or voters):
-                    break
-                if calls:
-                    await asyncio.wait(
-                        calls, timeout=_HEDGE_S if voters else None, return_when="FIRST_COMPLETED"
-                    )
-                new = {calls.pop(call): call.result() for call in [*calls] if call.done()}
-                answers |= new
-                count = 0 if calls and {*new.values()} == {ours} else len(voters)
-        finally:
-            for call in calls:
-                call.cancel()
+        ours, answers = ledger.between(start, end), {node.id: self._votes.between(start, end)}
+        matches, applied = node.matches, self._driver.application.applied
+        if self._partner and matches.get(self._partner, applied) < applied:  # its disk is slower
+            self._partner = max(self._roster.others, key=matches.__getitem__)
+        if self._partner in self._roster.profiles and node.log.configuration.has_voter(self._partner):
+            answers[self._partner] = await self._ask(self._partner, start, ours, self._partner_s)
+        agreed = self._agreed(ours, answers) or await self._ask_all(start, ours, answers)
         if agreed and generation == self._generation:
             await self._votes.keep(start + agreed)
         if generation == self._generation:
@@ -153,14 +129,39 @@ class Agreement:
             elif start == ledger.confirmed:
                 self._judge(start + 1, ours[:SIZE], {at: each[:SIZE] for at, each in answers.items()})
 
+    def _agreed(self, ours: bytes, answers: dict[str, bytes]) -> int:
+        """Return the number of checksums that a majority of the voters shares."""
+        return self._driver.node.log.configuration.reached(
+            {at: matching(ours, each) for at, each in answers.items()}
+        )
+
+    async def _ask_all(self, start: int, ours: bytes, answers: dict[str, bytes]) -> int:
+        """Collect answers until a majority agrees. If one other voter is enough, it is asked alone the next time."""
+        node, began, self._partner = self._driver.node, self._loop.time(), ""
+        voters = sorted({*node.log.configuration.voters, *node.log.configuration.outgoing} - {node.id})
+        calls = {self._loop.create_task(self._ask(each, start, ours, CALL_S)): each for each in voters}
+        try:
+            while calls:
+                await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
+                for call in [*filter(asyncio.Task[bytes].done, calls)]:
+                    address = calls.pop(call)
+                    answers[address] = call.result()
+                    if agreed := self._agreed(ours, answers):
+                        if self._agreed(ours, {node.id: ours, address: ours}):
+                            self._partner = address
+                            self._partner_s = round(_PARTNER_S + 2 * (self._loop.time() - began), 1)
+                        return agreed
+            return 0
+        finally:
+            for call in calls:
+                call.cancel()
+
     def _judge(self, number: int, ours: bytes, answers: dict[str, bytes]) -> None:
         """Handle an entry that no majority has confirmed."""
         driver = self._driver
         others = {at: each for at, each in answers.items() if each and not matching(ours, each)}
         for theirs in others.values():
-            if driver.node.log.configuration.reached(
-                {at: matching(theirs, each) for at, each in others.items()}
-            ):
+            if self._agreed(theirs, others):
                 self.give_up("this member has diverged from the others")
                 driver.application.obstruct(self._ledger.diverged(number))
                 return
@@ -176,8 +177,8 @@ class Agreement:
             self._code = rpcfw.Code.FAILED_PRECONDITION if all(answers.values()) else rpcfw.Code.UNAVAILABLE
             self.give_up(problem, self._code)
 
-    async def _ask(self, address: str, start: int, ours: bytes) -> bytes:
-        driver, peer, applied = self._driver, self._roster.urgent(address), self._machine.applied
+    async def _ask(self, address: str, start: int, ours: bytes, timeout_s: float) -> bytes:
+        driver, peer, applied = self._driver, self._roster.urgent(address, timeout_s), self._machine.applied
         token, failures = self._roster.token(address), self._machine.failures_until(applied)
         try:
             try:

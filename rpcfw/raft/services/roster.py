@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import functools
 import math
 import zlib
 from collections.abc import Callable
@@ -28,7 +29,7 @@ _OPTIONS = rpcfw.ConnectionOptions(
     keepalive_timeout_s=1.0,
     idle_s=10,
 )
-_CALL_S = 1.0
+CALL_S = 1.0
 
 
 @dataclasses.dataclass(frozen=True)
@@ -58,6 +59,7 @@ class Roster:
     Attributes:
         profiles: the last known profile of each member. Members that run rpcfw 0.3 have none.
         unreachable: the members that did not answer the last call.
+        urgent: returns a stub whose calls time out quickly, and which an overloaded member still serves.
         starts: the number of times that another member was seen starting.
     """
 
@@ -69,7 +71,7 @@ class Roster:
         self.starts = 0
         self._member, self._machine, self._connect, self._service = member, machine, connect, service
         self._clients: dict[str, rpcfw.Client] = {}
-        self._urgent: dict[str, Any] = {}
+        self.urgent = functools.lru_cache(self._urgent)
         self._signatures: dict[str, int] = {}
         for name, codec in machine.commands.items():
             method, definitions = described_method(codec.spec)
@@ -83,14 +85,8 @@ class Roster:
             self._clients[address] = self._connect(address, retry=None, options=_OPTIONS)
         return self._clients[address].stub(self._service)
 
-    def urgent(self, address: str) -> Any:
-        """Return a stub whose calls time out quickly, and which an overloaded member still serves."""
-        if address not in self._urgent:
-            metadata = {":priority": "critical"}
-            self._urgent[address] = rpcfw.with_options(
-                self.stub(address), timeout_s=_CALL_S, metadata=metadata
-            )
-        return self._urgent[address]
+    def _urgent(self, address: str, timeout_s: float = CALL_S) -> Any:
+        return rpcfw.with_options(self.stub(address), timeout_s=timeout_s, metadata={":priority": "critical"})
 
     def token(self, address: str) -> str:
         """Return the text that identifies this member to another."""

@@ -9,6 +9,7 @@ import asyncio
 import bisect
 import contextlib
 import datetime
+import functools
 import math
 import struct
 from collections.abc import AsyncIterator, Callable
@@ -50,6 +51,7 @@ _HISTORY = ":history"
 _CONTROL = b"\xc1"
 """The first byte of a `Record` or `CompareState` in place of arguments. Valid msgpack never starts with it."""
 _EXACT = (None, type(None), bool, int, str, bytes)
+"""The types whose values are not changed by encoding and decoding them."""
 _STEP_S = 2e-6
 _CLOCK_SKEW_S = 1.0
 _MAX_FAILURES = 1000
@@ -400,6 +402,8 @@ def _decode_arguments(codec: MethodCodec, arguments: bytes, defaulted: list[str]
     plan = codec.arguments
     try:
         values: tuple[Any, ...] = plan.decode_stored(arguments)
+        if arguments[0] - 0x80 == len(values) < 16 and _requires_all(codec):  # a map without further names
+            return values
         unknown = set(_decode_names(arguments)).difference(plan.names, defaulted)
     except (MemoryError, RecursionError):  # these depend on the process, not on the signature
         raise
@@ -413,6 +417,11 @@ def _decode_arguments(codec: MethodCodec, arguments: bytes, defaulted: list[str]
         f"a command does not match the signature of {codec.path}: {problem}; "
         "run a version of the service that accepts these arguments"
     )
+
+
+@functools.lru_cache(maxsize=4096)
+def _requires_all(codec: MethodCodec) -> bool:
+    return not codec.arguments.type.__struct_defaults__
 
 
 def _digest_in(defaulted: list[str]) -> str:
