@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 
 import rpcfw
 from rpcfw._core.text.logs import get_logger
@@ -35,7 +35,7 @@ class Snapshots:
     """Takes, sends and receives the snapshots of one member.
 
     Attributes:
-        save: returns the state for a snapshot, or None if the log must be kept.
+        save: if set, returns the state for a snapshot, or None if the log must be kept.
         prepared: returns a context in which a received state can be loaded quickly.
     """
 
@@ -43,7 +43,7 @@ class Snapshots:
         self, driver: Driver, journal: Journal, machine: StateMachine, peers: Peers, options: MemberOptions
     ) -> None:
         del machine  # part of the released signature; the driver saves and loads the state machine
-        self.save: Callable[[], bytes | None] = driver.application.save
+        self.save: Callable[[], Awaitable[bytes | None]] | None = None
         self.prepared: Callable[[bytes], contextlib.AbstractAsyncContextManager[object]] = (
             contextlib.nullcontext
         )
@@ -67,27 +67,27 @@ class Snapshots:
         size = self._driver.application.applied_bytes - self._compacted_bytes
         limit = self._options.compact_after_bytes
         if size >= limit and (not self._sending or size >= _MAX_POSTPONE_FACTOR * limit):
-            self.begin(self.save)
+            self.begin()
 
-    def begin(self, save: Callable[[], bytes | None]) -> None:
+    def begin(self) -> None:
         """Start to take a snapshot, unless one is being taken."""
         if not self._compacting:
             self._compacting = True
-            self._begin(self.compact(save))
+            self._begin(self.compact())
 
-    async def compact(self, save: Callable[[], bytes | None]) -> None:
+    async def compact(self) -> None:
         """Take a snapshot, and discard the entries that it replaces."""
         driver, options = self._driver, self._options
         growth = driver.application.applied_bytes - self._compacted_bytes
         async with self._disk, self.pause(driver.application.state_bytes + growth):
             self._compacted_bytes = driver.application.applied_bytes
             # A snapshot from the leader may have just arrived. After a fatal error, the state may be inconsistent.
-            is_due = driver.application.applied > driver.node.log.snapshot.index and not driver.failed.done()
-            if is_due and (state := save()) is not None:
+            if driver.application.applied > driver.node.log.snapshot.index and not driver.failed.done():
                 snapshot = driver.node.snapshot_at(driver.application.applied)
                 keep = driver.node.log.count_within(snapshot.index, options.keep_entries, options.keep_bytes)
-                await self._journal.compact(snapshot, state, first=snapshot.index - keep)
-                if snapshot.index > driver.node.log.snapshot.index:
+                state = await self.save() if self.save else driver.application.save()
+                if state is not None:
+                    await self._journal.compact(snapshot, state, first=snapshot.index - keep)
                     driver.node.compact(snapshot, keep)
             self._compacting = False
 

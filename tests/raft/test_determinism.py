@@ -42,7 +42,7 @@ class Notes:
         self.groups["a"] = self.groups["b"] = []
 
     async def default(self) -> None:
-        self.groups = collections.defaultdict(list)
+        self.groups = collections.defaultdict(lambda: [0])
 
     async def misfit(self) -> None:
         self.notes.append(object())
@@ -82,7 +82,7 @@ async def test_a_scenario_uses_an_ordinary_stub():
             lambda notes: notes.echo(source="counter"),
             r"command 2, echo\('counter'\): the result is '\d+', but",
         ),
-        (lambda notes: notes.default(), r"command 2, .*groups is a defaultdict"),
+        (lambda notes: notes.default(), r"command 2, .*groups holds a defaultdict"),
         (lambda notes: notes.misfit(), r"command 2, misfit\(\): a snapshot cannot store"),
         (lambda notes: notes.take(), r"the read take after command 1, .*Notes.notes is"),
     ],

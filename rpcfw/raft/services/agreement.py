@@ -48,6 +48,15 @@ class Agreement:
         self.hold(waiter := self._loop.create_future(), None)
         await waiter
 
+    @property
+    def may_save(self) -> bool:
+        """Whether nothing suggests that the state is wrong, such as a replay that contradicts earlier votes."""
+        start, end = self._ledger.confirmed, self._ledger.last
+        is_consistent = (
+            matching(self._ledger.between(start, end), self._votes.between(start, end)) >= end - start
+        )
+        return is_consistent and self._driver.application.is_current and not self._driver.monitor.problem
+
     def request(self) -> None:
         """Start a comparison, although no reply waits for it."""
         self._due.set()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import zlib
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -11,9 +12,10 @@ import msgspec
 from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import InterfaceError
 from rpcfw.raft.services import values
+from rpcfw.raft.services.corrections import Correction, Corrector, corrections_for
 from rpcfw.raft.services.declaration import state_of
 from rpcfw.raft.services.initial_state import changed_constants, check_restored
-from rpcfw.raft.services.sharing import Columns, Link
+from rpcfw.raft.services.layout import Layout
 
 logger = get_logger("rpcfw_raft")
 
@@ -22,7 +24,7 @@ _KEEP_S = 30 * 24 * 3600
 
 
 class Origin(NamedTuple):
-    """An attribute's type, and the Unix time at which a member added it or changed its type, or 0.
+    """A column's type, and the Unix time at which a member added it or changed its type, or 0.
 
     Members are upgraded at different points in the log, so only values of the same origin must be equal.
     """
@@ -34,7 +36,7 @@ class Origin(NamedTuple):
 class _Notes(msgspec.Struct):
     origins: dict[str, Origin] = {}
     kept: dict[str, tuple[int, float]] = {}
-    links: list[Link] = []
+    corrections: list[Correction] = []
 
 
 class Decoded(NamedTuple):
@@ -50,12 +52,12 @@ class Attributes:
 
     Attributes:
         types: the declared type of each attribute.
-        origins: the origin of each attribute.
+        origins: the origin of each column, by its path.
         kept: for each attribute that this version lacks, the last entry that it reflects, the time at which it
             expires, and its encoded value.
         stale: the last entry that each attribute reflects, if the last loaded snapshot added or removed it.
         is_outdated: whether the last loaded snapshot has other attributes or types.
-        losses: the ways in which the last saved snapshot differs from the state.
+        is_lenient: whether a snapshot may differ from the state.
     """
 
     def __init__(self, cls: type) -> None:
@@ -66,14 +68,20 @@ class Attributes:
                 f"{cls.__name__}.{different[0]} requires both a type annotation in the class and an initial value"
             )
         self.clock: Callable[[], float] = time.time
-        self.origins = {name: Origin(values.layout_of(declared)) for name, declared in self.types.items()}
+        self.layouts = {name: Layout(name, declared) for name, declared in self.types.items()}
+        self.origins = {column.path: Origin(column.sort) for each in self.layouts.values() for column in each}
         self.kept: dict[str, tuple[int, float, msgspec.Raw]] = {}
         self.stale: dict[str, int] = {}
-        self.is_outdated = False
-        self.losses: list[str] = []
+        self.is_outdated = self.is_lenient = False
+        self._kept_corrections: list[Correction] = []
         seen: dict[int, Any] = {}
         for name, restored in self._round_trip()[1].items():
             check_restored(f"{cls.__name__}.{name}", getattr(self.instance, name), restored, seen)
+
+    def columns(self, name: str) -> dict[int, str]:
+        """Return the paths of an attribute's columns, by a number that also identifies their origin."""
+        paths = [column.path for column in self.layouts.get(name, ())]
+        return {zlib.crc32(msgspec.msgpack.encode((path, self.origins[path]))): path for path in paths}
 
     def _round_trip(self) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return the encoded attributes, and the values that loading them would restore."""
@@ -93,16 +101,12 @@ class Attributes:
                 f"{self._cls.__name__}.{name} has changed, but is not part of the state; annotate it"
             )
         encoded, restored = self._round_trip()
-        before, after = Columns({name: getattr(self.instance, name) for name in restored}), Columns(restored)
-        links, changed = before.links(), before.changed_in(after)
-        self.losses = [
-            f"{path} holds a {kind}, which is not its annotated type" for path, kind in changed.items()
-        ]
-        self.losses += [
-            f"{path} shares an object with another place" for path in sorted({*after.link(links)})
-        ]
+        corrections, losses = corrections_for(vars(self.instance), restored)
+        if losses and not self.is_lenient:
+            raise ValueError(f"{self._cls.__name__}.{losses[0]}; correct the value or its annotation")
         self.kept = {name: kept for name, kept in self.kept.items() if kept[1] > self.clock()}
-        notes = _Notes(self.origins, {name: kept[:2] for name, kept in self.kept.items()}, links)
+        corrections += self._kept_corrections
+        notes = _Notes(self.origins, {name: kept[:2] for name, kept in self.kept.items()}, corrections)
         return {**encoded, **{name: kept[2] for name, kept in self.kept.items()}, _NOTES: notes}
 
     def decode(self, entries: dict[str, msgspec.Raw]) -> Decoded:
@@ -120,8 +124,12 @@ class Attributes:
                 if name not in notes.kept:
                     raise ValueError(problem) from error
                 logger.warning("%s; the attribute had been removed, so it starts with its default", problem)
-        if notes.links:
-            [*Columns(known).link(notes.links)]
+        corrector = Corrector(known, notes.kept)
+        for correction in notes.corrections:
+            corrector.apply(*correction)
+        notes.corrections = [
+            each for each in notes.corrections if any(place[0] in unknown for place in each[2])
+        ]
         return Decoded(known, unknown, notes)
 
     def install(self, decoded: Decoded, applied: int) -> None:
@@ -129,18 +137,22 @@ class Attributes:
         known, unknown, notes = decoded
         now, self.stale = self.clock(), {}
         vars(self.instance).update(known if len(known) == len(self.types) else vars(self._cls()) | known)
-        for name, (layout, _) in self.origins.items():
-            stored = notes.origins.get(name, Origin(layout))
+        self._kept_corrections = notes.corrections
+        for name, layout in self.layouts.items():
             if name in notes.kept or name not in known:
                 self.stale[name] = notes.kept.get(name, (0,))[0]
-            is_same = stored.layout == layout and name not in self.stale
-            self.origins[name] = stored if is_same else Origin(layout, now)
-            if lost := sorted(
-                {word[1:] for word in {*stored.layout.split()} - {*layout.split()} if word[0] == "."}
-            ):
+            for column in layout:
+                stored = notes.origins.get(column.path, Origin("" if notes.origins else column.sort))
+                is_same = stored.layout == column.sort and name not in self.stale
+                self.origins[column.path] = stored if is_same else Origin(column.sort, now)
+        paths = [{path.replace("?", "") for path in each} for each in (notes.origins, self.origins)]
+        for owner, _, field in sorted(path.rpartition(".") for path in paths[0] - paths[1]):
+            if owner in paths[1] and field.isidentifier():
                 logger.warning(
-                    "the type of %s.%s lacks fields that the snapshot has, so their values are discarded: %s",
-                    *(self._cls.__name__, name, ", ".join(lost)),
+                    "%s.%s has no field %r, so its stored values are discarded",
+                    self._cls.__name__,
+                    owner,
+                    field,
                 )
         for name, encoded in unknown.items():
             number, expires_at = notes.kept.get(name, (applied, now + _KEEP_S))

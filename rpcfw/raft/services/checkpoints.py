@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import math
 
 from rpcfw._core.text.logs import get_logger
+from rpcfw.errors import RpcError
 from rpcfw.raft.member import Member
 from rpcfw.raft.services.agreement import Agreement
 from rpcfw.raft.services.roster import Roster
@@ -36,7 +36,7 @@ class Checkpoints:
         self._covered: tuple[int, ...] = ()  # the events before the current pass over the state
         self._stepped_at, self._spent_s, self._commands = -math.inf, 0.0, 0
         self._saved = 0.0, 0
-        self._has_tried = False
+        self._has_tried = self._is_stopping = False
 
     async def run(self) -> None:
         """Do the work that is due, ten times per second."""
@@ -51,7 +51,12 @@ class Checkpoints:
                 continue
             node, applied = driver.node, driver.application.applied
             is_leading = node.takes_commands and node.log.term_at(applied) == node.term
-            if is_leading and machine.applied and machine.commands and (node.term, applied) >= self._posted:
+            if (
+                is_leading
+                and (machine.applied or self._is_founded)
+                and machine.commands
+                and (node.term, applied) >= self._posted
+            ):
                 self._lead()
             is_checked = ledger.recorded >= (machine.first_comparison if self._interval_s else 1)
             is_first = is_checked and not (node.log.snapshot.index or self._has_tried)
@@ -60,7 +65,13 @@ class Checkpoints:
                 and machine.passes > self._saved[1] + _REPLAY_PASSES
             )
             if is_first or is_slow or (machine.attributes.is_outdated and applied > node.log.snapshot.index):
-                self._snapshots.begin(functools.partial(self._save, is_optional=not is_slow))
+                self._snapshots.begin()
+
+    @property
+    def _is_founded(self) -> bool:
+        """Whether every member of a new cluster has its first entry, and understands those that follow."""
+        matches = self._driver.node.matches
+        return all(matches.get(each) and each in self._roster.profiles for each in self._roster.others)
 
     def _lead(self) -> None:
         machine, ledger, now = self._machine, self._machine.ledger, self._loop.time()
@@ -84,8 +95,10 @@ class Checkpoints:
                 else self._driver.application.state_bytes / _PART_BYTES
             )
             self._covered, self._part, self._parts = events, 0, min(int(parts) + 1, _MAX_PARTS)
+        keys = machine.recent_keys() if self._parts > 1 else []
         for at, name in enumerate(machine.attributes.types):
-            self._post(CompareState(name, self._part, self._parts, is_first=not (at or self._part)))
+            columns = [*machine.attributes.columns(name)]
+            self._post(CompareState(name, self._part, self._parts, not (at or self._part), columns, keys))
         self._part, self._stepped_at, self._spent_s = self._part + 1, now, machine.comparing_s
 
     def _post(self, request: Record | CompareState) -> None:
@@ -95,13 +108,15 @@ class Checkpoints:
 
     async def finish(self) -> None:
         """Take a snapshot before the member stops, so that the next version of the code replays nothing."""
+        self._is_stopping = True
+        self._agreement.give_up("this member is stopping")
         if self._machine.commands_run or self._machine.attributes.is_outdated:
-            await self._snapshots.compact(functools.partial(self._save, is_optional=True))
+            await self._snapshots.compact()
 
-    def _save(self, *, is_optional: bool = False) -> bytes | None:
+    async def _save(self) -> bytes | None:
         """Return the state for a snapshot, or None if the log must be kept instead."""
         machine, driver = self._machine, self._driver
-        if driver.monitor.problem or not driver.application.is_current:
+        if not self._agreement.may_save:
             return None
         self._saved, self._has_tried = (machine.comparing_s, machine.passes), True
         machine.attributes.is_outdated = False
@@ -114,6 +129,10 @@ class Checkpoints:
                 error,
             )
             return None
-        if losses := machine.attributes.losses:
-            logger.warning("a snapshot cannot restore the state exactly: %s", "; ".join(losses))
-        return None if losses and is_optional else state
+        if not self._is_stopping:  # a member that receives the snapshot repeats this member's votes
+            try:
+                await self._agreement.wait()
+            except RpcError:
+                self._has_tried, machine.attributes.is_outdated = False, True
+                return None
+        return state

@@ -31,7 +31,7 @@ def record_constants(cls: type, annotated: Container[str]) -> None:
         name: value for base in cls.__mro__[::-1] for name, value in vars(base).items()
     }.items():
         is_container = isinstance(value, MutableMapping | MutableSequence | MutableSet)
-        may_change = is_container or (is_mutable(value.__class__) and _fields(value.__class__))
+        may_change = is_container or (is_mutable(value.__class__) and field_names(value.__class__))
         if may_change and name not in annotated and not name.startswith("__"):
             message = (
                 f"{cls.__name__}.{name} has no annotation, so snapshots do not store it; "
@@ -126,7 +126,7 @@ def _parts(value: Any) -> Iterable[tuple[Any, Any]] | None:
     """Return the items or fields of a value, each with its key, index or name. Return None for other values."""
     if isinstance(value, (list, tuple)):
         return enumerate(value)
-    if names := _fields(value.__class__):
+    if names := field_names(value.__class__):
         return [(name, getattr(value, name, None)) for name in names]
     if isinstance(value, deque):
         return [("maxlen", value.maxlen or 0), *enumerate(value)]
@@ -143,7 +143,8 @@ def is_mutable(cls: Any) -> bool:
 
 
 @functools.lru_cache(maxsize=1024)
-def _fields(cls: Any) -> tuple[str, ...]:
+def field_names(cls: Any) -> tuple[str, ...]:
+    """Return the fields of a dataclass, Struct or pydantic model. Other classes have none."""
     if dataclasses.is_dataclass(cls):
         return tuple(field.name for field in dataclasses.fields(cls))
     return tuple(getattr(cls, "__struct_fields__", None) or getattr(cls, "model_fields", ()))

@@ -25,6 +25,7 @@ logger = get_logger("rpcfw_raft")
 _REFRESH_S = 1.0
 _RETRY_S = 0.1
 _GIVE_UP_S = 5.0
+_UNUSABLE_S = 30.0
 _TRANSFER_S = 600.0
 
 
@@ -36,6 +37,7 @@ class Repair:
         self._driver, self._snapshots, _ = member._running
         self._application = self._driver.application
         self._due = asyncio.Event()
+        self._unusable: dict[str, float] = {}  # when to ask again after a failed copy
         self._started_at = machine.attributes.clock()
         self._application.repairs = self._repairs
         self._application.on_pause = self._on_pause
@@ -73,7 +75,7 @@ class Repair:
         end = loop.time() + _GIVE_UP_S
         while True:
             await self._roster.refresh()
-            sources = self._sources()
+            sources = [at for at in self._sources() if loop.time() >= self._unusable.get(at, 0)]
             if not (sources or application.obstacle):
                 return
             for address in sources:
@@ -81,9 +83,9 @@ class Repair:
                     return
             if application.obstacle and (loop.time() >= end or not self._roster.others):
                 raise application.obstacle
-            if loop.time() >= end + _GIVE_UP_S and not self._driver.node.log.snapshot.index:
-                return  # the whole log is still available
-            await asyncio.sleep(_RETRY_S if loop.time() < end else _REFRESH_S)
+            if loop.time() >= end:
+                self._unusable |= dict.fromkeys(sources, loop.time() + _GIVE_UP_S)
+            await asyncio.sleep(_RETRY_S)
 
     def _sources(self) -> list[str]:
         """Return the members whose state should replace this member's, best first."""
@@ -138,6 +140,7 @@ class Repair:
                 application.adopt(index, state)
         except (rpcfw.RpcError, ValueError) as error:
             if getattr(error, "code", None) is not rpcfw.Code.UNAVAILABLE:
+                self._unusable[address] = asyncio.get_running_loop().time() + _UNUSABLE_S
                 logger.warning("failed to copy the state from %s: %s", address, error)
             return False
         logger.info("copied a state of %d bytes from %s", len(state), address)
@@ -148,7 +151,7 @@ class Repair:
         """Yield a log index of at least `index`, and then the pieces of the state after that entry."""
         application = self._application
         async with self._snapshots.pause(application.state_bytes):
-            if application.applied < index or not application.is_current or self._driver.monitor.problem:
+            if application.applied < index or not self._agreement.may_save:
                 raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "this member has no state to offer yet")
             try:
                 index, state = application.applied, application.save()

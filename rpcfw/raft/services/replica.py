@@ -33,6 +33,7 @@ from rpcfw.raft.services.state_machine import (
     Command,
     Outcome,
     ServiceMachine,
+    decode_names,
     result_of,
 )
 
@@ -70,6 +71,14 @@ class Replica:
     async def propose(self, command: bytes) -> tuple[str, bytes]:
         """Replicate a command that another member received, and return its outcome."""
         return await self._propose(self._machine.check(command))
+
+    async def complete(self, command: bytes) -> bytes:
+        """Return a command with the default values of the fields that its arguments lack."""
+        name, arguments, *rest = self._machine.check(command)
+        codec = self._machine.commands[name]
+        completed = decode_names(codec.encode_arguments(codec.arguments.decode_stored(arguments)))
+        given = {each: completed.get(each, value) for each, value in decode_names(arguments).items()}
+        return _encode((name, _encode(given), *rest))
 
     async def compare(self, token: str, term: int, index: int, start: int, checksums: bytes) -> bytes:
         """Return this member's checksums of the same entries. The caller has applied the log up to `index`."""
@@ -209,8 +218,9 @@ class Replica:
         if driver.monitor.problem:
             raise self._agreement.rejection()
         if not self._roster.is_uniform(driver.node.log.configuration):
+            self._roster.check(command)
             await driver.lead()
-            await self._roster.check(command)
+            command = await self._roster.submit(command)
         while True:
             outcome: Outcome = await driver.propose(machine.entry(command, self._rng.getrandbits(64)))
             if outcome is not TOO_LATE or machine.is_duplicate(command[2], command[3]):

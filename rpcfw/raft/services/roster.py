@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import functools
 import math
 import zlib
 from collections.abc import Callable
+from itertools import chain
 from typing import Any
 
 import msgspec
@@ -17,6 +19,7 @@ from rpcfw._core.interface.schema import described_method
 from rpcfw._core.text.logs import get_logger
 from rpcfw.raft.member import Member
 from rpcfw.raft.services.attributes import Origin
+from rpcfw.raft.services.layout import Layout
 from rpcfw.raft.services.state_machine import Command, ServiceMachine
 
 logger = get_logger("rpcfw_raft")
@@ -38,7 +41,8 @@ class Profile:
 
     Attributes:
         signatures: a checksum of each command's parameters.
-        origins: the origin of each attribute.
+        fields: the columns of each command's parameters.
+        origins: the origin of each column of the state.
         reflects: the last entry that each attribute reflects, including those that the member's version lacks.
         has_snapshot: whether the state is independent of the defaults in the member's code.
         is_settled: whether the member has decided which state to use.
@@ -46,6 +50,7 @@ class Profile:
     """
 
     signatures: dict[str, int]
+    fields: dict[str, list[str]]
     origins: dict[str, Origin]
     reflects: dict[str, int]
     has_snapshot: bool
@@ -76,6 +81,13 @@ class Roster:
         for name, codec in machine.commands.items():
             method, definitions = described_method(codec.spec)
             self._signatures[name] = zlib.crc32(repr((method["parameters"], definitions)).encode())
+        self._layouts = {
+            name: [Layout(each.name, each.type) for each in codec.spec.parameters]
+            for name, codec in machine.commands.items()
+        }
+        self._fields = {
+            name: [each.path for each in chain(*layouts)] for name, layouts in self._layouts.items()
+        }
         self._uniform: object = None  # the membership, while every reachable member has the same signatures
         self._has_warned = False
 
@@ -111,7 +123,13 @@ class Roster:
         has_snapshot, is_settled = driver.node.log.snapshot.index > 0, not driver.application.is_paused
         string_hash = hash("rpcfw") & 0xFFFF | 0x10000
         return Profile(
-            self._signatures, {**attributes.origins}, reflects, has_snapshot, is_settled, string_hash
+            self._signatures,
+            self._fields,
+            {**attributes.origins},
+            reflects,
+            has_snapshot,
+            is_settled,
+            string_hash,
         )
 
     def note(self, address: str, profile: Profile) -> None:
@@ -152,29 +170,47 @@ class Roster:
             self._uniform = configuration
         return self._uniform is configuration
 
-    async def check(self, command: Command) -> None:
-        """Raise `RpcError` if another member runs a version that cannot apply a command."""
+    def check(self, command: Command) -> None:
+        """Raise `RpcError` if the version of another member lacks a command, or a parameter or field that it uses."""
         name, arguments, _, _, defaulted = command
         for address in self.others:
-            problem, profile = "", self.profiles.get(address)
-            if profile and name not in profile.signatures:
-                problem = "it has no such command"
-            elif address not in self.unreachable and not (
-                profile and profile.signatures[name] == self._signatures[name]
+            profile = self.profiles.get(address)
+            if profile and name not in profile.fields:
+                raise _too_early(address, name, "it has no such command")
+            if profile and profile.fields[name] != self._fields[name]:
+                known = {path.replace("?", "") for path in profile.fields[name]}
+                values = self._machine.commands[name].arguments.decode_stored(arguments)
+                for layout, value in zip(self._layouts[name], values, strict=True):
+                    for path in () if layout.path in defaulted else (layout.path, *layout.used_fields(value)):
+                        if (plain := path.replace("?", "")) not in known:
+                            raise _too_early(address, name, f"it does not know {plain}")
+
+    async def submit(self, command: Command) -> Command:
+        """Let the members that run another version validate a command, and add the fields that they generate."""
+        name, arguments, key, age_s, defaulted = command
+        for address in self.others:
+            profile, peer = self.profiles.get(address), self.urgent(address)
+            if address in self.unreachable or (
+                profile and profile.signatures.get(name) == self._signatures[name]
             ):
-                try:  # a follower validates the command and then redirects it; its age keeps a leader from running it
-                    await self.urgent(address).propose(
-                        msgspec.msgpack.encode((name, arguments, b"", math.inf, defaulted))
-                    )
-                except rpcfw.Redirect:
-                    pass
-                except rpcfw.RpcError as error:
-                    if error.code is rpcfw.Code.UNIMPLEMENTED:
-                        problem = "it has no such command"
-                    elif error.code is rpcfw.Code.INVALID_ARGUMENT:
-                        problem = error.message
-                    else:
-                        self.unreachable.add(address)
-            if problem:
-                message = f"upgrade or remove {address} before you make this call of {name}: {problem}"
-                raise rpcfw.RpcError(rpcfw.Code.UNIMPLEMENTED, message, executed=False)
+                continue
+            probe = msgspec.msgpack.encode((name, arguments, b"", math.inf, defaulted))
+            try:
+                if profile and {*profile.fields.get(name, ())} > {*self._fields[name]}:
+                    completed = await peer.complete(probe)
+                    with contextlib.suppress(rpcfw.RpcError):
+                        arguments = self._machine.check(completed)[1]
+                else:  # a follower validates the command and redirects it, and its age keeps a leader from running it
+                    await peer.propose(probe)
+            except rpcfw.Redirect:
+                pass
+            except rpcfw.RpcError as error:
+                if error.code in (rpcfw.Code.UNIMPLEMENTED, rpcfw.Code.INVALID_ARGUMENT):
+                    raise _too_early(address, name, error.message.replace("the leader", "it")) from None
+                self.unreachable.add(address)
+        return name, arguments, key, age_s, defaulted
+
+
+def _too_early(address: str, name: str, problem: str) -> rpcfw.RpcError:
+    message = f"upgrade or remove {address} before you make this call of {name}: {problem}"
+    return rpcfw.RpcError(rpcfw.Code.UNIMPLEMENTED, message, executed=False)

@@ -12,6 +12,7 @@ import datetime
 import functools
 import math
 import struct
+from collections import deque
 from collections.abc import AsyncIterator, Callable
 from random import Random
 from time import monotonic
@@ -29,9 +30,10 @@ from rpcfw.raft.machine import UnknownCommand
 from rpcfw.raft.services.attributes import Attributes
 from rpcfw.raft.services.command_context import call_of
 from rpcfw.raft.services.declaration import Reads
+from rpcfw.raft.services.layout import description_of
 from rpcfw.raft.services.ledger import NOT_RUN, UNKNOWN, Ledger, pack
 from rpcfw.raft.services.outcomes import Outcomes, Stored
-from rpcfw.raft.services.values import canonical, checksum_of, joined, layout_of
+from rpcfw.raft.services.values import canonical, joined
 
 logger = get_logger("rpcfw_raft")
 
@@ -52,6 +54,7 @@ _CONTROL = b"\xc1"
 """The first byte of a `Record` or `CompareState` in place of arguments. Valid msgpack never starts with it."""
 _EXACT = (None, type(None), bool, int, str, bytes)
 """The types whose values are not changed by encoding and decoding them."""
+_MAX_KEYS, _MAX_KEY_LENGTH, _MAX_SEARCHED_BYTES = 32, 100, 4096
 _STEP_S = 2e-6
 _CLOCK_SKEW_S = 1.0
 _MAX_FAILURES = 1000
@@ -78,6 +81,8 @@ class CompareState(msgspec.Struct, tag=2, array_like=True):
     part: int
     parts: int
     is_first: bool
+    columns: list[int]
+    keys: list[Any]
 
 
 class _History(msgspec.Struct):
@@ -90,7 +95,7 @@ class _History(msgspec.Struct):
 _encode = msgspec.msgpack.Encoder().encode
 _decode_control = msgspec.msgpack.Decoder(Record | CompareState).decode
 _decode_command = msgspec.msgpack.Decoder(Command).decode
-_decode_names = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
+decode_names = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 
 
 def now() -> datetime.datetime:
@@ -120,7 +125,7 @@ class ServiceMachine:
     """Applies log entries to an instance of a replicated service.
 
     Args:
-        verifies: whether to raise `Diverged` if an outcome differs from the one that the log has recorded.
+        verifies: whether to reject outcomes that differ from the recorded ones, and snapshots that would lose data.
 
     Attributes:
         instance: the service object that holds the state.
@@ -137,7 +142,7 @@ class ServiceMachine:
     def __init__(self, cls: type, *, verifies: bool = True) -> None:
         self.attributes = Attributes(cls)
         self._cls, self._state, self._verifies = cls, self.attributes.types, verifies
-        self.instance = self.attributes.instance
+        self.instance, self.attributes.is_lenient = self.attributes.instance, not verifies
         methods = rpcfw.spec_of(cls).methods
         self.commands = {
             name: codec_of(each, stored=True) for name, each in methods.items() if not each.marker(Reads)
@@ -150,7 +155,7 @@ class ServiceMachine:
         self.on_load: Callable[[], None] = lambda: None
         self.ledger, self.outcomes = Ledger(), Outcomes({}, {}, {}, 0.0)
         self._tags = {
-            name: self.ledger.tag(f"the outcome of {codec.path}", layout_of(codec.spec.result))
+            name: self.ledger.tag(f"the outcome of {codec.path}", description_of(codec.spec.result))
             for name, codec in self.commands.items()
         }
         self._exact = {name for name, codec in self.commands.items() if codec.spec.result in _EXACT}
@@ -158,6 +163,7 @@ class ServiceMachine:
         self._earlier_failures = 0
         self._name, self._last_command = rpcfw.spec_of(cls).name, ""
         self._call: Any = None
+        self._recent: deque[bytes] = deque(maxlen=_MAX_KEYS)
         self._prepared: dict[int, Callable[[], None]] = {}
 
     def current_call(self) -> rpcfw.Call:
@@ -204,6 +210,20 @@ class ServiceMachine:
             age_s = time - self.time - _CLOCK_SKEW_S - _STEP_S / 2
         return HEADER.pack(FORMAT, time, seed) + _encode((name, arguments, key, age_s, defaulted))
 
+    def recent_keys(self) -> list[Any]:
+        """Return arguments of the commands since the last call that could be keys of the items that they changed."""
+        pending, keys = deque[Any](), dict[Any, None]()
+        while self._recent:
+            with contextlib.suppress(msgspec.DecodeError, TypeError, RecursionError):
+                pending.append(msgspec.msgpack.decode(self._recent.pop()))
+        while pending and len(keys) < _MAX_KEYS:
+            value = pending.popleft()
+            if isinstance(value, dict | list):
+                pending += value.values() if isinstance(value, dict) else value
+            elif type(value) is int or (isinstance(value, str | bytes) and len(value) <= _MAX_KEY_LENGTH):
+                keys[value] = None
+        return [*keys]
+
     def entry_for(self, request: Record | CompareState) -> bytes:
         """Return the log entry for a request. To rpcfw 0.3, it is a retry that is too late to run."""
         name = self._last_command if self._last_command in self.commands else next(iter(self.commands))
@@ -229,6 +249,8 @@ class ServiceMachine:
             return self._repeat(codec, key, _digest_in(defaulted))
         self.rng, self._last_command = None, name
         self.commands_run += 1
+        if len(arguments) < _MAX_SEARCHED_BYTES:
+            self._recent.append(arguments)
         token = replicating.set(self)
         try:
             values = _decode_arguments(codec, arguments, defaulted)
@@ -275,10 +297,13 @@ class ServiceMachine:
         ledger, checksum = self.ledger, UNKNOWN
         if isinstance(request, Record):
             ledger.record(request.start, request.checksums, verifies=self._verifies)
-        elif (name := request.attribute) in self._state:
+        elif {*request.columns} <= (columns := self.attributes.columns(name := request.attribute)).keys():
             began, value = self.timer(), getattr(self.instance, name, None)
-            tag = ledger.tag(f"the attribute {name!r}", tuple(self.attributes.origins[name]))
-            checksum = pack(tag, checksum_of(self._state[name], value, request.part, request.parts))
+            paths = {columns[each] for each in request.columns}
+            crc = self.attributes.layouts[name].checksum(
+                value, paths, request.part, request.parts, request.keys
+            )
+            checksum = pack(ledger.tag(f"the attribute {name!r}", ""), crc)
             spent_s = self.timer() - began
             self.comparing_s += spent_s
             self.pass_s = spent_s if request.is_first else self.pass_s + spent_s
@@ -330,7 +355,7 @@ class ServiceMachine:
                 f"the snapshot belongs to the service {name}, not {self._name}; "
                 f'if you renamed the class, keep its name with @rpcfw.service("{name}")'
             )
-        entries = _decode_names(values)
+        entries = decode_names(values)
         attributes = self.attributes.decode(entries)
         history = msgspec.msgpack.decode(entries.get(_HISTORY, b"\x80"), type=_History)
         outcomes = Outcomes(
@@ -338,6 +363,7 @@ class ServiceMachine:
         )
 
         def install() -> None:
+            self._drop_other_attributes()
             self.attributes.install(attributes, applied)
             self.ledger.restore(applied, history.recorded, history.checksums)
             self.applied, self.time, self.outcomes = applied, time, outcomes
@@ -350,7 +376,9 @@ class ServiceMachine:
         return install
 
     def _run(self, codec: MethodCodec, values: tuple[Any, ...]) -> Outcome:
-        method = codec.spec
+        method, attributes = codec.spec, vars(self.instance)
+        if len(attributes) != len(self._state):  # a read has cached a value, which this command may outdate
+            self._drop_other_attributes()
         function = getattr(self.instance, method.attribute)
         if values and method.parameters[-1].keyword_only:
             pairs = list(zip(method.parameters, values, strict=True))
@@ -370,15 +398,20 @@ class ServiceMachine:
         else:
             running.close()
             raise RuntimeError("a replicated command cannot wait for I/O")
-        if len(vars(self.instance)) != len(self._state):
-            different = sorted(vars(self.instance).keys() ^ self._state.keys())
-            raise AttributeError(f"{different[0]} is not part of the state; annotate it in the class")
+        if len(attributes) != len(self._state):
+            for name in sorted(attributes.keys() ^ self._state.keys()):
+                if not isinstance(getattr(self._cls, name, None), functools.cached_property):
+                    raise AttributeError(f"{name} is not part of the state; annotate it in the class")
+            self._drop_other_attributes()
         return outcome
 
-    def _fail(self, codec: MethodCodec) -> Outcome:
+    def _drop_other_attributes(self) -> None:
         attributes = vars(self.instance)
         for name in attributes.keys() - self._state.keys():
             del attributes[name]
+
+    def _fail(self, codec: MethodCodec) -> Outcome:
+        self._drop_other_attributes()
         self._failures.append(self.applied)
         if len(self._failures) > _MAX_FAILURES:
             del self._failures[0]
@@ -404,7 +437,7 @@ def _decode_arguments(codec: MethodCodec, arguments: bytes, defaulted: list[str]
         values: tuple[Any, ...] = plan.decode_stored(arguments)
         if arguments[0] - 0x80 == len(values) < 16 and _requires_all(codec):  # a map without further names
             return values
-        unknown = set(_decode_names(arguments)).difference(plan.names, defaulted)
+        unknown = set(decode_names(arguments)).difference(plan.names, defaulted)
     except (MemoryError, RecursionError):  # these depend on the process, not on the signature
         raise
     except Exception as error:

@@ -2,45 +2,24 @@
 
 from __future__ import annotations
 
-import itertools
 import typing
-import zlib
-from collections.abc import Iterator, Mapping, MutableMapping, MutableSequence, Sequence
+from collections.abc import Mapping, MutableMapping, MutableSequence, Sequence
 from typing import Any
 
 import msgspec
 
 from rpcfw._core.codec import ArgumentsPlan, Encoded, Plan, plan_of_arguments
-from rpcfw._core.codec.pydantic_types import nested_types
-from rpcfw._core.codec.structure import bare, fields_of, parts_of
-from rpcfw._core.hints.shape import REQUIRED, sort_of
+from rpcfw._core.hints.shape import REQUIRED
 from rpcfw.middleware.idempotency.digest import digest_of
 
 _PART_BYTES = 256 * 1024
-_MAPS, _LISTS = (dict, Mapping, MutableMapping), (list, Sequence, MutableSequence)
+MAPS, LISTS = (dict, Mapping, MutableMapping), (list, Sequence, MutableSequence)
 _decode_items = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 def joined(encoded: Encoded) -> bytes:
     """Return an encoded value as one buffer."""
     return encoded if isinstance(encoded, bytes) else b"".join(encoded)
-
-
-def layout_of(declared: Any) -> str:
-    """Describe how a type is encoded. Field names start with a dot, and the names of message classes are omitted."""
-    words = []
-    for part in nested_types(declared):
-        words.append(_label(part))
-        if sort_of(typing.get_origin(part) or part):
-            words += [f".{field.name} {_label(field.type)}" for field in fields_of(part)]
-        else:
-            words += map(_label, parts_of(part))
-    return " ".join(words)
-
-
-def _label(declared: Any) -> str:
-    kind = typing.get_origin(declared) or declared
-    return sort_of(kind) or getattr(kind, "__name__", "").removesuffix("Type")
 
 
 def canonical(plan: Plan, encoded: bytes) -> bytes:
@@ -79,7 +58,7 @@ def decode_in_parts(name: str, declared: Any, encoded: Any) -> Any:
     kind, view = typing.get_origin(declared) or declared, memoryview(encoded)
     is_map = view[0] >> 4 == 0x8 or view[0] in b"\xde\xdf"
     is_list = view[0] >> 4 == 0x9 or view[0] in b"\xdc\xdd"
-    if len(view) <= _PART_BYTES or not ((is_map and kind in _MAPS) or (is_list and kind in _LISTS)):
+    if len(view) <= _PART_BYTES or not ((is_map and kind in MAPS) or (is_list and kind in LISTS)):
         return decode(name, declared, view)
     types = typing.get_args(declared) or (Any, Any)
     width, items = 1 + is_map, _items(view, 1 + is_map)
@@ -112,39 +91,12 @@ def _items(view: memoryview, width: int) -> list[Any]:
     return _decode_items(array)
 
 
-def checksum_of(declared: Any, value: Any, part: int, parts: int) -> int:
-    """Return the CRC of one of several parts of a value. Together, the parts cover the whole value."""
-    crc = 0
-    for kind, piece in _pieces(declared, value, part, parts):
-        try:
-            plan = _plan("value", kind)
-            encoded = canonical(plan, joined(plan.encode((piece,))))
-        except Exception:  # such as an integer beyond 64 bits
-            encoded = digest_of((piece,))
-        crc = zlib.crc32(encoded, crc)
-    return crc
-
-
-def _pieces(declared: Any, value: Any, part: int, parts: int) -> Iterator[tuple[Any, Any]]:
-    inner = bare(declared)
-    if _label(inner) == "Union" and len(members := {*typing.get_args(inner)} - {type(None)}) == 1:
-        inner = bare(members.pop())
-    kind, types = typing.get_origin(inner) or inner, typing.get_args(inner) or (Any, Any)
-    is_map = kind in _MAPS and isinstance(value, Mapping)
-    if parts == 1:
-        yield declared, value
-    elif is_map or (kind in (*_LISTS, bytes, str) and isinstance(value, list | tuple | bytes | str)):
-        yield int, (size := len(value))
-        start, end = size * part // parts, size * (part + 1) // parts
-        if 0 < size < parts and kind not in (bytes, str):  # several parts share each item
-            at = part % size
-            key = next(itertools.islice(value, at, None)) if is_map else at
-            yield types[0] if is_map else int, key
-            yield from _pieces(types[-1], value[key], part // size, len(range(at, parts, size)))
-        else:
-            yield inner, dict(itertools.islice(value.items(), start, end)) if is_map else value[start:end]
-    elif sort_of(kind) in ("dataclass", "struct", "model") and isinstance(value, kind):
-        for field in fields_of(inner):
-            yield from _pieces(field.type, getattr(value, field.attribute or field.name, None), part, parts)
-    elif not part:
-        yield declared, value
+def comparable(declared: Any, values: list[Any]) -> bytes:
+    """Encode values of one type so that equal values have equal bytes, before and after a snapshot."""
+    try:
+        if declared in (int, str, bytes, bool) and {*map(type, values)} == {declared}:
+            return msgspec.msgpack.encode({"values": values})
+        plan = _plan("values", list[declared])
+        return canonical(plan, joined(plan.encode((values,))))
+    except Exception:  # such as an integer beyond 64 bits
+        return digest_of((values,))

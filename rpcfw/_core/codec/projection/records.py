@@ -76,9 +76,12 @@ def _fill_fields(
     ]
     parts: list[Part] = []
     has_extra = is_model and _projects_extra(extra_type(cls), purpose)
+    needs_defaults = (
+        purpose is not Purpose.SEND and shape.sort == "struct" and cls.__struct_config__.omit_defaults
+    )
     if shape.sort == "typed dict":
         made.predicates[dict] = _entries_predicate(frozenset(field.name for field in shape.fields), parts)
-    elif skipped or has_extra:  # the encoder's hook would run the serializers
+    elif skipped or has_extra or needs_defaults:  # the encoder would run the serializers, or omit fields
         made.predicates[cls] = always_false
     else:
         made.predicates[cls] = fields_predicate(parts) if deep else None
@@ -94,7 +97,9 @@ def _fill_fields(
         get = itemgetter(field.name) if shape.sort == "typed dict" else attrgetter(field.attribute)
         parts.append((get, part))
     has_rows = (
-        len(parts) == 1 and shape.sort in ("dataclass", "struct", "model") and not (skipped or has_extra)
+        len(parts) == 1
+        and shape.sort in ("dataclass", "struct", "model")
+        and not (skipped or has_extra or needs_defaults)
     )
     if has_rows and parts[0][1].items is not None:
         made.rows = parts[0][0], parts[0][1].items

@@ -1,0 +1,236 @@
+"""Finds what decoding a snapshot would change in a state, so that loading the snapshot can correct it.
+
+Decoding separates shared objects, runs validators again, and drops the types that an annotation does not name. The
+search walks by columns, each of which has all values at a path such as `orders[].items[]`, to keep its loops in C.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import datetime
+import enum
+import functools
+import operator
+import zoneinfo
+from collections.abc import Container, Iterator
+from itertools import chain, compress, repeat
+from typing import Any
+
+import msgspec
+
+from rpcfw._core.codec.structure import SCALARS
+from rpcfw.raft.services.initial_state import field_names, is_mutable
+
+Place = list[Any]
+"""An attribute's name, and the keys, indexes and field names that lead to a value."""
+Correction = tuple[str, Any, list[Place]]
+"""`_SHARED` or the name of a type, the data that recreates the value, and the value's places."""
+_SHARED, _DICT, _LIST = "shared", "{}", "[]"
+_SEQUENCES = (list, tuple, collections.deque)
+_CONTAINERS = (list, tuple, dict, collections.Counter, collections.OrderedDict, collections.defaultdict)
+_TYPES: dict[str, Any] = {cls.__name__: cls for cls in (*SCALARS, *_CONTAINERS)}
+
+
+def _steps(cls: Any) -> tuple[str, ...]:
+    return (
+        (_DICT,) if issubclass(cls, dict) else (_LIST,) if issubclass(cls, _SEQUENCES) else field_names(cls)
+    )
+
+
+def _is_mutable(cls: Any) -> bool:
+    params = getattr(cls, "__dataclass_params__", None) or getattr(cls, "__struct_config__", None)
+    return is_mutable(cls) or bool(params and not params.frozen)
+
+
+def _key(key: Any) -> Any:
+    if isinstance(key, enum.Enum):
+        return _key(key.value)
+    return key if type(key) in (str, int, bytes) else repr(key)
+
+
+class _Column:
+    """The values at one path, before and after a snapshot. `owners` selects their containers in `parent`."""
+
+    def __init__(
+        self, step: str, live: list[Any], restored: list[Any], parent: _Column | None = None, owners: Any = ()
+    ) -> None:
+        self.live, self.restored, self.classes = live, restored, set(map(type, live))
+        self.path: str = (
+            step if parent is None else parent.path + (_LIST if step in (_DICT, _LIST) else f".{step}")
+        )
+        self._step, self._parent, self._owners = step, parent, owners
+
+    def children(self) -> Iterator[_Column]:
+        for step in sorted({*chain(*map(_steps, self.classes))}):
+            owners = [
+                *map({cls for cls in self.classes if step in _steps(cls)}.__contains__, map(type, self.live))
+            ]
+            sides = live, restored = [*compress(self.live, owners)], [*compress(self.restored, owners)]
+            if step not in (_DICT, _LIST):
+                items = [[*map(getattr, side, repeat(step), repeat(None))] for side in sides]
+            elif [*map(len, live)] != [*map(len, restored)]:
+                raise ValueError(f"{self.path} would have another length")
+            elif step == _LIST:
+                items = [[*chain.from_iterable(side)] for side in sides]
+            elif [*chain.from_iterable(live)] == [*chain.from_iterable(restored)]:
+                items = [[*chain.from_iterable(map(operator.methodcaller("values"), side))] for side in sides]
+            elif all(map(operator.eq, map(dict[Any, Any].keys, live), map(dict[Any, Any].keys, restored))):
+                items = [
+                    [each[key] for each, keys in zip(side, live, strict=True) for key in keys]
+                    for side in sides
+                ]
+            else:
+                raise ValueError(f"{self.path} would have other keys")
+            yield _Column(step, items[0], items[1], self, owners)
+
+    @functools.cached_property
+    def _slots(self) -> list[tuple[int, Any]]:
+        assert self._parent is not None
+        owners, step = compress(enumerate(self._parent.live), self._owners), self._step
+        if step not in (_DICT, _LIST):
+            return [(at, step) for at, _ in owners]
+        return [(at, key) for at, owner in owners for key in (owner if step == _DICT else range(len(owner)))]
+
+    def place(self, at: int) -> Place:
+        if self._parent is None:
+            return [self._step]
+        owner, key = self._slots[at]
+        return [*self._parent.place(owner), _key(key)]
+
+    def changes(self) -> Iterator[Correction]:
+        scalars = {cls for cls in self.classes if cls in SCALARS or issubclass(cls, enum.Enum)}
+        if scalars == self.classes:
+            is_same = self.live == self.restored and not (
+                datetime.datetime in scalars and any(map(_zone, self.live))
+            )
+        else:
+            is_same = not scalars
+        if is_same and (
+            self.classes <= {int, float}
+            or all(map(operator.is_, map(type, self.live), map(type, self.restored)))
+        ):
+            return
+        for at, (live, restored) in enumerate(zip(self.live, self.restored, strict=True)):
+            is_other = type(live) in scalars and ((live != restored) is not False or _zone(live))
+            if (is_other or type(live) is not type(restored)) and (found := self._correction(live, restored)):
+                yield *found, [self.place(at)]
+
+    def _correction(self, live: Any, restored: Any) -> tuple[str, Any] | None:
+        cls, other = live.__class__, restored.__class__
+        factory = getattr(live, "default_factory", None) if cls is collections.defaultdict else None
+        if cls is datetime.datetime:
+            return cls.__name__, (live.isoformat(), _zone(live), live.fold)
+        if cls in SCALARS:
+            return cls.__name__, msgspec.msgpack.encode(live)
+        if cls is other:
+            return "enum", live.name
+        if cls in _CONTAINERS and _steps(cls) == _steps(other) and factory in (None, *_TYPES.values()):
+            return cls.__name__, factory and factory.__name__
+        if isinstance(live, str | int | float) and live == restored:
+            return None
+        raise ValueError(
+            f"{self.path} holds a {cls.__name__}, but a snapshot restores it as a {other.__name__}"
+        )
+
+
+def _zone(value: Any) -> str | None:
+    zone = getattr(value, "tzinfo", None) if type(value) is datetime.datetime else None
+    return zone.key if isinstance(zone, zoneinfo.ZoneInfo) else None
+
+
+def corrections_for(live: dict[str, Any], restored: dict[str, Any]) -> tuple[list[Correction], list[str]]:
+    """Return the corrections that turn restored attributes into the live ones, and the differences that remain."""
+    corrections, losses, mutable = list[Correction](), list[str](), list[_Column]()
+    pending = [_Column(name, [live[name]], [restored[name]]) for name in restored]
+    identities = collections.Counter[int]()
+    while pending:
+        column = pending.pop()
+        try:
+            corrections += column.changes()
+            pending += column.children()
+        except ValueError as error:
+            losses.append(str(error))
+        if classes := set(filter(_is_mutable, column.classes)):
+            mutable.append(column)
+            identities.update(
+                map(id, compress(column.live, map(classes.__contains__, map(type, column.live))))
+            )
+    if identities.total() > len(identities):
+        shared: dict[int, list[Place]] = {identity: [] for identity, count in identities.items() if count > 1}
+        for column in mutable:
+            for at in compress(range(len(column.live)), map(shared.__contains__, map(id, column.live))):
+                shared[id(column.live[at])].append(column.place(at))
+        corrections += [(_SHARED, None, places) for places in shared.values()]
+    return corrections, losses
+
+
+class Corrector:
+    """Applies corrections to decoded attributes. It skips places that another version of the types lacks.
+
+    Args:
+        outdated: the attributes that were kept unchanged while the others changed.
+    """
+
+    def __init__(self, attributes: dict[str, Any], outdated: Container[str]) -> None:
+        self._attributes, self._outdated = attributes, outdated
+        self._keys: dict[int, tuple[Any, dict[Any, Any]]] = {}
+
+    def apply(self, kind: str, data: Any, places: list[Place]) -> None:
+        """Apply one correction."""
+        found = []
+        for place in sorted(places, key=lambda place: place[0] in self._outdated):
+            with contextlib.suppress(LookupError, AttributeError, TypeError):
+                found.append((place, self._get(place)))
+        for place, value in found:
+            with contextlib.suppress(LookupError, TypeError, ValueError):
+                first, shared = found[0]
+                if kind != _SHARED:
+                    self._put(place, _recreate(kind, data, value))
+                elif shared is not value and type(shared) is type(value):
+                    is_outdated = place[0] in self._outdated
+                    if not self._outdated or shared == value or (is_outdated and not self._has_index(first)):
+                        self._put(place, shared)
+
+    def _has_index(self, place: Place) -> bool:
+        return any(isinstance(self._get(place[:end]), _SEQUENCES) for end in range(len(place)))
+
+    def _key_in(self, owner: Any, key: Any) -> Any:
+        if not isinstance(owner, dict) or key in owner:
+            return key
+        if id(owner) not in self._keys:
+            self._keys[id(owner)] = owner, {_key(each): each for each in owner}
+        return self._keys[id(owner)][1][key]
+
+    def _get(self, place: Place) -> Any:
+        value: Any = self._attributes
+        for key in place:
+            value = (
+                value[self._key_in(value, key)]
+                if isinstance(value, (dict, *_SEQUENCES))
+                else getattr(value, key)
+            )
+        return value
+
+    def _put(self, place: Place, value: Any) -> None:
+        owner, key = self._get(place[:-1]), place[-1]
+        if isinstance(owner, tuple):
+            self._put(place[:-1], getattr(owner, "_make", tuple)((*owner[:key], value, *owner[key + 1 :])))
+        elif isinstance(owner, dict | list | collections.deque):
+            owner[self._key_in(owner, key)] = value
+        elif isinstance(owner, msgspec.Struct):
+            msgspec.structs.force_setattr(owner, key, value)
+        else:
+            object.__setattr__(owner, key, value)
+
+
+def _recreate(kind: str, data: Any, restored: Any) -> Any:
+    if kind == "enum":
+        return restored.__class__[data]
+    cls = _TYPES[kind]
+    if cls is datetime.datetime:
+        moment, zone, fold = cls.fromisoformat(data[0]), data[1], data[2]
+        return moment.replace(tzinfo=zoneinfo.ZoneInfo(zone), fold=fold) if zone else moment
+    if cls is collections.defaultdict:
+        return cls(_TYPES.get(data), restored)
+    return cls(restored) if cls in _CONTAINERS else msgspec.msgpack.decode(data, type=cls)

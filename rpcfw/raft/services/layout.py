@@ -1,0 +1,187 @@
+"""Splits a type into columns, so that different versions of a service can compare the columns that they share."""
+
+from __future__ import annotations
+
+import contextlib
+import operator
+import typing
+import zlib
+from collections.abc import Container, Iterable, Iterator, Sequence
+from itertools import chain, islice
+from typing import Any
+
+import msgspec
+
+from rpcfw._core.codec.pydantic_types import nested_types
+from rpcfw._core.codec.structure import bare, fields_of, is_union, parts_of, shape_of
+from rpcfw._core.custom_types import custom_of
+from rpcfw._core.hints.shape import REQUIRED, UNKNOWN, Field, sort_of
+from rpcfw.raft.services.values import LISTS, MAPS, comparable
+
+_Pieces = Iterator[tuple["Layout", Any]]
+_RECENT_ITEMS, _RECENT_PIECES, _RECENT_BYTES = 8, 256, 4096
+
+
+def description_of(declared: Any) -> str:
+    """Describe how a type is encoded, without the names of its message classes."""
+    words = []
+    for part in nested_types(declared):
+        words.append(_label(part))
+        if sort_of(typing.get_origin(part) or part):
+            words += [f".{field.name} {_label(field.type)}" for field in fields_of(part)]
+        else:
+            words += map(_label, parts_of(part))
+    return " ".join(words)
+
+
+def _label(declared: Any) -> str:
+    kind = typing.get_origin(declared) or declared
+    return sort_of(kind) or getattr(kind, "__name__", "").removesuffix("Type")
+
+
+class Layout:
+    """A column, which has all values at a path such as `orders[].price`, and the columns inside it.
+
+    Attributes:
+        sort: "dict", "list", "record", "optional", or the description of a type that is not split further.
+    """
+
+    def __init__(
+        self, path: str, declared: Any, parents: tuple[Any, ...] = (), field: Field | None = None
+    ) -> None:
+        self.path, self._field = path, field
+        self._type = inner = bare(declared)
+        kind, types = typing.get_origin(inner) or inner, typing.get_args(inner) or (Any, Any)
+        if inner in parents or custom_of(inner):
+            kind = None
+        parents = (*parents, inner)
+        self._parts: list[Layout] = []
+        if kind in MAPS:
+            self.sort, self._parts = (
+                "dict",
+                [Layout(f"{path}{{}}", types[0], parents), Layout(f"{path}[]", types[-1], parents)],
+            )
+        elif kind in LISTS:
+            self.sort, self._parts = "list", [Layout(f"{path}[]", types[0], parents)]
+        elif kind and is_union(inner) and len(types) == 2 and type(None) in types:
+            self.sort, self._parts = "optional", [Layout(f"{path}?", types[types[0] is type(None)], parents)]
+        elif sort_of(kind) in ("dataclass", "struct", "model") and not shape_of(inner).allows_extra:
+            fields = sorted(fields_of(inner), key=operator.attrgetter("name"))
+            self.sort, self._parts = (
+                "record",
+                [Layout(f"{path}.{each.name}", each.type, parents, each) for each in fields],
+            )
+        else:
+            self.sort = description_of(inner)
+
+    def __iter__(self) -> Iterator[Layout]:
+        return chain([self], *self._parts)
+
+    def _of(self, records: Iterable[Any]) -> list[Any]:
+        assert self._field is not None
+        return [*map(operator.attrgetter(self._field.attribute or self._field.name), records)]
+
+    def _columns(self, values: list[Any]) -> Iterator[tuple[Layout, list[Any]]]:
+        """Yield this column and those inside it, each with its values."""
+        yield self, values
+        try:
+            if self.sort == "dict":
+                items = map(operator.methodcaller("values"), values)
+                inside = [[*chain.from_iterable(values)], [*chain.from_iterable(items)]]
+            elif self.sort == "list":
+                inside = [[*chain.from_iterable(values)]]
+            elif self.sort == "optional":
+                inside = [[each for each in values if each is not None]]
+            else:
+                inside = [part._of(values) for part in self._parts]
+        except (AttributeError, TypeError):  # a value does not match its annotation
+            yield Layout(self.path, Any), values
+            return
+        for part, column in zip(self._parts, inside, strict=True):
+            yield from part._columns(column)
+
+    def used_fields(self, value: Any) -> Iterator[str]:
+        """Yield the paths of the fields that differ from their defaults in a value. Generated defaults never do."""
+        for column, values in self._columns([value]):
+            if field := column._field:
+                default = field.factory() if isinstance(field.factory, type) else field.default
+                if default is not UNKNOWN and any(
+                    default is REQUIRED or (each == default) is not True for each in values
+                ):
+                    yield column.path
+
+    def checksum(
+        self, value: Any, paths: Container[str], part: int, parts: int, keys: Sequence[Any] = ()
+    ) -> int:
+        """Return the CRC of some columns, for one of several parts that together cover a value.
+
+        Each part also covers the items that are likely to have just changed: the last ones, and those with `keys`.
+        """
+        pieces: dict[Layout, list[Any]] = {}
+        with contextlib.suppress(
+            AttributeError, LookupError, TypeError
+        ):  # a value does not match its annotation
+            recent = self._recent(value, paths, keys) if parts > 1 else ()
+            for layout, piece in chain(self._part(value, part, parts), islice(recent, _RECENT_PIECES)):
+                pieces.setdefault(layout, []).append(piece)
+        crc = 0
+        for column, values in chain.from_iterable(each._columns(held) for each, held in pieces.items()):
+            if column.path in paths and column.sort != "record":
+                if column._parts:
+                    summary = (
+                        (each is None for each in values)
+                        if column.sort == "optional"
+                        else map(operator.length_hint, values)
+                    )
+                    crc = zlib.crc32(msgspec.msgpack.encode([*summary]), crc)
+                else:
+                    crc = zlib.crc32(comparable(column._type, values), crc)
+        return crc
+
+    def _part(self, value: Any, part: int, parts: int) -> _Pieces:
+        is_collection = self.sort in ("dict", "list")
+        if parts == 1 or value is None:
+            yield self, value
+        elif is_collection and 0 < (size := len(value)) < parts:  # several parts share each item
+            key = at = part % size
+            if self.sort == "dict":
+                yield self._parts[0], (key := next(islice(value, at, None)))
+            yield from self._parts[-1]._part(value[key], part // size, len(range(at, parts, size)))
+        elif is_collection or self._type in (bytes, str):
+            start, end = len(value) * part // parts, len(value) * (part + 1) // parts
+            yield self, dict(islice(value.items(), start, end)) if self.sort == "dict" else value[start:end]
+        elif self._parts:
+            for each in self._parts:
+                yield from each._part(each._of([value])[0] if each._field else value, part, parts)
+        elif not part:
+            yield self, value
+
+    def _recent(self, value: Any, paths: Container[str], keys: Sequence[Any]) -> _Pieces:
+        if self.path not in paths or value is None:
+            return
+        if self.sort == "dict":
+            for key in dict.fromkeys(
+                [*self._parts[0]._among(keys, value), *islice(reversed(value), _RECENT_ITEMS)]
+            ):
+                yield self._parts[0], key
+                yield from self._parts[1]._recent(value[key], paths, keys)
+        elif self.sort == "list":
+            indexes = range(len(value))
+            for at in [
+                *(key for key in keys if type(key) is int and key in indexes),
+                *indexes[-_RECENT_ITEMS:],
+            ]:
+                yield from self._parts[0]._recent(value[at], paths, keys)
+        elif self._parts:
+            for each in self._parts:
+                yield from each._recent(each._of([value])[0] if each._field else value, paths, keys)
+        elif operator.length_hint(value) < _RECENT_BYTES:
+            yield self, value
+
+    def _among(self, keys: Sequence[Any], mapping: Container[Any]) -> Iterator[Any]:
+        for key in keys:
+            with contextlib.suppress(Exception):
+                if (
+                    typed := key if self._type in (int, str) else msgspec.convert(key, self._type)
+                ) in mapping:
+                    yield typed
