@@ -46,6 +46,7 @@ class Application:
         applied: index of the last applied entry.
         applied_bytes: bytes applied since the process started, used to trigger log compaction.
         state_bytes: the size of the state when it was last saved or loaded.
+        backlog: the committed entries that have not been applied.
         proposals: calls that wait for a command to be applied.
         reads: calls that wait to read the state machine.
         repairs: returns whether a fatal error only pauses this member, because it can copy the state from another.
@@ -76,7 +77,7 @@ class Application:
         self._on_applied = on_applied
         self._fail = fail
         self._context = contextvars.copy_context()  # do not inherit the context of a request
-        self._backlog: deque[Entry] = deque()
+        self.backlog: deque[Entry] = deque()
         self._turn: asyncio.Handle | None = None
         loop = asyncio.get_running_loop()
         # The clock of uvloop stands still during a callback, and a simulation must not depend on real time.
@@ -91,7 +92,7 @@ class Application:
 
     def load(self, snapshot: Snapshot, state: bytes) -> None:
         """Replace the contents of the state machine with a snapshot received from the leader."""
-        self._backlog.clear()
+        self.backlog.clear()
         if snapshot.index > self.skips_until:
             self.adopt(snapshot.index, state)
         self.applied = self._raised_after = snapshot.index
@@ -130,7 +131,7 @@ class Application:
     def take(self, entries: Sequence[Entry]) -> None:
         """Apply committed entries. A large backlog is spread over several event loop iterations."""
         if entries:
-            self._backlog += entries
+            self.backlog += entries
             if self._turn is None and not self.is_paused:
                 self._context.copy().run(self._apply)  # access rules must not see the leader as the caller
 
@@ -172,14 +173,14 @@ class Application:
         """Stop applying entries and fail all waiting calls."""
         if self._turn is not None:
             self._turn.cancel()
-        self._backlog.clear()
+        self.backlog.clear()
         self.proposals.give_up(why)
         self.reads.give_up(why)
 
     def _apply_backlog(self) -> None:
         self._turn = None
         try:
-            if self._backlog and not self.is_paused:
+            if self.backlog and not self.is_paused:
                 self._apply()
         except Exception as error:
             self._fail(error)
@@ -189,7 +190,7 @@ class Application:
         apply, proposals, leader = self._machine.apply, self.proposals, self._node.leader
         waiting, backlog, clock, checksum_at = (
             proposals.waiting,
-            self._backlog,
+            self.backlog,
             self.clock,
             self._checksum_at,
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable
 from typing import Any
 
@@ -68,13 +69,17 @@ async def replay(storage: Storage, machine: Any, force: bool) -> tuple[bytes, in
     """Return the salvaged state, and the term and index of its last log entry."""
     cls = machine if isinstance(machine, type) else type(machine)
     if machine is cls or is_replicated(cls):
-        machine = ServiceMachine(cls, verifies=False) if force else ServiceMachine(cls)
+        machine = ServiceMachine(cls, verifies=not force)
     stored = await _read(storage, force)
     state = await Journal(storage, stored, {}, 0).load_state(stored.snapshot)
     if state is not None:
         machine.load(state)
-    entries = [entry for entry in stored.entries if entry.index > stored.snapshot.index]
-    for entry in entries:
+    entries = deque(entry for entry in stored.entries if entry.index > stored.snapshot.index)
+    last = entries[-1] if entries else stored.snapshot
+    if isinstance(machine, ServiceMachine):
+        machine.upcoming = entries
+    while entries:
+        entry = entries.popleft()
         try:
             if entry.data is not None:
                 machine.apply(entry.data)
@@ -87,7 +92,6 @@ async def replay(storage: Storage, machine: Any, force: bool) -> tuple[bytes, in
         except Exception as error:  # the command's outcome, except that a ServiceMachine returns its outcomes
             if isinstance(error, UnknownCommand) or isinstance(machine, ServiceMachine):
                 raise
-    last = entries[-1] if entries else stored.snapshot
     return machine.save(), last.term, last.index
 
 

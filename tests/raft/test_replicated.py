@@ -532,4 +532,4 @@ async def test_arguments_that_cannot_be_decoded_again_do_not_enter_the_log(tmp_p
         with pytest.raises(rpcfw.RpcError, match="decoded too often") as raised:
             await client.stub(Launches).start(Countdown(2))
         assert raised.value.code is rpcfw.Code.INVALID_ARGUMENT
-        assert await client.stub(Launches).start(Countdown(3)) == 0
+        assert await client.stub(Launches).start(Countdown(3)) == 1  # as in an ordinary service

@@ -235,7 +235,7 @@ def _defaults(cls: Any, generated: bool) -> dict[str, Any]:
 
 
 def _filled_by_hooks(cls: Any) -> Set[str]:
-    """Return the optional fields of a message class, if it has a hook that can assign values to them."""
+    """Return the fields whose default could be a placeholder, if a message class has a hook that can replace it."""
     validators = getattr(getattr(cls, "__pydantic_decorators__", None), "model_validators", None)
     hook = (
         getattr(cls, "__pydantic_post_init__", None)
@@ -244,14 +244,22 @@ def _filled_by_hooks(cls: Any) -> Set[str]:
     if not (validators or hook or hasattr(cls, "__post_init__")):
         return set()
     if sort_of(cls) == "model":
-        return {name for name, field in cls.model_fields.items() if not field.is_required()}
-    if dataclasses.is_dataclass(cls):
-        return {
-            each.name
-            for each in dataclasses.fields(cls)
-            if each.default is not dataclasses.MISSING or not each.init
+        defaults = {
+            name: field.default for name, field in cls.model_fields.items() if not field.is_required()
         }
-    return set(cls.__struct_fields__[::-1][: len(cls.__struct_defaults__)])
+    elif dataclasses.is_dataclass(cls):
+        defaults = {each.name: each.default if each.init else None for each in dataclasses.fields(cls)}
+    else:
+        defaults = dict(zip(cls.__struct_fields__[::-1], cls.__struct_defaults__[::-1], strict=False))
+    return {name for name, default in defaults.items() if _may_be_placeholder(default)}
+
+
+def _may_be_placeholder(default: Any) -> bool:
+    if default is dataclasses.MISSING or (
+        isinstance(default, bool | enum.Enum) and default is not msgspec.UNSET
+    ):
+        return False
+    return default <= 0 if isinstance(default, int | float) else not (isinstance(default, str) and default)
 
 
 def _given_fields(defaults: dict[str, Any], message: Any) -> Iterable[Any]:

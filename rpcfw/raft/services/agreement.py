@@ -8,7 +8,8 @@ from typing import Any
 
 import rpcfw
 from rpcfw._core.text.logs import get_logger
-from rpcfw.raft.driver import TICK_S, Driver
+from rpcfw.raft.driver import TICK_S
+from rpcfw.raft.member import Member
 from rpcfw.raft.services.ledger import MAX_RANGE, SIZE, Votes, matching
 from rpcfw.raft.services.roster import CALL_S, Roster
 from rpcfw.raft.services.state_machine import ServiceMachine
@@ -23,7 +24,8 @@ _STALLED_S, _LEADERLESS_S = 5.0, 1.0
 class Agreement:
     """Compares this member's checksums with those of the other voters."""
 
-    def __init__(self, driver: Driver, machine: ServiceMachine, roster: Roster, votes: Votes) -> None:
+    def __init__(self, member: Member, machine: ServiceMachine, roster: Roster, votes: Votes) -> None:
+        driver, self.compares_state = member._driver, member._options.compare_state_s is not None
         self._driver, self._machine, self._roster, self._votes = driver, machine, roster, votes
         self._ledger = machine.ledger
         self._loop = asyncio.get_running_loop()
@@ -47,6 +49,24 @@ class Agreement:
             raise rpcfw.Redirect(message=f"{self._driver.node.id} has stopped; try another member")
         self.hold(waiter := self._loop.create_future(), None)
         await waiter
+
+    async def verify(self) -> None:
+        """Wait until a comparison of the state covers all commands so far. Raises `RpcError` if none confirms them.
+
+        A member that receives this state repeats its errors, and the two could outvote a correct member.
+        """
+        machine, generation, end = self._machine, self._generation, self._loop.time() + _STALLED_S
+        commands, is_compared = machine.commands_run, self.compares_state and bool(machine.attributes.types)
+        while (
+            is_compared
+            and machine.commands_compared < commands
+            and self._driver.node.leader not in self._roster.legacy
+        ):
+            await asyncio.sleep(TICK_S)
+            if generation != self._generation or (self._loop.time() > end and not self._driver.node.leader):
+                raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "the state of this member is not verified")
+            is_compared = self._loop.time() <= end
+        await self.wait()
 
     @property
     def may_save(self) -> bool:

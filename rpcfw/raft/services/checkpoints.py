@@ -18,8 +18,7 @@ _TICK_S = 0.1
 _BUSY_SHARE, _IDLE_SHARE = 0.01, 0.1
 """The fraction of the time that comparing the state may take, with and without new commands."""
 _PART_S, _PART_BYTES, _MAX_PARTS = 0.01, 256 * 1024, 256
-_REPLAY_S, _REPLAY_PASSES = 5.0, 5
-"""A replay repeats the comparisons in the log, so a snapshot is due when they exceed both limits."""
+_ROLLBACK_S = 3600.0
 
 
 class Checkpoints:
@@ -31,11 +30,11 @@ class Checkpoints:
         self._interval_s = member._options.compare_state_s
         self._snapshots.save = self._save
         self._loop = asyncio.get_running_loop()
+        self._started_at = machine.attributes.clock()
         self._posted = 0, 0  # the term and index of this leader's last entry
         self._part = self._parts = 0
         self._covered: tuple[int, ...] = ()  # the events before the current pass over the state
         self._stepped_at, self._spent_s, self._commands = -math.inf, 0.0, 0
-        self._saved = 0.0, 0
         self._has_tried = self._is_stopping = False
 
     async def run(self) -> None:
@@ -58,14 +57,16 @@ class Checkpoints:
                 and (node.term, applied) >= self._posted
             ):
                 self._lead()
-            is_checked = ledger.recorded >= (machine.first_comparison if self._interval_s else 1)
-            is_first = is_checked and not (node.log.snapshot.index or self._has_tried)
-            is_slow = (
-                machine.comparing_s > self._saved[0] + _REPLAY_S
-                and machine.passes > self._saved[1] + _REPLAY_PASSES
-            )
-            if is_first or is_slow or (machine.attributes.is_outdated and applied > node.log.snapshot.index):
+            is_first = ledger.recorded and not (node.log.snapshot.index or self._has_tried)
+            is_outdated = machine.attributes.is_outdated and applied > node.log.snapshot.index
+            if (is_first or is_outdated) and not self._keeps_log:
                 self._snapshots.begin()
+
+    @property
+    def _keeps_log(self) -> bool:
+        """Whether only the log has recent changes of a removed attribute, as after a crash and a rollback."""
+        machine = self._machine
+        return machine.attributes.clock() - _ROLLBACK_S < machine.unmaintained_at < self._started_at
 
     @property
     def _is_founded(self) -> bool:
@@ -110,7 +111,7 @@ class Checkpoints:
         """Take a snapshot before the member stops, so that the next version of the code replays nothing."""
         self._is_stopping = True
         self._agreement.give_up("this member is stopping")
-        if self._machine.commands_run or self._machine.attributes.is_outdated:
+        if (self._machine.commands_run or self._machine.attributes.is_outdated) and not self._keeps_log:
             await self._snapshots.compact()
 
     async def _save(self) -> bytes | None:
@@ -118,7 +119,7 @@ class Checkpoints:
         machine, driver = self._machine, self._driver
         if not self._agreement.may_save:
             return None
-        self._saved, self._has_tried = (machine.comparing_s, machine.passes), True
+        self._has_tried = True
         machine.attributes.is_outdated = False
         try:
             state = driver.application.save()
@@ -129,9 +130,9 @@ class Checkpoints:
                 error,
             )
             return None
-        if not self._is_stopping:  # a member that receives the snapshot repeats this member's votes
+        if not self._is_stopping:
             try:
-                await self._agreement.wait()
+                await self._agreement.verify()
             except RpcError:
                 self._has_tried, machine.attributes.is_outdated = False, True
                 return None

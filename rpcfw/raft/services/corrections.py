@@ -6,6 +6,7 @@ search walks by columns, each of which has all values at a path such as `orders[
 
 from __future__ import annotations
 
+import base64
 import collections
 import contextlib
 import datetime
@@ -26,6 +27,8 @@ Place = list[Any]
 """An attribute's name, and the keys, indexes and field names that lead to a value."""
 Correction = tuple[str, Any, list[Place]]
 """`_SHARED` or the name of a type, the data that recreates the value, and the value's places."""
+CORRECTIONS = ":corrections="
+"""Marks the corrections for a command's arguments among its defaulted parameters."""
 _SHARED, _DICT, _LIST = "shared", "{}", "[]"
 _SEQUENCES = (list, tuple, collections.deque)
 _CONTAINERS = (list, tuple, dict, collections.Counter, collections.OrderedDict, collections.defaultdict)
@@ -60,6 +63,21 @@ class _Column:
             step if parent is None else parent.path + (_LIST if step in (_DICT, _LIST) else f".{step}")
         )
         self._step, self._parent, self._owners = step, parent, owners
+
+    @property
+    def is_cyclic(self) -> bool:
+        """Whether the values refer back to their containers, as an excluded `parent` field can."""
+        above = self._parent
+        while above and not (
+            above.classes & self.classes and any(map(field_names, self.classes)) and above._holds(self)
+        ):
+            above = above._parent
+        return above is not None
+
+    def _holds(self, other: _Column) -> bool:
+        return not {id(each) for each in other.restored if field_names(each.__class__)}.isdisjoint(
+            map(id, self.restored)
+        )
 
     def children(self) -> Iterator[_Column]:
         for step in sorted({*chain(*map(_steps, self.classes))}):
@@ -148,8 +166,9 @@ def corrections_for(live: dict[str, Any], restored: dict[str, Any]) -> tuple[lis
         column = pending.pop()
         try:
             corrections += column.changes()
-            pending += column.children()
-        except ValueError as error:
+            if not column.is_cyclic:
+                pending += column.children()
+        except (ValueError, ArithmeticError) as error:
             losses.append(str(error))
         if classes := set(filter(_is_mutable, column.classes)):
             mutable.append(column)
@@ -163,6 +182,32 @@ def corrections_for(live: dict[str, Any], restored: dict[str, Any]) -> tuple[lis
                 shared[id(column.live[at])].append(column.place(at))
         corrections += [(_SHARED, None, places) for places in shared.values()]
     return corrections, losses
+
+
+def argument_corrections(
+    names: tuple[str, ...], given: tuple[Any, ...], decoded: tuple[Any, ...]
+) -> list[str]:
+    """Return the text for a log entry that undoes the second validation of its arguments, if that changes them."""
+    try:
+        if given == decoded:
+            return []
+    except Exception:  # arrays cannot be compared
+        pass
+    corrections, _ = corrections_for(
+        dict(zip(names, given, strict=True)), dict(zip(names, decoded, strict=True))
+    )
+    return (
+        [CORRECTIONS + base64.b64encode(msgspec.msgpack.encode(corrections)).decode()] if corrections else []
+    )
+
+
+def corrected_arguments(names: tuple[str, ...], decoded: tuple[Any, ...], text: str) -> tuple[Any, ...]:
+    """Apply the result of `argument_corrections`."""
+    arguments = dict(zip(names, decoded, strict=True))
+    corrector = Corrector(arguments, ())
+    for correction in msgspec.msgpack.decode(base64.b64decode(text.removeprefix(CORRECTIONS))):
+        corrector.apply(*correction)
+    return tuple(arguments.values())
 
 
 class Corrector:

@@ -133,7 +133,7 @@ def _check_state(name: str, declared: Any) -> None:
                     warn_once(f"{name}: {risk}")
     except (TypeError, InterfaceError) as error:
         raise InterfaceError(f"{name} cannot be stored in a snapshot: {error}") from None
-    _check_ordered(name, declared)
+    _check_repeatable(name, declared)
 
 
 def _check_stored(kind: Any, declared: Any) -> None:
@@ -170,7 +170,14 @@ def _risks(kind: Any) -> Iterator[str]:
         yield "a snapshot may change the order of a set; use a dict or a list instead"
 
 
-def _check_ordered(name: str, declared: Any) -> None:
+def _check_repeatable(name: str, declared: Any) -> None:
+    if any(
+        getattr(part, "__name__", "") in ("FutureDate", "FutureDatetime") for part in nested_types(declared)
+    ):
+        warn_once(
+            f"{name} requires a future date, so a member cannot load the value once that date has passed; "
+            "use a plain date or datetime, and compare it with rpcfw.raft.now() in the command"
+        )
     if any((typing.get_origin(part) or part) in (set, frozenset) for part in nested_types(declared)):
         raise InterfaceError(
             f"{name} contains a set, whose order differs between members; use a dict or a list instead"
@@ -194,7 +201,7 @@ def _marked(cls: type, method: MethodSpec) -> MethodSpec:
                 "do the I/O in the caller and pass the result as an argument"
             )
         for declared in (method.result, *method.raises, *(each.type for each in method.parameters)):
-            _check_ordered(f"the signature of {name}", declared)
+            _check_repeatable(f"the signature of {name}", declared)
         has_dependencies = len(inspect.signature(function).parameters) != len(method.parameters) + 1
         if has_dependencies or codec_of(method).has_references:
             raise InterfaceError(

@@ -26,7 +26,6 @@ _REFRESH_S = 1.0
 _RETRY_S = 0.1
 _GIVE_UP_S = 5.0
 _UNUSABLE_S = 30.0
-_TRANSFER_S = 600.0
 
 
 class Repair:
@@ -108,8 +107,8 @@ class Repair:
         if self._application.obstacle:
             return ranked
         ranked = [at for at in ranked if peers[at].has_snapshot]
-        if not (own.has_snapshot or own.is_settled or self._machine.applied):  # the defaults may have changed
-            return ranked
+        if not (self._agreement.compares_state or own.is_settled or self._machine.applied):
+            return ranked  # nothing would detect that the defaults have changed since the log began
         if better := [at for at in ranked if peers[at] in alike and rank(peers[at]) < rank(own)]:
             return better
         stale = self._machine.attributes.stale.items()
@@ -122,10 +121,9 @@ class Repair:
         """Replace the state with another member's, and return whether that succeeded."""
         application, roster = self._application, self._roster
         application.pause()
-        peer = rpcfw.with_options(roster.stub(address), timeout_s=_TRANSFER_S)
         index = max(application.failed_at, application.applied, application.skips_until)
         try:
-            async with contextlib.aclosing(peer.copy_state(roster.token(address), index)) as pieces:
+            async with contextlib.aclosing(roster.copy_state(address, index)) as pieces:
                 index = int(await anext(pieces))
                 state = await self._snapshots.read_state(pieces)
             async with self._snapshots.pause(len(state)), self._machine.prepared(state):
@@ -157,6 +155,9 @@ class Repair:
                 index, state = application.applied, application.save()
             except ValueError as error:
                 raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, str(error)) from error
+        with contextlib.suppress(TimeoutError):  # the other members may all be waiting for this copy
+            async with asyncio.timeout(_REFRESH_S):
+                await self._agreement.verify()
         yield b"%d" % index
         async for piece in pieces_of(state):
             yield piece

@@ -23,6 +23,7 @@ from rpcfw.raft.member import Member
 from rpcfw.raft.services.agreement import Agreement
 from rpcfw.raft.services.checkpoints import Checkpoints
 from rpcfw.raft.services.command_context import caller_text
+from rpcfw.raft.services.corrections import argument_corrections
 from rpcfw.raft.services.ledger import Votes
 from rpcfw.raft.services.repair import Repair
 from rpcfw.raft.services.roster import Profile, Roster
@@ -120,12 +121,14 @@ class Replica:
             values = (*args, *kwargs.values()) if kwargs else args
             arguments = codec.encode_arguments(values)
             try:
-                codec.arguments.decode_stored(arguments)
+                decoded = codec.arguments.decode_stored(arguments)
             except Exception:  # the full check explains the error
                 self._machine.check(_encode((name, arguments, b"", 0.0, [])))
                 raise
             principal = call.principal
             defaulted = [caller_text(principal)]
+            if not self._roster.legacy:
+                defaulted += argument_corrections(codec.arguments.names, values, decoded)
             if optional:
                 defaulted += [each.name for at, each in optional if (values[at] == each.default) is True]
             key = b""
@@ -195,10 +198,11 @@ class Replica:
         try:
             async with member, asyncio.TaskGroup() as tasks:
                 application = member._driver.application
-                self._agreement = agreement = Agreement(member._driver, machine, roster, votes)
+                self._agreement = agreement = Agreement(member, machine, roster, votes)
                 self._repair = repair = Repair(member, machine, roster, agreement)
                 checkpoints = Checkpoints(member, machine, roster, agreement)
                 application.proposals.hold, machine.timer = agreement.hold, application.clock
+                machine.upcoming = application.backlog
                 member._running[1].prepared = machine.prepared
                 await votes.load()
                 work = [tasks.create_task(each()) for each in (agreement.run, repair.run, checkpoints.run)]

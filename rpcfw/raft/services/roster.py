@@ -8,7 +8,7 @@ import dataclasses
 import functools
 import math
 import zlib
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable
 from itertools import chain
 from typing import Any
 
@@ -33,6 +33,7 @@ _OPTIONS = rpcfw.ConnectionOptions(
     idle_s=10,
 )
 CALL_S = 1.0
+_SAVE_S, _TRANSFER_S = 30.0, 600.0
 
 
 @dataclasses.dataclass(frozen=True)
@@ -62,7 +63,8 @@ class Roster:
     """The other members of the cluster.
 
     Attributes:
-        profiles: the last known profile of each member. Members that run rpcfw 0.3 have none.
+        profiles: the last known profile of each member.
+        legacy: the members that run rpcfw 0.3, which have no profile.
         unreachable: the members that did not answer the last call.
         urgent: returns a stub whose calls time out quickly, and which an overloaded member still serves.
         starts: the number of times that another member was seen starting.
@@ -73,6 +75,7 @@ class Roster:
     ) -> None:
         self.profiles: dict[str, Profile] = {}
         self.unreachable: set[str] = set()
+        self.legacy: set[str] = set()
         self.starts = 0
         self._member, self._machine, self._connect, self._service = member, machine, connect, service
         self._clients: dict[str, rpcfw.Client] = {}
@@ -96,6 +99,14 @@ class Roster:
         if address not in self._clients:
             self._clients[address] = self._connect(address, retry=None, options=_OPTIONS)
         return self._clients[address].stub(self._service)
+
+    async def copy_state(self, address: str, index: int) -> AsyncGenerator[bytes, None]:
+        """Stream a member's state over a connection that tolerates the pause in which the member saves it."""
+        options = dataclasses.replace(_OPTIONS, keepalive_timeout_s=_SAVE_S)
+        async with self._connect(address, retry=None, options=options) as client:
+            peer: Any = rpcfw.with_options(client.stub(self._service), timeout_s=_TRANSFER_S)
+            async for piece in peer.copy_state(self.token(address), index):
+                yield piece
 
     def _urgent(self, address: str, timeout_s: float = CALL_S) -> Any:
         return rpcfw.with_options(self.stub(address), timeout_s=timeout_s, metadata={":priority": "critical"})
@@ -136,6 +147,7 @@ class Roster:
         """Store the profile of another member."""
         self.profiles[address], self._uniform = profile, None
         self.unreachable.discard(address)
+        self.legacy.discard(address)
         self.starts += not profile.is_settled
         if not self._has_warned and profile.string_hash != self.own.string_hash:
             self._has_warned = True
@@ -147,6 +159,7 @@ class Roster:
 
     async def refresh(self) -> None:
         """Exchange profiles with all other members."""
+        self.legacy &= {*self.others}
         await asyncio.gather(*map(self._introduce, self.others))
 
     async def _introduce(self, address: str) -> None:
@@ -158,6 +171,7 @@ class Roster:
             if error.code is rpcfw.Code.UNIMPLEMENTED:
                 self.profiles.pop(address, None)
                 self.unreachable.remove(address)
+                self.legacy.add(address)
 
     def is_uniform(self, configuration: object) -> bool:
         """Return whether all members accept the same commands, as far as this member can know."""

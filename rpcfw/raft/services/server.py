@@ -92,7 +92,7 @@ def _front(service: type, machine: ServiceMachine, replica: Replica) -> object:
     """Return the object to serve: it has the service's methods and markers, but passes calls to `replica`."""
     spec = rpcfw.spec_of(service)
     served = dict(spec.methods)
-    attributes: dict[str, Any] = {}
+    attributes: dict[str, Any] = {"__qualname__": service.__qualname__}
     for name, method in spec.methods.items():
         codec = machine.commands.get(name)
         handle = replica.command(codec) if codec else replica.read(method.attribute)

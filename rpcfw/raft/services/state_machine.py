@@ -10,10 +10,12 @@ import bisect
 import contextlib
 import datetime
 import functools
+import gc
 import math
 import struct
 from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
+from itertools import islice
 from random import Random
 from time import monotonic
 from typing import Any
@@ -26,9 +28,11 @@ from rpcfw._core.call import outside_call
 from rpcfw._core.method_codec import MethodCodec, codec_of
 from rpcfw._core.principal import replicating
 from rpcfw._core.text.logs import get_logger
+from rpcfw.raft.core import Entry
 from rpcfw.raft.machine import UnknownCommand
 from rpcfw.raft.services.attributes import Attributes
 from rpcfw.raft.services.command_context import call_of
+from rpcfw.raft.services.corrections import CORRECTIONS, corrected_arguments
 from rpcfw.raft.services.declaration import Reads
 from rpcfw.raft.services.layout import description_of
 from rpcfw.raft.services.ledger import NOT_RUN, UNKNOWN, Ledger, pack
@@ -55,6 +59,8 @@ _CONTROL = b"\xc1"
 _EXACT = (None, type(None), bool, int, str, bytes)
 """The types whose values are not changed by encoding and decoding them."""
 _MAX_KEYS, _MAX_KEY_LENGTH, _MAX_SEARCHED_BYTES = 32, 100, 4096
+_CONTROL_HEADER = HEADER.pack(FORMAT, 0, 0)
+_REPLAY_S = 1.0
 _STEP_S = 2e-6
 _CLOCK_SKEW_S = 1.0
 _MAX_FAILURES = 1000
@@ -132,8 +138,10 @@ class ServiceMachine:
         commands: the codec of each command, by method name.
         applied: the number of entries that have been applied to the state.
         commands_run: the number of commands that this process has run.
-        first_comparison: the number of the first `CompareState` entry that this process has applied.
-        comparing_s: the time spent on such entries. `pass_s` is the part since the last of `passes` began.
+        commands_compared: how many of those had run before the last `CompareState` entry.
+        comparing_s: the time spent on such entries. `pass_s` is the part since the last pass began.
+        unmaintained_at: the time of the last command that may have changed an attribute which this version lacks.
+        upcoming: the entries that will be applied next.
         on_load: called after a snapshot has replaced the state.
     """
 
@@ -147,9 +155,11 @@ class ServiceMachine:
         self.commands = {
             name: codec_of(each, stored=True) for name, each in methods.items() if not each.marker(Reads)
         }
-        self.applied = self.seed = self.commands_run = self.passes = 0
+        self.applied = self.seed = self.commands_run = self.commands_compared = 0
         self.time = self.comparing_s = self.pass_s = self._proposed_at = 0.0
-        self.first_comparison = math.inf
+        self.unmaintained_at = -math.inf
+        self.upcoming: Iterable[Entry] = ()
+        self._skips_pass = False
         self.rng: Random | None = None
         self.timer: Callable[[], float] = monotonic
         self.on_load: Callable[[], None] = lambda: None
@@ -227,7 +237,7 @@ class ServiceMachine:
     def entry_for(self, request: Record | CompareState) -> bytes:
         """Return the log entry for a request. To rpcfw 0.3, it is a retry that is too late to run."""
         name = self._last_command if self._last_command in self.commands else next(iter(self.commands))
-        return HEADER.pack(FORMAT, 0, 0) + _encode((name, _CONTROL + _encode(request), b"", math.inf, []))
+        return _CONTROL_HEADER + _encode((name, _CONTROL + _encode(request), b"", math.inf, []))
 
     def apply(self, command: bytes) -> Outcome:
         """Run a command and return its outcome, or return the stored outcome of a retried command."""
@@ -254,6 +264,8 @@ class ServiceMachine:
         token = replicating.set(self)
         try:
             values = _decode_arguments(codec, arguments, defaulted)
+            if len(defaulted) > 1 and defaulted[1].startswith(CORRECTIONS):
+                values = corrected_arguments(codec.arguments.names, values, defaulted[1])
             self._call = codec.spec, values, defaulted
             outcome = self._run(codec, values)
         except UnknownCommand:
@@ -297,21 +309,27 @@ class ServiceMachine:
         ledger, checksum = self.ledger, UNKNOWN
         if isinstance(request, Record):
             ledger.record(request.start, request.checksums, verifies=self._verifies)
-        elif {*request.columns} <= (columns := self.attributes.columns(name := request.attribute)).keys():
-            began, value = self.timer(), getattr(self.instance, name, None)
-            paths = {columns[each] for each in request.columns}
-            crc = self.attributes.layouts[name].checksum(
-                value, paths, request.part, request.parts, request.keys
-            )
-            checksum = pack(ledger.tag(f"the attribute {name!r}", ""), crc)
-            spent_s = self.timer() - began
-            self.comparing_s += spent_s
-            self.pass_s = spent_s if request.is_first else self.pass_s + spent_s
-            self.passes += request.is_first
-            ledger.last = self.applied + 1
-            self.first_comparison = min(self.first_comparison, ledger.last)
+        else:
+            checksum, ledger.last = self._compare(request), self.applied + 1
         self.applied += 1
         ledger.checksums += checksum
+
+    def _compare(self, request: CompareState) -> bytes:
+        """Return the checksum of a part of an attribute. A long replay only repeats its last complete pass."""
+        name, began, self.commands_compared = request.attribute, self.timer(), self.commands_run
+        columns = self.attributes.columns(name)
+        if name in self.attributes.kept and self.commands_run:
+            self.unmaintained_at = self.time
+        if request.is_first:
+            later = islice(filter(_begins_pass, self.upcoming), 1, None)
+            self.pass_s, self._skips_pass = 0.0, self.comparing_s > _REPLAY_S and any(later)
+        if self._skips_pass or not {*request.columns} <= columns.keys():
+            return UNKNOWN
+        paths, value = {columns[each] for each in request.columns}, getattr(self.instance, name, None)
+        crc = self.attributes.layouts[name].checksum(value, paths, request.part, request.parts, request.keys)
+        spent_s = self.timer() - began
+        self.comparing_s, self.pass_s = self.comparing_s + spent_s, self.pass_s + spent_s
+        return pack(self.ledger.tag(f"the attribute {name!r}", ""), crc)
 
     def failures_until(self, number: int) -> int | None:
         """Return how many of the first `number` commands raised undeclared exceptions, or None if it is unknown."""
@@ -324,7 +342,14 @@ class ServiceMachine:
         outcomes, ledger = self.outcomes, self.ledger
         checksums = ledger.between(ledger.unrecorded, self.applied)
         history = _History(ledger.recorded, checksums, self._last_command, outcomes.evicted)
-        state = _encode({**self.attributes.encode(), DIGEST: outcomes.digests, _HISTORY: history})
+        collects = gc.isenabled()
+        gc.disable()  # the collector would traverse the state repeatedly while its temporary copy is built
+        try:
+            attributes = self.attributes.encode()
+        finally:
+            if collects:
+                gc.enable()
+        state = _encode({**attributes, DIGEST: outcomes.digests, _HISTORY: history})
         times, failures = (self.time, outcomes.evicted_until), (self._earlier_failures, self._failures)
         return _encode((FORMAT, self._name, state, self.applied, *times, outcomes.stored, *failures))
 
@@ -365,6 +390,7 @@ class ServiceMachine:
         def install() -> None:
             self._drop_other_attributes()
             self.attributes.install(attributes, applied)
+            self.unmaintained_at = -math.inf
             self.ledger.restore(applied, history.recorded, history.checksums)
             self.applied, self.time, self.outcomes = applied, time, outcomes
             self._earlier_failures, self._failures, self._last_command = (
@@ -455,6 +481,13 @@ def _decode_arguments(codec: MethodCodec, arguments: bytes, defaulted: list[str]
 @functools.lru_cache(maxsize=4096)
 def _requires_all(codec: MethodCodec) -> bool:
     return not codec.arguments.type.__struct_defaults__
+
+
+def _begins_pass(entry: Entry) -> bool:
+    if entry.data is None or not entry.data.startswith(_CONTROL_HEADER):
+        return False
+    request = _decode_control(_decode_command(entry.data[HEADER.size :])[1][1:])
+    return isinstance(request, CompareState) and request.is_first
 
 
 def _digest_in(defaulted: list[str]) -> str:
