@@ -13,6 +13,7 @@ from rpcfw.raft.journal import Journal, JournalContents
 from rpcfw.raft.machine import Diverged, UnknownCommand
 from rpcfw.raft.records import JournalDamaged, is_torn
 from rpcfw.raft.services.declaration import is_replicated
+from rpcfw.raft.services.ledger import Votes
 from rpcfw.raft.services.state_machine import ServiceMachine
 from rpcfw.storage import Storage
 
@@ -92,6 +93,10 @@ async def replay(storage: Storage, machine: Any, force: bool) -> tuple[bytes, in
         except Exception as error:  # the command's outcome, except that a ServiceMachine returns its outcomes
             if isinstance(error, UnknownCommand) or isinstance(machine, ServiceMachine):
                 raise
+    if isinstance(machine, ServiceMachine) and not force:
+        await (votes := Votes(machine.ledger, storage)).load()
+        if number := votes.contradiction():
+            raise machine.ledger.diverged(number)
     return machine.save(), last.term, last.index
 
 

@@ -71,11 +71,8 @@ class Agreement:
     @property
     def may_save(self) -> bool:
         """Whether nothing suggests that the state is wrong, such as a replay that contradicts earlier votes."""
-        start, end = self._ledger.confirmed, self._ledger.last
-        is_consistent = (
-            matching(self._ledger.between(start, end), self._votes.between(start, end)) >= end - start
-        )
-        return is_consistent and self._driver.application.is_current and not self._driver.monitor.problem
+        driver = self._driver
+        return driver.application.is_current and not (driver.monitor.problem or self._votes.contradiction())
 
     def request(self) -> None:
         """Start a comparison, although no reply waits for it."""

@@ -124,10 +124,7 @@ class _Column:
             )
         else:
             is_same = not scalars
-        if is_same and (
-            self.classes <= {int, float}
-            or all(map(operator.is_, map(type, self.live), map(type, self.restored)))
-        ):
+        if is_same and all(map(operator.is_, map(type, self.live), map(type, self.restored))):
             return
         for at, (live, restored) in enumerate(zip(self.live, self.restored, strict=True)):
             is_other = type(live) in scalars and ((live != restored) is not False or _zone(live))

@@ -135,6 +135,12 @@ class Votes:
             return votes
         return votes[:first] + self._earlier[first - offset : last - offset] + votes[last:]
 
+    def contradiction(self) -> int:
+        """Return the first unconfirmed entry whose replay differs from this member's earlier vote, or 0."""
+        start, end = self._ledger.confirmed, self._ledger.last
+        agreed = start + matching(self._ledger.between(start, end), self.between(start, end))
+        return agreed + 1 if agreed < end else 0
+
     async def keep(self, end: int) -> None:
         """Write the votes up to an entry."""
         start = self._ledger.unrecorded

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import typing
 from collections.abc import Mapping, MutableMapping, MutableSequence, Sequence
 from typing import Any
@@ -23,7 +24,7 @@ def joined(encoded: Encoded) -> bytes:
 
 
 def canonical(plan: Plan, encoded: bytes) -> bytes:
-    """Return the encoding that a value has after a snapshot, which turns 0 into 0.0 in a `float`, for example."""
+    """Return the encoding that a value has after decoding, which turns 0 into 0.0 in a `float`, for example."""
     try:
         return joined(plan.encode(plan.decode_stored(encoded)))
     except Exception:
@@ -92,11 +93,17 @@ def _items(view: memoryview, width: int) -> list[Any]:
 
 
 def comparable(declared: Any, values: list[Any]) -> bytes:
-    """Encode values of one type so that equal values have equal bytes, before and after a snapshot."""
+    """Encode values of one type so that equal values have equal bytes."""
     try:
         if declared in (int, str, bytes, bool) and {*map(type, values)} == {declared}:
             return msgspec.msgpack.encode({"values": values})
         plan = _plan("values", list[declared])
-        return canonical(plan, joined(plan.encode((values,))))
+        encoded = joined(plan.encode((values,)))
+        with contextlib.suppress(Exception):
+            if (restored := plan.decode_stored(encoded)) == (
+                values,
+            ):  # otherwise, a validator could hide a difference
+                return joined(plan.encode(restored))
+        return encoded
     except Exception:  # such as an integer beyond 64 bits
         return digest_of((values,))

@@ -1,0 +1,181 @@
+"""Generated states: snapshots restore them exactly, and their checksums show every change."""
+
+import collections
+import copy
+import dataclasses
+import datetime
+import decimal
+import enum
+import html
+import random
+import uuid
+import zoneinfo
+from typing import Annotated, Any
+
+import msgspec
+import pydantic
+import pytest
+
+import rpcfw
+from rpcfw import raft
+from rpcfw.raft.services import values
+from rpcfw.raft.services.layout import Layout
+from rpcfw.raft.services.state_machine import ServiceMachine
+
+
+class Stage(enum.Enum):
+    NEW = 1
+    SOLD = 2
+
+
+@dataclasses.dataclass
+class Show:
+    capacity: int
+    left: int = 0
+    stage: Stage = Stage.NEW
+
+    def __post_init__(self):
+        self.left, self.stage = self.capacity, Stage.NEW
+
+
+class Price(msgspec.Struct, omit_defaults=True):
+    cents: float = 1.5
+
+
+class Post(pydantic.BaseModel):
+    text: Annotated[str, pydantic.AfterValidator(html.escape)]
+
+
+def sold(number):
+    show = Show(100)
+    show.left, show.stage = number, Stage.SOLD
+    return show
+
+
+ZONE = zoneinfo.ZoneInfo("Europe/Berlin")
+LEAVES = [
+    (int, int),
+    (str, str),
+    (float, int),
+    (Show, sold),
+    (Price, lambda number: Price(number + 0.5)),
+    (Post, lambda number: Post(text=f"{number} & more")),
+    (datetime.datetime, lambda number: datetime.datetime(2027, 1, 1, 9, 0, 0, number, ZONE)),
+    (Any, lambda number: {"id": uuid.UUID(int=number), "pair": (1, decimal.Decimal("1.10"))}),
+    (dict[str, int], lambda number: collections.Counter(a=number)),
+    (dict[str, list[int]], lambda number: collections.defaultdict(list, a=[number])),
+]
+
+
+def generate(rng, depth):
+    """Return a type, and a function that creates a value of it in which one leaf depends on a number."""
+    if not depth:
+        return rng.choice(LEAVES)
+    inner, make = generate(rng, depth - 1)
+    at = rng.randrange(size := rng.choice((1, 2, 5)))
+    record = dataclasses.make_dataclass("Record", [("value", inner)])
+
+    def items(number):
+        return [make(number if each == at else 0) for each in range(size)]
+
+    return rng.choice(
+        [
+            (list[inner], items),
+            (list[inner] | None, items),
+            (tuple[inner, ...], lambda number: tuple(items(number))),
+            (
+                dict[uuid.UUID, inner],
+                lambda number: {uuid.UUID(int=at): each for at, each in enumerate(items(number))},
+            ),
+            (record, lambda number: record(make(number))),
+        ]
+    )
+
+
+def machine_of(**types):
+    async def touch(self) -> None: ...
+
+    cls = type("State", (), {"__annotations__": types, "touch": touch})
+    return ServiceMachine(raft.replicated(rpcfw.service(cls)))
+
+
+def checksums(layout, value, parts, paths=None):
+    return [layout.checksum(value, paths or {each.path for each in layout}, at, parts) for at in range(parts)]
+
+
+@pytest.mark.parametrize("case", range(60))
+def test_a_generated_state_is_restored_and_compared(case, monkeypatch):
+    rng = random.Random(case)
+    monkeypatch.setattr(values, "_PART_BYTES", rng.choice((1, 40, 100_000)))
+    declared, make = generate(rng, rng.randrange(4))
+    saved, loaded = (
+        machine_of(items=list[list[declared]], index=dict[str, list[declared]]) for _ in range(2)
+    )
+    saved.instance.items += [make(1)], [make(1)]
+    saved.instance.index["last"] = saved.instance.items[1]
+    loaded.load(saved.save())
+    assert repr(vars(loaded.instance)) == repr(vars(saved.instance))
+    assert [each is loaded.instance.index["last"] for each in loaded.instance.items] == [False, True]
+    layout, parts = Layout("value", declared), rng.choice((1, 3, 16))
+    assert checksums(layout, loaded.instance.items[0][0], parts) == checksums(layout, make(1), parts)
+    monkeypatch.setattr(Layout, "_recent", lambda *_: ())  # the parts alone must cover the value
+    assert checksums(layout, make(2), parts) != checksums(layout, make(1), parts)
+
+
+@dataclasses.dataclass
+class Premiere(Show):
+    guest: str = ""
+
+
+@pytest.mark.parametrize(
+    ("declared", "value"),
+    [
+        (int, 2**64),
+        (Show, Premiere(1)),
+        (Any, Show(1)),
+        (Any, {uuid.UUID(int=1): 1}),
+        (Show, {"capacity": 1}),
+    ],
+)
+def test_a_snapshot_that_would_change_a_value_is_not_taken(declared, value):
+    machine = machine_of(items=list[declared])
+    machine.instance.items.append(value)
+    with pytest.raises(ValueError, match="items"):
+        machine.save()
+
+
+def test_a_snapshot_does_not_depend_on_the_defaults_of_fields():
+    saved = machine_of(items=list[Price])
+    loaded = machine_of(items=list[msgspec.defstruct("Price", [("cents", float, 9.5)])])
+    saved.instance.items.append(Price())
+    loaded.load(saved.save())
+    assert loaded.instance.items[0].cents == 1.5
+
+
+def test_a_removed_attribute_returns_with_its_shared_objects_until_it_expires():
+    new, old = machine_of(shows=dict[int, Show], best=list[Show]), machine_of(shows=dict[int, Show])
+    new.instance.best.append(new.instance.shows.setdefault(1, Show(5)))
+    old.load(new.save())
+    old.instance.shows[1].left = 2
+    new.load(old.save())
+    assert new.instance.best[0] is new.instance.shows[1]
+    assert new.instance.best[0].left == 2
+    later = old.attributes.clock() + 31 * 86400
+    old.attributes.clock = lambda: later
+    new.load(old.save())
+    assert new.instance.best == []
+
+
+def test_versions_compare_the_fields_that_they_share():
+    old, new = Layout("shows", list[Show]), Layout("shows", list[Premiere])
+    paths = {each.path for each in old}
+    for parts in 1, 4:
+        assert checksums(new, [Premiere(1, guest="Ada")], parts, paths) == checksums(old, [Show(1)], parts)
+        assert checksums(new, [Premiere(2)], parts, paths) != checksums(old, [Show(1)], parts)
+
+
+def test_every_part_covers_the_items_that_recent_arguments_name():
+    layout, before = Layout("shows", dict[int, float]), dict.fromkeys(range(100), 0)
+    after, paths = copy.copy(before) | {0: 0.0, 50: 1.0}, {each.path for each in layout}
+    assert layout.checksum(before, paths, 0, 10) == layout.checksum(after, paths, 0, 10)
+    assert layout.checksum(before, paths, 0, 10, [50]) != layout.checksum(after, paths, 0, 10, [50])
