@@ -92,15 +92,22 @@ def _front(service: type, machine: ServiceMachine, replica: Replica) -> object:
     """Return the object to serve: it has the service's methods and markers, but passes calls to `replica`."""
     spec = rpcfw.spec_of(service)
     served = dict(spec.methods)
-    attributes: dict[str, Any] = {"__qualname__": service.__qualname__}
+    by_owner: dict[str, dict[str, Any]] = {}
     for name, method in spec.methods.items():
         codec = machine.commands.get(name)
         handle = replica.command(codec) if codec else replica.read(method.attribute)
-        attributes[method.attribute] = functools.wraps(getattr(service, method.attribute))(handle)
+        functools.update_wrapper(handle, getattr(service, method.attribute))
+        by_owner.setdefault(handle.__qualname__.rpartition(".")[0], {})[method.attribute] = handle
         markers = tuple(_Served() if isinstance(each, Replicated) else each for each in method.markers)
         served[name] = dataclasses.replace(method, markers=markers)
-    attributes[SERVICE_ATTRIBUTE] = dataclasses.replace(spec, methods=served)
-    return object.__new__(type(service.__name__, (service,), attributes))
+    front = service
+    for (
+        owner,
+        handlers,
+    ) in by_owner.items():  # a server finds a wrapped method much faster in a class of the same name
+        front = type(service.__name__, (front,), {**handlers, "__qualname__": owner})
+    attributes = {SERVICE_ATTRIBUTE: dataclasses.replace(spec, methods=served)}
+    return object.__new__(type(service.__name__, (front,), attributes))
 
 
 def _for_clients(list_members: Callable[[], Awaitable[list[str]]]) -> Callable[..., Any]:
