@@ -137,7 +137,7 @@ class _Directory:
     def _write(self, name: str, data: bytes, flags: int) -> None:
         file = self._unsynced.get(name)
         if file is None:
-            file = os.open(self.path / name, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | flags, 0o600)
+            file = os.open(f"{self.path}/{name}", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | flags, 0o600)
             self._unsynced[name] = file
         left = memoryview(data)
         while left:

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 import msgspec
 
 import rpcfw
+from rpcfw._core.codec.structure import fields_of
 from rpcfw._core.idempotency_keys import AGE, CHOSEN, KEY, REDIRECTS
 from rpcfw._core.interface import REQUIRED
 from rpcfw._core.method_codec import MethodCodec
@@ -29,6 +30,7 @@ from rpcfw.raft.services.repair import Repair
 from rpcfw.raft.services.roster import Profile, Roster
 from rpcfw.raft.services.state_machine import (
     DIGEST,
+    EXACT,
     RETRIED,
     TOO_LATE,
     Command,
@@ -110,7 +112,10 @@ class Replica:
     @rpcfw.local
     def command(self, codec: MethodCodec) -> Callable[..., Awaitable[Any]]:
         """Return the method that handles calls of a command."""
-        name = codec.spec.name
+        name, record = codec.spec.name, codec.arguments.type
+        exact = [
+            each.type in EXACT and each.type for each in fields_of(record)
+        ]  # such arguments need no checks
         optional = [
             (at, each) for at, each in enumerate(codec.spec.parameters) if each.default is not REQUIRED
         ]
@@ -119,16 +124,13 @@ class Replica:
             call = rpcfw.current_call()
             metadata = _decode_metadata(call.metadata_bytes or b"\x80")
             values = (*args, *kwargs.values()) if kwargs else args
-            arguments = codec.encode_arguments(values)
-            try:
-                decoded = codec.arguments.decode_stored(arguments)
-            except Exception:  # the full check explains the error
-                self._machine.check(_encode((name, arguments, b"", 0.0, [])))
-                raise
             principal = call.principal
             defaulted = [caller_text(principal)]
-            if not self._roster.legacy:
-                defaulted += argument_corrections(codec.arguments.names, values, decoded)
+            try:
+                arguments = _encode(record(*values)) if [*map(type, values)] == exact else b""
+            except (OverflowError, TypeError, UnicodeError):
+                arguments = b""
+            arguments = arguments or self._encode_arguments(codec, values, defaulted)
             if optional:
                 defaulted += [each.name for at, each in optional if (values[at] == each.default) is True]
             key = b""
@@ -216,6 +218,18 @@ class Replica:
         finally:
             votes.close()
             await roster.close()
+
+    def _encode_arguments(self, codec: MethodCodec, values: tuple[Any, ...], defaulted: list[str]) -> bytes:
+        """Encode arguments that every member can decode, and add any corrections for them to `defaulted`."""
+        arguments = codec.encode_arguments(values)
+        try:
+            decoded = codec.arguments.decode_stored(arguments)
+        except Exception:  # the full check explains the error
+            self._machine.check(_encode((codec.spec.name, arguments, b"", 0.0, [])))
+            raise
+        if not self._roster.legacy:
+            defaulted += argument_corrections(codec.arguments.names, values, decoded)
+        return arguments
 
     async def _propose(self, command: Command) -> Outcome:
         driver, machine = self._member._driver, self._machine

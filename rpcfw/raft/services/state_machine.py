@@ -56,7 +56,7 @@ RETRIED = "-"
 _HISTORY = ":history"
 _CONTROL = b"\xc1"
 """The first byte of a `Record` or `CompareState` in place of arguments. Valid msgpack never starts with it."""
-_EXACT = (None, type(None), bool, int, str, bytes)
+EXACT = (None, type(None), bool, int, str, bytes)
 """The types whose values are not changed by encoding and decoding them."""
 _MAX_KEYS, _MAX_KEY_LENGTH, _MAX_SEARCHED_BYTES = 32, 100, 4096
 _CONTROL_HEADER = HEADER.pack(FORMAT, 0, 0)
@@ -168,7 +168,7 @@ class ServiceMachine:
             name: self.ledger.tag(f"the outcome of {codec.path}", description_of(codec.spec.result))
             for name, codec in self.commands.items()
         }
-        self._exact = {name for name, codec in self.commands.items() if codec.spec.result in _EXACT}
+        self._exact = {name for name, codec in self.commands.items() if codec.spec.result in EXACT}
         self._failures: list[int] = []
         self._earlier_failures = 0
         self._name, self._last_command = rpcfw.spec_of(cls).name, ""
