@@ -9,7 +9,7 @@ from typing import Any
 from rpcfw._core.text.logs import get_logger
 from rpcfw.raft.core import Configuration, HardState, Ready, Snapshot, Stored
 from rpcfw.raft.identity import save_backup_digest
-from rpcfw.raft.journal import Journal, JournalContents
+from rpcfw.raft.journal import Journal, JournalContents, snapshots_in
 from rpcfw.raft.machine import Diverged, UnknownCommand
 from rpcfw.raft.records import JournalDamaged, is_torn
 from rpcfw.raft.services.declaration import is_replicated
@@ -95,6 +95,11 @@ async def replay(storage: Storage, machine: Any, force: bool) -> tuple[bytes, in
                 raise
     if isinstance(machine, ServiceMachine) and not force:
         await (votes := Votes(machine.ledger, storage)).load()
+        if last.index < votes.index:
+            raise JournalDamaged(
+                f"the journal ends before entry {votes.index}, which was acknowledged. "
+                "Use another member's directory, or accept the loss with --force (force=True)"
+            )
         if number := votes.contradiction():
             raise machine.ledger.diverged(number)
     return machine.save(), last.term, last.index
@@ -114,6 +119,8 @@ async def _read(storage: Storage, force: bool) -> Stored:
         log = JournalContents(Stored())
         await log.read(storage, force=True)
         logger.warning("%s; dropped all later commands", error)
+    if force and (held := await snapshots_in(storage)) and held[0].index > log.snapshot.index > 0:
+        log.snapshot = held[0]  # the record of this snapshot is lost, and the previous snapshot is deleted
     if log.hard_state.recovery:
         logger.warning("this member had not caught up, so acknowledged commands may be missing")
     return log.stored()

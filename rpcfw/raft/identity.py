@@ -59,7 +59,7 @@ class Claim(NamedTuple):
 
 
 async def open_journal(
-    storage: Storage, address: str, voters: tuple[str, ...]
+    storage: Storage, address: str, voters: tuple[str, ...], acknowledged: int = 0
 ) -> tuple[StoredIdentity, Journal, Stored]:
     """Open a member's storage. If it holds a cluster of one and `address` is the only voter, move it to `address`.
 
@@ -68,7 +68,7 @@ async def open_journal(
     found = await _load_identity(storage)
     identity = found or StoredIdentity(address)
     first = Stored.first(*voters)
-    journal, stored = await Journal.open(storage, first)
+    journal, stored = await Journal.open(storage, first, acknowledged=acknowledged)
     if stored != first and _must_move(found, stored, address, voters):
         await storage.replace(_FILE, msgspec.json.encode(msgspec.structs.replace(identity, moving=True)))
         term, index = stored.hard_state.term + 1, Log(stored.snapshot, stored.entries).last_index + 1

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import re
 import zlib
 from collections.abc import Iterable
 from dataclasses import replace
@@ -111,7 +112,12 @@ class Journal:
 
     @classmethod
     async def open(
-        cls, storage: Storage, first: Stored | None = None, *, segment_bytes: int = 8 * 2**20
+        cls,
+        storage: Storage,
+        first: Stored | None = None,
+        *,
+        segment_bytes: int = 8 * 2**20,
+        acknowledged: int = 0,
     ) -> tuple[Journal, Stored]:
         """Open a journal and return it with the node's stored state. A partial write left by a crash is discarded.
 
@@ -122,6 +128,7 @@ class Journal:
             storage: the node's storage, which must not be shared.
             first: the initial state if there is no journal yet, such as `Stored.first("n1", "n2", "n3")`.
             segment_bytes: the size at which a new segment is started.
+            acknowledged: the index of a committed entry that the journal is known to have held.
 
         Raises:
             JournalDamaged: if earlier data is missing or corrupt, or if no other voter can have a corrupt last write.
@@ -130,7 +137,7 @@ class Journal:
         name, content, end = await log.read(storage)
         stored = log.stored()
         kept = content[:end] if end > len(HEADER) else b""
-        if not is_torn(content, end):
+        if not is_torn(content, end) or (name and max(log.last_index, log.snapshot.index) < acknowledged):
             damage = (
                 f"journal file {name} is damaged at byte {end}, in a write that may have been acknowledged"
             )
@@ -299,3 +306,9 @@ def _name(segment: int) -> str:
 
 def _state(snapshot: Snapshot) -> str:
     return f"{_STATE}{snapshot.index:020}-{snapshot.term}"
+
+
+async def snapshots_in(storage: Storage) -> list[Snapshot]:
+    """Return the index and term of each state file, oldest first."""
+    names = sorted(name for name in await storage.list_files() if re.fullmatch(rf"{_STATE}\d+-\d+", name))
+    return [Snapshot(int(index), int(term)) for _, index, term in (name.split("-") for name in names)]

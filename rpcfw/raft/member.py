@@ -124,6 +124,7 @@ class Member:
         self._voters = _validate_voters(address, voters)
         self._connect = connect
         self._secret = secret
+        self._acknowledged = 0  # a replicated service knows an entry that the journal must have
         self._options = options or MemberOptions()
         self._stack = AsyncExitStack()
         self._parts: tuple[Driver, Snapshots, Peers] | None = None
@@ -238,7 +239,9 @@ class Member:
         async with AsyncExitStack() as stack:
             if isinstance(self._storage, FileStorage):
                 stack.push_async_callback(self._storage.close)
-            stored_identity, journal, stored = await open_journal(self._storage, self._address, self._voters)
+            stored_identity, journal, stored = await open_journal(
+                self._storage, self._address, self._voters, self._acknowledged
+            )
             stack.push_async_callback(journal.close)
             backup_digest = "" if stored_identity.cluster else await load_backup_digest(self._storage)
             state = await journal.load_state(stored.snapshot)

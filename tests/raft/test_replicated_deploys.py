@@ -257,3 +257,26 @@ async def test_the_last_acknowledged_result_is_checked_after_a_crash(tmp_path, m
     with pytest.raises(raft.Diverged, match="Shop/add"):
         async with raft.serve(new, url, data=crashed) as server:
             await asyncio.wait_for(server.wait_closed(), 30)
+
+
+async def test_a_truncated_journal_is_detected_and_salvaged(tmp_path):
+    url, service = free_url(), version()
+    async with raft.serve(service, url, data=tmp_path), rpcfw.connect(url, timeout_s=30) as client:
+        await client.stub(service).sell(service.Order("a"))
+    async with raft.serve(service, url, data=tmp_path), rpcfw.connect(url, timeout_s=30) as client:
+        await client.stub(service).sell(service.Order("Beatrice"))
+    journal = max(tmp_path.glob("log-*"))
+    journal.write_bytes(journal.read_bytes().partition(b"Beatrice")[0])
+    with pytest.raises(raft.JournalDamaged, match="acknowledged"):
+        await raft.serve(service, url, data=tmp_path).start()
+    async with FileStorage(tmp_path) as storage:
+        assert b"Beatrice" in await raft.salvage(storage, service, force=True)
+
+
+@simulated(1, middleware=[rpcfw.middleware.IdempotencyCache(scope=lambda call: call.metadata["tenant"])])
+async def test_keys_keep_the_scope_of_an_idempotency_cache(cluster):
+    await cluster.deploy(service := version())
+    async with rpcfw.connect(*cluster.urls) as client:
+        for tenant in "aba":
+            await rpcfw.with_options(client.stub(service), metadata={"tenant": tenant, ":key": "k"}).add(10)
+    assert (await cluster.view())[0] == 20

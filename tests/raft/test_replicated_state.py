@@ -15,6 +15,7 @@ from typing import Annotated, Any
 import msgspec
 import pydantic
 import pytest
+import typing_extensions
 
 import rpcfw
 from rpcfw import raft
@@ -46,6 +47,21 @@ class Post(pydantic.BaseModel):
     text: Annotated[str, pydantic.AfterValidator(html.escape)]
 
 
+class Settings(typing_extensions.TypedDict, total=False):
+    language: str
+    size: int
+
+
+class User(pydantic.BaseModel, extra="allow"):
+    settings: Settings = {}
+
+
+def configured(number):
+    user = User(id=uuid.UUID(int=1))
+    user.settings.update(size=number, language="en")
+    return user
+
+
 def sold(number):
     show = Show(100)
     show.left, show.stage = number, Stage.SOLD
@@ -57,6 +73,12 @@ LEAVES = [
     (int, int),
     (str, str),
     (float, int),
+    (Any, lambda number: {uuid.UUID(int=number): Stage.SOLD}),
+    (
+        dict[datetime.datetime, Show],
+        lambda number: {datetime.datetime(2027, 1, 1, tzinfo=ZONE): sold(number)},
+    ),
+    (User, configured),
     (Show, sold),
     (Price, lambda number: Price(number + 0.5)),
     (Post, lambda number: Post(text=f"{number} & more")),
@@ -133,7 +155,7 @@ class Premiere(Show):
         (int, 2**64),
         (Show, Premiere(1)),
         (Any, Show(1)),
-        (Any, {uuid.UUID(int=1): 1}),
+        (Any, {(uuid.UUID(int=1),): 1}),
         (Show, {"capacity": 1}),
     ],
 )

@@ -19,7 +19,16 @@ import msgspec
 
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.codec.pydantic_types import holds_references
-from rpcfw._core.idempotency_keys import KEY, MEMORY, PACKED_KEY, SPAN, check_uncached_key, is_lost_call
+from rpcfw._core.idempotency_keys import (
+    CHOSEN,
+    KEY,
+    MEMORY,
+    PACKED_KEY,
+    SPAN,
+    check_uncached_key,
+    is_lost_call,
+    is_replicated_method,
+)
 from rpcfw._core.interface import CallKind, MethodSpec
 from rpcfw._core.interface.dependencies import dependency_of, parameters_of
 from rpcfw._core.method_codec import codec_of
@@ -131,6 +140,10 @@ class IdempotencyCache:
             if self._scope is not None:
                 scope = self._scope(call)
                 key = key_of(call, metadata, await scope if inspect.isawaitable(scope) else scope)
+                if is_replicated_method(call.method) and (
+                    isinstance(metadata[KEY], str) or CHOSEN in metadata
+                ):
+                    call = call.with_metadata({KEY: key.hex()})  # the members store outcomes too
             elif call.method.path in self._with_dependencies and isinstance(metadata[KEY], str):
                 self._with_dependencies.remove(call.method.path)
                 logger.warning(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Awaitable
 from typing import Any
 
 import rpcfw
@@ -103,7 +104,7 @@ class Agreement:
             return b""
         ours = self._votes.between(start, end)
         if agreed := matching(ours, theirs):
-            await self._votes.keep(start + agreed)
+            await self._keep(start + agreed)
         if start + agreed < end:
             self.request()
         return ours
@@ -148,12 +149,15 @@ class Agreement:
             answers[self._partner] = await self._ask(self._partner, start, ours, self._partner_s)
         agreed = self._agreed(ours, answers) or await self._ask_all(start, ours, answers)
         if agreed and generation == self._generation:
-            await self._votes.keep(start + agreed)
+            await self._keep(start + agreed)
         if generation == self._generation:
             if agreed:
                 ledger.confirm(start + agreed)
             elif start == ledger.confirmed:
                 self._judge(start + 1, ours[:SIZE], {at: each[:SIZE] for at, each in answers.items()})
+
+    def _keep(self, end: int) -> Awaitable[None]:
+        return self._votes.keep(end, min(self._driver.application.applied, self._driver.node.log.synced))
 
     def _agreed(self, ours: bytes, answers: dict[str, bytes]) -> int:
         """Return the number of checksums that a majority of the voters shares."""

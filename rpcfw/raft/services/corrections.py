@@ -13,6 +13,7 @@ import datetime
 import enum
 import functools
 import operator
+import sys
 import zoneinfo
 from collections.abc import Container, Iterator
 from itertools import chain, compress, repeat
@@ -36,9 +37,10 @@ _TYPES: dict[str, Any] = {cls.__name__: cls for cls in (*SCALARS, *_CONTAINERS)}
 
 
 def _steps(cls: Any) -> tuple[str, ...]:
-    return (
-        (_DICT,) if issubclass(cls, dict) else (_LIST,) if issubclass(cls, _SEQUENCES) else field_names(cls)
-    )
+    if issubclass(cls, (dict, *_SEQUENCES)):
+        return (_DICT if issubclass(cls, dict) else _LIST,)
+    has_extra = getattr(cls, "model_config", {}).get("extra") == "allow"
+    return (*field_names(cls), "__pydantic_extra__") if has_extra else field_names(cls)
 
 
 def _is_mutable(cls: Any) -> bool:
@@ -91,15 +93,8 @@ class _Column:
                 raise ValueError(f"{self.path} would have another length")
             elif step == _LIST:
                 items = [[*chain.from_iterable(side)] for side in sides]
-            elif [*chain.from_iterable(live)] == [*chain.from_iterable(restored)]:
-                items = [[*chain.from_iterable(map(operator.methodcaller("values"), side))] for side in sides]
-            elif all(map(operator.eq, map(dict[Any, Any].keys, live), map(dict[Any, Any].keys, restored))):
-                items = [
-                    [each[key] for each, keys in zip(side, live, strict=True) for key in keys]
-                    for side in sides
-                ]
             else:
-                raise ValueError(f"{self.path} would have other keys")
+                items = [[*chain.from_iterable(map(operator.methodcaller("values"), side))] for side in sides]
             yield _Column(step, items[0], items[1], self, owners)
 
     @functools.cached_property
@@ -116,7 +111,32 @@ class _Column:
         owner, key = self._slots[at]
         return [*self._parent.place(owner), _key(key)]
 
-    def changes(self) -> Iterator[Correction]:
+    def corrections(self) -> Iterator[Correction]:
+        for at, (kind, data) in self._changes():
+            yield kind, data, [self.place(at)]
+        dicts = (
+            [*map(isinstance, self.live, repeat(dict))]
+            if any(issubclass(cls, dict) for cls in self.classes)
+            else []
+        )
+        ours, theirs = ([*chain.from_iterable(compress(side, dicts))] for side in (self.live, self.restored))
+        if ours == theirs and not any(_Column(self.path, ours, theirs)._changes()):
+            return
+        for at in compress(range(len(dicts)), dicts):
+            live, restored = self.live[at], self.restored[at]
+            if len(live) != len(restored):
+                raise ValueError(f"{self.path} would have other keys")
+            held = {key: key for key in restored}
+            order = [held[key] for key in live] if live.keys() == held.keys() else [*held]
+            changes = dict(_Column(f"{self.path}.keys()", [*live], order)._changes())
+            if changes or order != [*held]:
+                keys = [(_key(key), changes.get(number)) for number, key in enumerate(order)]
+                _recreate("keys", keys, restored)
+                yield "keys", keys, [self.place(at)]
+            if [*live] != [*restored]:
+                raise ValueError(f"{self.path} would have other keys")
+
+    def _changes(self) -> Iterator[tuple[int, tuple[str, Any]]]:
         scalars = {cls for cls in self.classes if cls in SCALARS or issubclass(cls, enum.Enum)}
         if scalars == self.classes:
             is_same = self.live == self.restored and not (
@@ -129,7 +149,7 @@ class _Column:
         for at, (live, restored) in enumerate(zip(self.live, self.restored, strict=True)):
             is_other = type(live) in scalars and ((live != restored) is not False or _zone(live))
             if (is_other or type(live) is not type(restored)) and (found := self._correction(live, restored)):
-                yield *found, [self.place(at)]
+                yield at, found
 
     def _correction(self, live: Any, restored: Any) -> tuple[str, Any] | None:
         cls, other = live.__class__, restored.__class__
@@ -138,8 +158,8 @@ class _Column:
             return cls.__name__, (live.isoformat(), _zone(live), live.fold)
         if cls in SCALARS:
             return cls.__name__, msgspec.msgpack.encode(live)
-        if cls is other:
-            return "enum", live.name
+        if isinstance(live, enum.Enum) and (cls is other or "<locals>" not in cls.__qualname__):
+            return "enum", (live.value, *(() if cls is other else (cls.__module__, cls.__qualname__)))
         if cls in _CONTAINERS and _steps(cls) == _steps(other) and factory in (None, *_TYPES.values()):
             return cls.__name__, factory and factory.__name__
         if isinstance(live, str | int | float) and live == restored:
@@ -162,7 +182,7 @@ def corrections_for(live: dict[str, Any], restored: dict[str, Any]) -> tuple[lis
     while pending:
         column = pending.pop()
         try:
-            corrections += column.changes()
+            corrections += column.corrections()
             if not column.is_cyclic:
                 pending += column.children()
         except (ValueError, ArithmeticError) as error:
@@ -225,7 +245,7 @@ class Corrector:
             with contextlib.suppress(LookupError, AttributeError, TypeError):
                 found.append((place, self._get(place)))
         for place, value in found:
-            with contextlib.suppress(LookupError, TypeError, ValueError):
+            with contextlib.suppress(AttributeError, LookupError, TypeError, ValueError):
                 first, shared = found[0]
                 if kind != _SHARED:
                     self._put(place, _recreate(kind, data, value))
@@ -268,7 +288,18 @@ class Corrector:
 
 def _recreate(kind: str, data: Any, restored: Any) -> Any:
     if kind == "enum":
-        return restored.__class__[data]
+        found: Any = operator.attrgetter(data[2])(sys.modules[data[1]]) if data[1:] else restored.__class__
+        return found(data[0]) if issubclass(found, enum.Enum) else restored
+    if kind == "keys":
+        keys = {_key(key): key for key in restored}
+        known = [(keys.pop(key), change) for key, change in data if key in keys]
+        items = [
+            (_recreate(change[0], change[1], key) if change else key, restored[key]) for key, change in known
+        ]
+        items += [(key, restored[key]) for key in keys.values()]
+        restored.clear()
+        restored.update(dict(items))
+        return restored
     cls = _TYPES[kind]
     if cls is datetime.datetime:
         moment, zone, fold = cls.fromisoformat(data[0]), data[1], data[2]

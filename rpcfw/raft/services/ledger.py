@@ -24,8 +24,8 @@ NOT_RUN = 255
 """The kind of outcome of a duplicate. A result is 0, and the numbers in between are errors."""
 pack = struct.Struct(">II").pack
 _FILE = "acknowledged"
-_FILE_HEADER = struct.Struct(">BQII")
-"""The format, the number of the preceding entry, and the size and CRC of the checksums that follow."""
+_FILE_HEADER = struct.Struct(">BQQII")
+"""The format, `Votes.index`, the number of the preceding entry, and the size and CRC of the checksums that follow."""
 
 
 def matching(ours: bytes, theirs: bytes) -> int:
@@ -110,11 +110,15 @@ class Votes:
     """Remembers the checksums that this member has acknowledged, until the log contains them.
 
     After a crash, the member votes with these instead of the checksums of its replay, which may run other code.
+
+    Attributes:
+        index: a committed log index that the previous process had synced, which reveals a truncated journal.
     """
 
     def __init__(self, ledger: Ledger, storage: Storage) -> None:
         self._ledger, self._storage = ledger, storage
         self._start, self._earlier, self._end = 0, b"", 0
+        self.index = 0
         self._file: io.FileIO | None = None
         self._writing = asyncio.Lock()
 
@@ -122,9 +126,10 @@ class Votes:
         """Read the votes of the previous process. A power failure may have left the file incomplete."""
         with contextlib.suppress(FileNotFoundError, struct.error):
             content = await self._storage.read(_FILE)
-            version, start, size, crc = _FILE_HEADER.unpack_from(content)
+            version, index, start, size, crc = _FILE_HEADER.unpack_from(content)
             checksums = content[_FILE_HEADER.size :][:size]
-            if version == 1 and zlib.crc32(checksums, start) == crc:
+            if version == 1 and zlib.crc32(checksums, zlib.crc32(b"%d %d" % (index, start))) == crc:
+                self.index = index
                 self._start, self._earlier, self._end = start, checksums, start + size // SIZE
 
     def between(self, start: int, end: int) -> bytes:
@@ -141,13 +146,14 @@ class Votes:
         agreed = start + matching(self._ledger.between(start, end), self.between(start, end))
         return agreed + 1 if agreed < end else 0
 
-    async def keep(self, end: int) -> None:
+    async def keep(self, end: int, index: int) -> None:
         """Write the votes up to an entry."""
         start = self._ledger.unrecorded
         if end <= max(self._end, start):
             return
         votes = self.between(start, end)
-        content = _FILE_HEADER.pack(1, start, len(votes), zlib.crc32(votes, start)) + votes
+        crc = zlib.crc32(votes, zlib.crc32(b"%d %d" % (index, start)))
+        content = _FILE_HEADER.pack(1, index, start, len(votes), crc) + votes
         if isinstance(self._storage, FileStorage):  # without a sync, this is much faster than a thread
             if self._file is None:
                 path = self._storage._directory.path / _FILE

@@ -197,6 +197,8 @@ class Replica:
         member, machine, roster = self._member, self._machine, self._roster
         machine.attributes.clock = getattr(asyncio.get_running_loop(), "wall_clock", time.time)
         votes = Votes(machine.ledger, member._storage)
+        await votes.load()
+        member._acknowledged = votes.index
         try:
             async with member, asyncio.TaskGroup() as tasks:
                 application = member._driver.application
@@ -206,7 +208,6 @@ class Replica:
                 application.proposals.hold, machine.timer = agreement.hold, application.clock
                 machine.upcoming = application.backlog
                 member._running[1].prepared = machine.prepared
-                await votes.load()
                 work = [tasks.create_task(each()) for each in (agreement.run, repair.run, checkpoints.run)]
                 yield
                 await member.hand_over()
