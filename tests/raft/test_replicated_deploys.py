@@ -44,6 +44,7 @@ def version(*fields, price=10, has_buyers=False, initial=int):
 
         async def sign(self) -> None:
             call = rpcfw.current_call()
+            assert call.metadata == {}
             self.orders.append(Order(f"{call.principal.name} {call.principal.claims} {call.method.name}"))
 
         @functools.cached_property
@@ -238,7 +239,11 @@ async def test_only_members_can_copy_the_state_or_vote(cluster):
     await cluster.deploy(version())
     async with rpcfw.connect(*cluster.urls) as client:
         replica = client.stub(Replica)
-        for call in lambda: anext(replica.copy_state("", 0)), lambda: replica.compare("", 1, 1, 0, b""):
+        for call in (
+            lambda: anext(replica.copy_state("", 0)),
+            lambda: replica.compare("", 1, 1, 0, b""),
+            lambda: replica.propose(b""),
+        ):
             with pytest.raises(rpcfw.RpcError, match="UNAUTHENTICATED"):
                 await call()
 
@@ -280,3 +285,37 @@ async def test_keys_keep_the_scope_of_an_idempotency_cache(cluster):
         for tenant in "aba":
             await rpcfw.with_options(client.stub(service), metadata={"tenant": tenant, ":key": "k"}).add(10)
     assert (await cluster.view())[0] == 20
+
+
+@simulated(3)
+async def test_reads_leave_a_member_that_is_removed(cluster):
+    await cluster.deploy(service := version())
+    leader = cluster.urls.index((await cluster.call("status", service=raft.Admin)).leader)
+
+    async def repeat(call):
+        for _ in range(20):
+            await call()
+
+    async with rpcfw.connect(*cluster.urls) as client:
+        shop = client.stub(service)
+        work = asyncio.gather(*map(repeat, [shop.view, lambda: shop.add(10)] * 3))
+        await cluster.call("remove", cluster.urls[leader - 1], at=leader, service=raft.Admin)
+        await work
+        assert (await shop.view())[0] == 600
+
+
+async def test_a_member_of_another_service_is_not_added(tmp_path):
+    @raft.replicated
+    @rpcfw.service
+    class Other:
+        async def ping(self) -> None: ...
+
+    service, first, second = version(), free_url(), free_url()
+    async with (
+        raft.serve(service, first, data=tmp_path / "1"),
+        raft.serve(Other, second, data=tmp_path / "2", join=True),
+        rpcfw.connect(first, timeout_s=30) as client,
+    ):
+        await client.stub(service).view()
+        with pytest.raises(rpcfw.RpcError, match="runs the service Other, not Shop"):
+            await client.stub(raft.Admin).add(second)

@@ -62,6 +62,43 @@ def configured(number):
     return user
 
 
+@dataclasses.dataclass(repr=False)
+class Cart:
+    owner: int
+
+    def __post_init__(self):
+        self.items = []
+
+    def __repr__(self):
+        return repr(vars(self))
+
+
+def filled(number):
+    cart = Cart(number)
+    cart.items.append(("tea", uuid.UUID(int=1)))
+    return cart
+
+
+class Account(pydantic.BaseModel):
+    password: Annotated[
+        pydantic.SecretStr, pydantic.AfterValidator(lambda text: type(text)(text.get_secret_value() + "#"))
+    ]
+    balance: Annotated[decimal.Decimal, pydantic.AfterValidator(lambda value: round(value, 2))]
+    last: collections.deque[int] = pydantic.Field(default_factory=lambda: collections.deque(maxlen=2))
+
+
+def opened(number):
+    account = Account(password="a", balance=number)
+    account.balance *= decimal.Decimal("1.5")
+    return account
+
+
+def reordered(number):
+    recent = collections.OrderedDict(a=number, b=0)
+    recent.move_to_end("a")
+    return recent
+
+
 def sold(number):
     show = Show(100)
     show.left, show.stage = number, Stage.SOLD
@@ -73,6 +110,10 @@ LEAVES = [
     (int, int),
     (str, str),
     (float, int),
+    (dict[str, int], reordered),
+    (Any, lambda number: datetime.datetime.fromisoformat(f"2027-01-01T01:0{number}+02:00")),
+    (Cart, filled),
+    (Account, opened),
     (Any, lambda number: {uuid.UUID(int=number): Stage.SOLD}),
     (
         dict[datetime.datetime, Show],
@@ -89,11 +130,11 @@ LEAVES = [
 ]
 
 
-def generate(rng, depth):
+def generate(rng, depth, leaf):
     """Return a type, and a function that creates a value of it in which one leaf depends on a number."""
     if not depth:
-        return rng.choice(LEAVES)
-    inner, make = generate(rng, depth - 1)
+        return LEAVES[leaf]
+    inner, make = generate(rng, depth - 1, leaf)
     at = rng.randrange(size := rng.choice((1, 2, 5)))
     record = dataclasses.make_dataclass("Record", [("value", inner)])
 
@@ -125,11 +166,11 @@ def checksums(layout, value, parts, paths=None):
     return [layout.checksum(value, paths or {each.path for each in layout}, at, parts) for at in range(parts)]
 
 
-@pytest.mark.parametrize("case", range(60))
+@pytest.mark.parametrize("case", range(4 * len(LEAVES)))
 def test_a_generated_state_is_restored_and_compared(case, monkeypatch):
     rng = random.Random(case)
     monkeypatch.setattr(values, "_PART_BYTES", rng.choice((1, 40, 100_000)))
-    declared, make = generate(rng, rng.randrange(4))
+    declared, make = generate(rng, *divmod(case, len(LEAVES)))
     saved, loaded = (
         machine_of(items=list[list[declared]], index=dict[str, list[declared]]) for _ in range(2)
     )

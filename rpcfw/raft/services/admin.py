@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 
 import rpcfw
 from rpcfw.raft.member import Member, Status
@@ -27,6 +27,7 @@ class Admin:
     def __init__(self, member: Member) -> None:
         self._member = member
         self._changing = asyncio.Lock()
+        self._check_new: Callable[[str], Awaitable[None]] | None = None
 
     @rpcfw.idempotent
     async def status(self) -> Status:
@@ -42,6 +43,8 @@ class Admin:
             raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, str(error), executed=False) from None
         async with self._changing:
             await self._member.read()
+            if self._check_new is not None:
+                await self._check_new(address)
             status = self._member.status
             await self._member.change_members({*status.voters, address}, {*status.learners} - {address})
 

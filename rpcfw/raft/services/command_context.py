@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import base64
+import contextvars
 import dataclasses
 from collections.abc import Mapping
-from typing import Any, NoReturn
+from typing import Any
 
 import msgspec
 
 from rpcfw._core.call import Call
 from rpcfw._core.interface import MethodSpec
+from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.principal import NOBODY, Principal
 
 CALLER = ":caller="
@@ -48,14 +50,17 @@ def call_of(method: MethodSpec, arguments: tuple[Any, ...], defaulted: list[str]
     return _CommandCall(method, arguments, exchange=_Context(principal))
 
 
-def _not_replicated(name: str) -> NoReturn:
-    raise LookupError(f"a replicated command cannot use {name}; use its arguments and its result instead")
+def _not_replicated(name: str) -> dict[str, Any]:
+    # Shared code, such as a logging filter, may use the call, so this must not raise.
+    message = f"a replicated command has no {name}; if it needs such a value, use an argument or its result"
+    contextvars.Context().run(warn_once, message)
+    return {}
 
 
 class _CommandCall(Call, frozen=True, eq=False):
     @property
-    def metadata(self) -> NoReturn:
-        _not_replicated("the call's metadata")
+    def metadata(self) -> dict[str, str | bytes]:
+        return _not_replicated("call metadata")
 
 
 @dataclasses.dataclass
@@ -65,8 +70,8 @@ class _Context:
     ended = orphaned = False
 
     @property
-    def certificate(self) -> NoReturn:
-        _not_replicated("the caller's certificate")
+    def certificate(self) -> Mapping[str, Any]:
+        return _not_replicated("client certificate")
 
     def set_reply_metadata(self, metadata: object) -> None:
         _not_replicated("reply metadata")

@@ -9,19 +9,23 @@ from __future__ import annotations
 import base64
 import collections
 import contextlib
+import dataclasses
 import datetime
+import decimal
 import enum
 import functools
 import operator
 import sys
 import zoneinfo
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from itertools import chain, compress, repeat
 from typing import Any
 
 import msgspec
 
+from rpcfw._core.codec.pydantic_types import is_secret
 from rpcfw._core.codec.structure import SCALARS
+from rpcfw._core.hints.shape import sort_of
 from rpcfw.raft.services.initial_state import field_names, is_mutable
 
 Place = list[Any]
@@ -32,7 +36,8 @@ CORRECTIONS = ":corrections="
 """Marks the corrections for a command's arguments among its defaulted parameters."""
 _SHARED, _DICT, _LIST = "shared", "{}", "[]"
 _SEQUENCES = (list, tuple, collections.deque)
-_CONTAINERS = (list, tuple, dict, collections.Counter, collections.OrderedDict, collections.defaultdict)
+_PLAIN, _MISSING = {type(None), bool, int, float, str, bytes}, object()
+_CONTAINERS = (*_SEQUENCES, dict, collections.Counter, collections.OrderedDict, collections.defaultdict)
 _TYPES: dict[str, Any] = {cls.__name__: cls for cls in (*SCALARS, *_CONTAINERS)}
 
 
@@ -82,15 +87,22 @@ class _Column:
         )
 
     def children(self) -> Iterator[_Column]:
-        for step in sorted({*chain(*map(_steps, self.classes))}):
-            owners = [
-                *map({cls for cls in self.classes if step in _steps(cls)}.__contains__, map(type, self.live))
-            ]
-            sides = live, restored = [*compress(self.live, owners)], [*compress(self.restored, owners)]
+        steps = {cls: {*_steps(cls)} for cls in self.classes}
+        for cls in filter(dataclasses.is_dataclass, self.classes):  # `__post_init__` can add other attributes
+            held = compress(self.live, map(operator.is_, map(type, self.live), repeat(cls)))
+            names = {*chain.from_iterable(map(getattr, held, repeat("__dict__"), repeat(())))}
+            steps[cls] |= {
+                name
+                for name in names
+                if not (
+                    name.startswith("__") or isinstance(getattr(cls, name, None), functools.cached_property)
+                )
+            }
+        for step in sorted({*chain(*steps.values())}):
+            owners = [*map({cls for cls in steps if step in steps[cls]}.__contains__, map(type, self.live))]
+            sides = [*compress(self.live, owners)], [*compress(self.restored, owners)]
             if step not in (_DICT, _LIST):
-                items = [[*map(getattr, side, repeat(step), repeat(None))] for side in sides]
-            elif [*map(len, live)] != [*map(len, restored)]:
-                raise ValueError(f"{self.path} would have another length")
+                items = [[*map(getattr, side, repeat(step), repeat(_MISSING))] for side in sides]
             elif step == _LIST:
                 items = [[*chain.from_iterable(side)] for side in sides]
             else:
@@ -137,41 +149,70 @@ class _Column:
                 raise ValueError(f"{self.path} would have other keys")
 
     def _changes(self) -> Iterator[tuple[int, tuple[str, Any]]]:
-        scalars = {cls for cls in self.classes if cls in SCALARS or issubclass(cls, enum.Enum)}
-        if scalars == self.classes:
-            is_same = self.live == self.restored and not (
-                datetime.datetime in scalars and any(map(_zone, self.live))
-            )
-        else:
-            is_same = not scalars
-        if is_same and all(map(operator.is_, map(type, self.live), map(type, self.restored))):
-            return
+        measures = {cls: _measure(cls) for cls in self.classes}
+        if all(map(operator.is_, map(type, self.live), map(type, self.restored))):
+            if self.classes <= _PLAIN and self.live == self.restored:
+                return
+            if len(used := {*measures.values()}) == 1:
+                measure = used.pop()
+                if measure is type or [*map(measure, self.live)] == [*map(measure, self.restored)]:
+                    return
         for at, (live, restored) in enumerate(zip(self.live, self.restored, strict=True)):
-            is_other = type(live) in scalars and ((live != restored) is not False or _zone(live))
-            if (is_other or type(live) is not type(restored)) and (found := self._correction(live, restored)):
+            measure = measures[type(live)]
+            is_other = type(live) is not type(restored) or measure(live) != measure(restored)
+            if is_other and (found := self._correction(live, restored)):
+                if found[0] == "data":
+                    self.restored[at] = _recreate(*found, restored)
                 yield at, found
 
-    def _correction(self, live: Any, restored: Any) -> tuple[str, Any] | None:
+    def _correction(self, live: Any, restored: Any) -> tuple[str, Any] | None:  # one for each kind
         cls, other = live.__class__, restored.__class__
         factory = getattr(live, "default_factory", None) if cls is collections.defaultdict else None
+        if restored is _MISSING:
+            raise ValueError(f"{self.path} is not a field of its class, so a snapshot omits it")
         if cls is datetime.datetime:
-            return cls.__name__, (live.isoformat(), _zone(live), live.fold)
+            return cls.__name__, _moment(live)
         if cls in SCALARS:
             return cls.__name__, msgspec.msgpack.encode(live)
         if isinstance(live, enum.Enum) and (cls is other or "<locals>" not in cls.__qualname__):
             return "enum", (live.value, *(() if cls is other else (cls.__module__, cls.__qualname__)))
-        if cls in _CONTAINERS and _steps(cls) == _steps(other) and factory in (None, *_TYPES.values()):
-            return cls.__name__, factory and factory.__name__
+        if cls is other and is_secret(cls):
+            return "secret", live.get_secret_value()
+        if (
+            cls in _CONTAINERS
+            and _steps(cls) == _steps(other)
+            and len(live) == len(restored)
+            and factory in (None, *_TYPES.values())
+        ):
+            return cls.__name__, factory.__name__ if factory else getattr(live, "maxlen", None)
+        if cls in (list, dict) and not field_names(other):
+            with contextlib.suppress(TypeError, OverflowError):
+                return "data", msgspec.msgpack.encode(live)
         if isinstance(live, str | int | float) and live == restored:
             return None
-        raise ValueError(
-            f"{self.path} holds a {cls.__name__}, but a snapshot restores it as a {other.__name__}"
-        )
+        result = "changes it" if cls is other else f"restores it as a {other.__name__}"
+        raise ValueError(f"{self.path} holds a {cls.__name__}, but a snapshot {result}")
 
 
-def _zone(value: Any) -> str | None:
-    zone = getattr(value, "tzinfo", None) if type(value) is datetime.datetime else None
-    return zone.key if isinstance(zone, zoneinfo.ZoneInfo) else None
+def _measure(cls: Any) -> Callable[[Any], Any]:
+    """Return a function whose results are equal for identical values of a class, apart from their items and fields."""
+    measures: list[tuple[object, Callable[[Any], Any]]] = [
+        (cls is datetime.datetime, _moment),
+        (cls in (decimal.Decimal, datetime.time), str),  # `==` ignores the exponent and the offset
+        (cls is collections.deque, lambda value: (len(value), value.maxlen)),
+        (issubclass(cls, (dict, *_SEQUENCES)), len),
+        (issubclass(cls, enum.Enum), id),
+        (sort_of(cls) or cls.__eq__ is object.__eq__ or hasattr(cls, "__array__"), type),
+    ]
+    return next((measure for applies, measure in measures if applies), lambda value: value)
+
+
+def _moment(value: datetime.datetime) -> tuple[str, str | None, int]:
+    return (
+        value.isoformat(),
+        value.tzinfo.key if isinstance(value.tzinfo, zoneinfo.ZoneInfo) else None,
+        value.fold,
+    )
 
 
 def corrections_for(live: dict[str, Any], restored: dict[str, Any]) -> tuple[list[Correction], list[str]]:
@@ -291,19 +332,27 @@ def _recreate(kind: str, data: Any, restored: Any) -> Any:
         found: Any = operator.attrgetter(data[2])(sys.modules[data[1]]) if data[1:] else restored.__class__
         return found(data[0]) if issubclass(found, enum.Enum) else restored
     if kind == "keys":
-        keys = {_key(key): key for key in restored}
-        known = [(keys.pop(key), change) for key, change in data if key in keys]
-        items = [
-            (_recreate(change[0], change[1], key) if change else key, restored[key]) for key, change in known
-        ]
-        items += [(key, restored[key]) for key in keys.values()]
-        restored.clear()
-        restored.update(dict(items))
-        return restored
+        return _with_keys(restored, data)
+    if kind in ("secret", "data"):
+        return restored.__class__(data) if kind == "secret" else msgspec.msgpack.decode(data)
     cls = _TYPES[kind]
     if cls is datetime.datetime:
         moment, zone, fold = cls.fromisoformat(data[0]), data[1], data[2]
         return moment.replace(tzinfo=zoneinfo.ZoneInfo(zone), fold=fold) if zone else moment
-    if cls is collections.defaultdict:
-        return cls(_TYPES.get(data), restored)
+    if cls in (collections.defaultdict, collections.deque):
+        return cls(restored, data) if cls is collections.deque else cls(_TYPES.get(data), restored)
     return cls(restored) if cls in _CONTAINERS else msgspec.msgpack.decode(data, type=cls)
+
+
+def _with_keys(mapping: Any, wanted: list[tuple[Any, Any]]) -> Any:
+    """Reorder and correct the keys of a dict in place, and return it."""
+    keys = {_key(key): key for key in mapping}
+    for name, change in wanted:
+        if (key := keys.get(name, _MISSING)) is _MISSING:
+            continue
+        if isinstance(mapping, collections.OrderedDict) and not change:
+            mapping.move_to_end(key)  # unlike a new insertion, this keeps the order that encoders see
+        else:
+            corrected = _recreate(change[0], change[1], key) if change else key
+            mapping[corrected] = mapping.pop(key)
+    return mapping

@@ -6,6 +6,7 @@ import contextlib
 import operator
 import typing
 import zlib
+from collections import OrderedDict, defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any
@@ -56,7 +57,7 @@ class Layout:
             kind = None
         parents = (*parents, inner)
         self._parts: list[Layout] = []
-        if kind in MAPS:
+        if kind in (*MAPS, OrderedDict, defaultdict):
             self.sort, self._parts = (
                 "dict",
                 [Layout(f"{path}{{}}", types[0], parents), Layout(f"{path}[]", types[-1], parents)],

@@ -20,8 +20,8 @@ UNKNOWN = bytes(SIZE)
 """The checksum that matches every other."""
 MAX_RANGE = 32_768
 """The maximum number of checksums in a message or log entry."""
-NOT_RUN = 255
-"""The kind of outcome of a duplicate. A result is 0, and the numbers in between are errors."""
+DECLARED, NOT_RUN = 254, 255
+"""The kinds of outcome of a declared error and a duplicate. A result is 0, and an `RpcError` is its code plus 1."""
 pack = struct.Struct(">II").pack
 _FILE = "acknowledged"
 _FILE_HEADER = struct.Struct(">BQQII")

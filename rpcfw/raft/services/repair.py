@@ -25,6 +25,7 @@ logger = get_logger("rpcfw_raft")
 _REFRESH_S = 1.0
 _RETRY_S = 0.1
 _GIVE_UP_S = 5.0
+_MAX_REPAIRS = 2
 _UNUSABLE_S = 30.0
 
 
@@ -36,6 +37,7 @@ class Repair:
         self._driver, self._snapshots, _ = member._running
         self._application = self._driver.application
         self._due = asyncio.Event()
+        self._repaired = 0
         self._unusable: dict[str, float] = {}  # when to ask again after a failed copy
         self._started_at = machine.attributes.clock()
         self._application.repairs = self._repairs
@@ -49,7 +51,7 @@ class Repair:
 
     def _repairs(self, error: Exception) -> bool:
         """Return whether a copy can correct an error. A new command with another outcome indicates a bug instead."""
-        is_replay = self._machine.time < self._started_at
+        is_replay = self._machine.time < self._started_at and self._repaired < _MAX_REPAIRS
         return isinstance(error, UnknownCommand) or (isinstance(error, Diverged) and is_replay)
 
     async def run(self) -> None:
@@ -135,6 +137,7 @@ class Repair:
                         address,
                         str(application.obstacle).split(". ")[0],
                     )
+                self._repaired += isinstance(application.obstacle, Diverged)
                 application.adopt(index, state)
         except (rpcfw.RpcError, ValueError) as error:
             if getattr(error, "code", None) is not rpcfw.Code.UNAVAILABLE:

@@ -19,7 +19,6 @@ from rpcfw._core.method_codec import MethodCodec
 from rpcfw._core.results import detach, detach_error
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw.middleware.idempotency.digest import digest_of, given_arguments
-from rpcfw.raft.driver import TICK_S
 from rpcfw.raft.member import Member
 from rpcfw.raft.services.agreement import Agreement
 from rpcfw.raft.services.checkpoints import Checkpoints
@@ -41,6 +40,7 @@ from rpcfw.raft.services.state_machine import (
 )
 
 T = TypeVar("T")
+_CATCH_UP_S = 0.002
 _REDIRECT_S = 0.05
 
 
@@ -71,8 +71,14 @@ class Replica:
         self._roster = Roster(member, machine, connect, Replica)
         self._rng = new_rng()
 
-    async def propose(self, command: bytes) -> tuple[str, bytes]:
+    async def propose(self, command: bytes, token: str = "") -> tuple[str, bytes]:
         """Replicate a command that another member received, and return its outcome."""
+        if self._member._secret and not (token or self._roster.legacy):
+            await (
+                self._roster.refresh()
+            )  # rpcfw 0.3 sends no token, and a member may just have been rolled back
+        if token or (self._member._secret and not self._roster.legacy):
+            self._member._admission.sender_of(token)
         return await self._propose(self._machine.check(command))
 
     async def complete(self, command: bytes) -> bytes:
@@ -148,7 +154,10 @@ class Replica:
             except rpcfw.Redirect as redirect:
                 if metadata.redirects:
                     raise
-                outcome = await self._forward(redirect, lambda leader: leader.propose(_encode(command)))
+                token = self._roster.token(redirect.to or "")
+                outcome = await self._forward(
+                    redirect, lambda leader: leader.propose(_encode(command), token)
+                )
             return result_of(codec, outcome)
 
         return handle
@@ -160,16 +169,19 @@ class Replica:
 
         async def handle(_: object, /, *args: Any, **kwargs: Any) -> Any:
             driver, ledger = self._member._driver, self._machine.ledger
-            application = driver.application
+            application, index = driver.application, 0
             try:
                 await self._member.read()
             except rpcfw.Redirect as redirect:
                 if REDIRECTS in rpcfw.current_call().metadata:
                     raise
                 index = await self._forward(redirect, lambda leader: leader.read_index())
-                await application.reads.wait_for(index, application.applied)
-            while application.is_paused:  # noqa: ASYNC110  # rare, and limited by the call's deadline
-                await asyncio.sleep(TICK_S)
+            while application.applied < index or application.is_paused:
+                if not driver.monitor.is_ready or driver.node.leader is None:
+                    raise rpcfw.Redirect(
+                        None, f"{driver.node.id} is not catching up", retry_after_s=_REDIRECT_S
+                    )
+                await asyncio.sleep(_CATCH_UP_S)
             if driver.monitor.problem:
                 raise self._agreement.rejection()
             try:

@@ -41,6 +41,7 @@ class Profile:
     """Describes the code and the state of a member.
 
     Attributes:
+        service: the name of the replicated service.
         signatures: a checksum of each command's parameters.
         fields: the columns of each command's parameters.
         origins: the origin of each column of the state.
@@ -50,6 +51,7 @@ class Profile:
         string_hash: the hash of a fixed string, which reveals different hash seeds.
     """
 
+    service: str
     signatures: dict[str, int]
     fields: dict[str, list[str]]
     origins: dict[str, Origin]
@@ -134,6 +136,7 @@ class Roster:
         has_snapshot, is_settled = driver.node.log.snapshot.index > 0, not driver.application.is_paused
         string_hash = hash("rpcfw") & 0xFFFF | 0x10000
         return Profile(
+            rpcfw.spec_of(type(self._machine.instance)).name,
             self._signatures,
             self._fields,
             {**attributes.origins},
@@ -172,6 +175,14 @@ class Roster:
                 self.profiles.pop(address, None)
                 self.unreachable.remove(address)
                 self.legacy.add(address)
+
+    async def check_new(self, address: str) -> None:
+        """Raise `RpcError` if a member that is about to join runs another service."""
+        await self._introduce(address)
+        if (other := self.profiles.get(address, own := self.own).service) != own.service:
+            del self.profiles[address]
+            message = f"{address} runs the service {other}, not {own.service}; check the address"
+            raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, message, executed=False)
 
     def is_uniform(self, configuration: object) -> bool:
         """Return whether all members accept the same commands, as far as this member can know."""
@@ -215,7 +226,7 @@ class Roster:
                     with contextlib.suppress(rpcfw.RpcError):
                         arguments = self._machine.check(completed)[1]
                 else:  # a follower validates the command and redirects it, and its age keeps a leader from running it
-                    await peer.propose(probe)
+                    await peer.propose(probe, self.token(address))
             except rpcfw.Redirect:
                 pass
             except rpcfw.RpcError as error:

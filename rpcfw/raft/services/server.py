@@ -64,6 +64,7 @@ def serve(  # noqa: PLR0913  # independent options
     voters = () if join else peers or [address]
     member = Member(address, machine, storage, voters=voters, connect=connect, options=options, secret=secret)
     replica, admin = Replica(member, machine, connect), Admin(member)
+    admin._check_new = replica._roster.check_new
     if any(AccessRule in getattr(each, "handles", ()) for each in middleware):
         _restrict(member.service, "member", members=_for_clients(member.service.members))
         _restrict(replica, "member")

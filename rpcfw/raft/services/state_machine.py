@@ -35,7 +35,7 @@ from rpcfw.raft.services.command_context import call_of
 from rpcfw.raft.services.corrections import CORRECTIONS, corrected_arguments
 from rpcfw.raft.services.declaration import Reads
 from rpcfw.raft.services.layout import description_of
-from rpcfw.raft.services.ledger import NOT_RUN, UNKNOWN, Ledger, pack
+from rpcfw.raft.services.ledger import DECLARED, NOT_RUN, UNKNOWN, Ledger, pack
 from rpcfw.raft.services.outcomes import Outcomes, Stored
 from rpcfw.raft.services.values import canonical, joined
 
@@ -277,9 +277,11 @@ class ServiceMachine:
             replicating.reset(token)
             self._call = None
         kind, value = outcome
-        if kind:  # a deployment may reword an error, so only its class or code is compared
-            crc = crc32(value[:2] if kind == RPC_ERROR else kind.encode())
-            ledger.checksums += pack(self._tags[name] | 1 + crc % (NOT_RUN - 1), crc)
+        if kind == RPC_ERROR:  # a deployment may reword an error, so only its code or class is compared
+            ledger.checksums += pack(self._tags[name] | 1 + value[1] % (DECLARED - 1), 0)
+        elif kind:
+            tag = ledger.tag(f"the outcome of {codec.path}", sorted(codec.errors))
+            ledger.checksums += pack(tag | DECLARED, crc32(kind.encode()))
         else:
             crc = crc32(value if name in self._exact else canonical(codec.result, value))
             ledger.checksums += pack(self._tags[name], crc)
@@ -450,8 +452,12 @@ def result_of(codec: MethodCodec, outcome: Outcome) -> Any:
     kind, value = outcome
     if kind == RESULT:
         return codec.result.decode_stored(value)
-    if kind != RPC_ERROR:
+    if kind in codec.errors:
         raise codec.errors[kind].decode(value)
+    if kind != RPC_ERROR:
+        raise rpcfw.RpcError(
+            rpcfw.Code.UNKNOWN, f"{codec.path} raised {kind}, which this version does not declare"
+        )
     code, message, details = msgspec.msgpack.decode(value)
     raise rpcfw.RpcError(rpcfw.Code(code), message, details)
 
