@@ -85,6 +85,9 @@ class Application:
         self._outcomes: tuple[type[Exception], ...] = (
             (Exception,) if options.raises is None else (rpcfw.RpcError, *options.raises)
         )
+        self._is_service = hasattr(machine, "__rpcfw_service_machine__")
+        if self._is_service:  # it returns its outcomes, and compares its own state
+            self._outcomes = ()
         self._raised: deque[int] = deque()
         self._raised_after = self.applied
         self._checksum_at = 0
@@ -156,8 +159,7 @@ class Application:
                 self._compute_checksum()
 
     def _compute_checksum(self) -> None:
-        is_compared = hasattr(self._machine, "__rpcfw_service_machine__")  # see `services.checkpoints`
-        if self.state_bytes <= _MAX_CHECKSUM_BYTES and not is_compared:
+        if self.state_bytes <= _MAX_CHECKSUM_BYTES and not self._is_service:
             try:
                 self._checksum = zlib.crc32(self.save())
             except Exception:

@@ -119,8 +119,12 @@ async def _read(storage: Storage, force: bool) -> Stored:
         log = JournalContents(Stored())
         await log.read(storage, force=True)
         logger.warning("%s; dropped all later commands", error)
-    if force and (held := await snapshots_in(storage)) and held[0].index > log.snapshot.index > 0:
-        log.snapshot = held[0]  # the record of this snapshot is lost, and the previous snapshot is deleted
+    if (
+        force
+        and (held := await snapshots_in(storage))
+        and held[0].index > (log.snapshot.index or log.last_index)
+    ):
+        log.snapshot = held[0]  # the record of this snapshot is lost, but its file remains
     if log.hard_state.recovery:
         logger.warning("this member had not caught up, so acknowledged commands may be missing")
     return log.stored()

@@ -40,7 +40,7 @@ class JournalContents:
         Returns:
             The name and content of the last file that was read, and the offset at which its valid records end.
         """
-        names = [name for name in await storage.list_files() if name.startswith(_SEGMENT)]
+        names = [name for name in await storage.list_files() if re.fullmatch(rf"{_SEGMENT}\d+", name)]
         name, content, end = "", b"", 0
         for name in names:
             number = int(name.removeprefix(_SEGMENT))

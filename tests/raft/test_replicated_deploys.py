@@ -12,6 +12,7 @@ import rpcfw
 from examples.ports import free_url
 from rpcfw import raft
 from rpcfw.auth import Login, StaticTokens, hash_token
+from rpcfw.grpc import Grpc
 from rpcfw.raft.services.replica import Replica
 from rpcfw.storage import FileStorage
 from rpcfw.testing import SimStorage, simulate
@@ -319,3 +320,31 @@ async def test_a_member_of_another_service_is_not_added(tmp_path):
         await client.stub(service).view()
         with pytest.raises(rpcfw.RpcError, match="runs the service Other, not Shop"):
             await client.stub(raft.Admin).add(second)
+
+
+async def test_a_grpc_stub_keeps_the_key_in_a_header(tmp_path):
+    service, url = version(), free_url()
+    async with (
+        raft.serve(service, url, data=tmp_path, protocols=[Grpc()]),
+        rpcfw.connect(url.replace("tcp", "grpc"), timeout_s=30) as client,
+    ):
+        shop = rpcfw.with_options(client.stub(service), metadata={"idempotency-key": "k"})
+        assert [await shop.add(10), await shop.add(10)] == [False, False]
+
+
+@simulated(3, middleware=[rpcfw.middleware.ConcurrencyLimit(1, queue=20)])
+async def test_a_limit_does_not_apply_to_calls_between_members(cluster):
+    await cluster.deploy(version())
+    await asyncio.gather(*(cluster.sell("a", at=number % 3) for number in range(6)))
+    assert (await cluster.view())[0] == 60
+
+
+@simulated(3)
+async def test_a_wrong_replay_is_not_backed_up(cluster):
+    await cluster.deploy(version())
+    await cluster.call("add", 10)
+    await cluster.deploy(version(price=15), crash=True)
+    leader = (await cluster.call("status", service=raft.Admin)).leader
+    async with rpcfw.connect(leader) as client:
+        with pytest.raises(rpcfw.RpcError):
+            await anext(client.stub(raft.Admin).backup())

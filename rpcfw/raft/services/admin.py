@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 
 import rpcfw
 from rpcfw.raft.member import Member, Status
+from rpcfw.raft.services.replica import Replica
 
 _CHUNK_BYTES = 256 * 1024
 
@@ -27,7 +28,7 @@ class Admin:
     def __init__(self, member: Member) -> None:
         self._member = member
         self._changing = asyncio.Lock()
-        self._check_new: Callable[[str], Awaitable[None]] | None = None
+        self._replica: Replica | None = None
 
     @rpcfw.idempotent
     async def status(self) -> Status:
@@ -43,8 +44,8 @@ class Admin:
             raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, str(error), executed=False) from None
         async with self._changing:
             await self._member.read()
-            if self._check_new is not None:
-                await self._check_new(address)
+            if self._replica is not None:
+                await self._replica._roster.check_new(address)
             status = self._member.status
             await self._member.change_members({*status.voters, address}, {*status.learners} - {address})
 
@@ -66,6 +67,6 @@ class Admin:
     async def backup(self) -> AsyncIterator[bytes]:
         """Stream a backup that includes every acknowledged command."""
         await self._member.read()
-        state = await self._member.backup()
+        state = await (self._replica or self._member).backup()
         for start in range(0, len(state), _CHUNK_BYTES):
             yield state[start : start + _CHUNK_BYTES]

@@ -71,9 +71,13 @@ class Agreement:
 
     @property
     def may_save(self) -> bool:
-        """Whether nothing suggests that the state is wrong, such as a replay that contradicts earlier votes."""
-        driver = self._driver
-        return driver.application.is_current and not (driver.monitor.problem or self._votes.contradiction())
+        """Whether nothing suggests that the state is wrong."""
+        return self.keeps_history and not self._driver.monitor.problem
+
+    @property
+    def keeps_history(self) -> bool:
+        """Whether the state agrees with all replies that this member knows of."""
+        return self._driver.application.is_current and not self._votes.contradiction()
 
     def request(self) -> None:
         """Start a comparison, although no reply waits for it."""
@@ -198,7 +202,8 @@ class Agreement:
         if others:
             problem = (
                 f"the members have diverged, and no majority agrees on {self._ledger.describe(number)}. Start any "
-                "stopped members, or make the commands deterministic and restart all members, or restore a backup"
+                "stopped members, or restart all members with the previous or with deterministic code, "
+                "or restore a backup"
             )
             if problem != driver.monitor.problem:
                 logger.error("%s rejects all calls: %s", driver.node.id, problem)

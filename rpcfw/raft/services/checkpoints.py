@@ -93,7 +93,11 @@ class Checkpoints:
             parts = (
                 machine.pass_s / _PART_S
                 if self._covered[1:2] == events[1:2]
-                else self._driver.application.state_bytes / _PART_BYTES
+                else max(
+                    self._driver.application.state_bytes / _PART_BYTES,
+                    machine.pass_s / _PART_S,
+                    machine.parts - 1,
+                )
             )
             self._covered, self._part, self._parts = events, 0, min(int(parts) + 1, _MAX_PARTS)
         keys = machine.recent_keys() if self._parts > 1 else []

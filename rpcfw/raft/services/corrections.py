@@ -87,7 +87,7 @@ class _Column:
         )
 
     def children(self) -> Iterator[_Column]:
-        steps = {cls: {*_steps(cls)} for cls in self.classes}
+        steps: dict[Any, set[str]] = {cls: {*_steps(cls)} for cls in self.classes}
         for cls in filter(dataclasses.is_dataclass, self.classes):  # `__post_init__` can add other attributes
             held = compress(self.live, map(operator.is_, map(type, self.live), repeat(cls)))
             names = {*chain.from_iterable(map(getattr, held, repeat("__dict__"), repeat(())))}
@@ -174,7 +174,7 @@ class _Column:
             return cls.__name__, _moment(live)
         if cls in SCALARS:
             return cls.__name__, msgspec.msgpack.encode(live)
-        if isinstance(live, enum.Enum) and (cls is other or "<locals>" not in cls.__qualname__):
+        if issubclass(cls, enum.Enum) and (cls is other or "<locals>" not in cls.__qualname__):
             return "enum", (live.value, *(() if cls is other else (cls.__module__, cls.__qualname__)))
         if cls is other and is_secret(cls):
             return "secret", live.get_secret_value()
@@ -188,7 +188,7 @@ class _Column:
         if cls in (list, dict) and not field_names(other):
             with contextlib.suppress(TypeError, OverflowError):
                 return "data", msgspec.msgpack.encode(live)
-        if isinstance(live, str | int | float) and live == restored:
+        if isinstance(live, str | int | float | tuple) and live == restored:
             return None
         result = "changes it" if cls is other else f"restores it as a {other.__name__}"
         raise ValueError(f"{self.path} holds a {cls.__name__}, but a snapshot {result}")
@@ -335,12 +335,12 @@ def _recreate(kind: str, data: Any, restored: Any) -> Any:
         return _with_keys(restored, data)
     if kind in ("secret", "data"):
         return restored.__class__(data) if kind == "secret" else msgspec.msgpack.decode(data)
-    cls = _TYPES[kind]
+    cls: Any = _TYPES[kind]
     if cls is datetime.datetime:
         moment, zone, fold = cls.fromisoformat(data[0]), data[1], data[2]
         return moment.replace(tzinfo=zoneinfo.ZoneInfo(zone), fold=fold) if zone else moment
-    if cls in (collections.defaultdict, collections.deque):
-        return cls(restored, data) if cls is collections.deque else cls(_TYPES.get(data), restored)
+    if kind in ("defaultdict", "deque"):
+        return cls(restored, data) if kind == "deque" else cls(_TYPES.get(data), restored)
     return cls(restored) if cls in _CONTAINERS else msgspec.msgpack.decode(data, type=cls)
 
 

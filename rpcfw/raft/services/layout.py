@@ -57,6 +57,7 @@ class Layout:
             kind = None
         parents = (*parents, inner)
         self._parts: list[Layout] = []
+        self._by_class: dict[Any, Layout] = {}
         if kind in (*MAPS, OrderedDict, defaultdict):
             self.sort, self._parts = (
                 "dict",
@@ -77,6 +78,17 @@ class Layout:
 
     def __iter__(self) -> Iterator[Layout]:
         return chain([self], *self._parts)
+
+    def _inside(self, value: Any) -> Layout | None:
+        """Return a layout that splits a value by its class, if the declared type does not, as for `Any` or a union."""
+        cls = (
+            dict if isinstance(value, dict) else list if isinstance(value, list | tuple) else value.__class__
+        )
+        if cls not in self._by_class:
+            self._by_class[cls] = Layout(self.path, cls if cls in (dict, list) or sort_of(cls) else Any)
+            for column in self._by_class[cls]:
+                column.path, column._by_class = self.path, self._by_class
+        return self._by_class[cls] if self._by_class[cls]._parts else None
 
     def _of(self, records: Iterable[Any]) -> list[Any]:
         assert self._field is not None
@@ -119,9 +131,7 @@ class Layout:
         Each part also covers the items that are likely to have just changed: the last ones, and those with `keys`.
         """
         pieces: dict[Layout, list[Any]] = {}
-        with contextlib.suppress(
-            AttributeError, LookupError, TypeError
-        ):  # a value does not match its annotation
+        with contextlib.suppress(Exception):  # a value does not match its annotation
             recent = self._recent(value, paths, keys) if parts > 1 else ()
             for layout, piece in chain(self._part(value, part, parts), islice(recent, _RECENT_PIECES)):
                 pieces.setdefault(layout, []).append(piece)
@@ -154,6 +164,8 @@ class Layout:
         elif self._parts:
             for each in self._parts:
                 yield from each._part(each._of([value])[0] if each._field else value, part, parts)
+        elif inside := self._inside(value):
+            yield from inside._part(value, part, parts)
         elif not part:
             yield self, value
 
@@ -176,6 +188,8 @@ class Layout:
         elif self._parts:
             for each in self._parts:
                 yield from each._recent(each._of([value])[0] if each._field else value, paths, keys)
+        elif inside := self._inside(value):
+            yield from inside._recent(value, paths, keys)
         elif operator.length_hint(value) < _RECENT_BYTES:
             yield self, value
 

@@ -158,6 +158,17 @@ class Replica:
                 outcome = await self._forward(
                     redirect, lambda leader: leader.propose(_encode(command), token)
                 )
+                if (
+                    key
+                    and not outcome[0]
+                    and not self._roster.is_uniform(self._member._driver.node.log.configuration)
+                ):
+                    with contextlib.suppress(
+                        rpcfw.RpcError
+                    ):  # the leader's version may have another result type
+                        await self._catch_up()
+                        await self.confirmed()
+                        outcome = self._machine.outcomes.stored.get(key, (0.0, *outcome))[1:]
             return result_of(codec, outcome)
 
         return handle
@@ -169,19 +180,7 @@ class Replica:
 
         async def handle(_: object, /, *args: Any, **kwargs: Any) -> Any:
             driver, ledger = self._member._driver, self._machine.ledger
-            application, index = driver.application, 0
-            try:
-                await self._member.read()
-            except rpcfw.Redirect as redirect:
-                if REDIRECTS in rpcfw.current_call().metadata:
-                    raise
-                index = await self._forward(redirect, lambda leader: leader.read_index())
-            while application.applied < index or application.is_paused:
-                if not driver.monitor.is_ready or driver.node.leader is None:
-                    raise rpcfw.Redirect(
-                        None, f"{driver.node.id} is not catching up", retry_after_s=_REDIRECT_S
-                    )
-                await asyncio.sleep(_CATCH_UP_S)
+            await self._catch_up()
             if driver.monitor.problem:
                 raise self._agreement.rejection()
             try:
@@ -196,6 +195,18 @@ class Replica:
             return result
 
         return handle
+
+    @rpcfw.local
+    async def backup(self) -> bytes:
+        """Return the state, even if no majority agrees on it, but not if it contradicts acknowledged results."""
+        await self._catch_up()
+        if not self._agreement.keeps_history:
+            message = "the leader's state is being replaced, or its replay had other results; see its log"
+            raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, message)
+        try:
+            return self._machine.save()
+        except ValueError as error:
+            raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, str(error)) from error
 
     @rpcfw.local
     async def confirmed(self) -> None:
@@ -231,6 +242,21 @@ class Replica:
         finally:
             votes.close()
             await roster.close()
+
+    async def _catch_up(self) -> None:
+        """Wait until the state reflects every acknowledged command."""
+        driver = self._member._driver
+        application, index = driver.application, 0
+        try:
+            await self._member.read()
+        except rpcfw.Redirect as redirect:
+            if REDIRECTS in rpcfw.current_call().metadata:
+                raise
+            index = await self._forward(redirect, lambda leader: leader.read_index())
+        while application.applied < index or application.is_paused:
+            if not driver.monitor.is_ready or driver.node.leader is None:
+                raise rpcfw.Redirect(None, f"{driver.node.id} is not catching up", retry_after_s=_REDIRECT_S)
+            await asyncio.sleep(_CATCH_UP_S)
 
     def _encode_arguments(self, codec: MethodCodec, values: tuple[Any, ...], defaulted: list[str]) -> bytes:
         """Encode arguments that every member can decode, and add any corrections for them to `defaulted`."""

@@ -42,7 +42,7 @@ class Profile:
 
     Attributes:
         service: the name of the replicated service.
-        signatures: a checksum of each command's parameters.
+        signatures: a checksum of each command's signature.
         fields: the columns of each command's parameters.
         origins: the origin of each column of the state.
         reflects: the last entry that each attribute reflects, including those that the member's version lacks.
@@ -85,7 +85,9 @@ class Roster:
         self._signatures: dict[str, int] = {}
         for name, codec in machine.commands.items():
             method, definitions = described_method(codec.spec)
-            self._signatures[name] = zlib.crc32(repr((method["parameters"], definitions)).encode())
+            self._signatures[name] = zlib.crc32(
+                repr((method["parameters"], method["result"], definitions)).encode()
+            )
         self._layouts = {
             name: [Layout(each.name, each.type) for each in codec.spec.parameters]
             for name, codec in machine.commands.items()

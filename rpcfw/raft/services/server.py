@@ -12,7 +12,7 @@ import rpcfw
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw.auth import Login, StaticTokens, hash_token, requires
 from rpcfw.auth.rules import AccessRule
-from rpcfw.middleware import only_for
+from rpcfw.middleware import AdaptiveLimit, ConcurrencyLimit, RateLimit, only_for
 from rpcfw.raft.member import Member
 from rpcfw.raft.member_options import MemberOptions
 from rpcfw.raft.services.admin import Admin
@@ -64,7 +64,10 @@ def serve(  # noqa: PLR0913  # independent options
     voters = () if join else peers or [address]
     member = Member(address, machine, storage, voters=voters, connect=connect, options=options, secret=secret)
     replica, admin = Replica(member, machine, connect), Admin(member)
-    admin._check_new = replica._roster.check_new
+    admin._replica = replica
+    # Commands wait for calls between the members, so the two must not compete for one limit.
+    limits = (AdaptiveLimit, ConcurrencyLimit, RateLimit)
+    middleware = [only_for(service, each) if isinstance(each, limits) else each for each in middleware]
     if any(AccessRule in getattr(each, "handles", ()) for each in middleware):
         _restrict(member.service, "member", members=_for_clients(member.service.members))
         _restrict(replica, "member")

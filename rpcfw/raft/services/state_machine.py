@@ -140,6 +140,7 @@ class ServiceMachine:
         commands_run: the number of commands that this process has run.
         commands_compared: how many of those had run before the last `CompareState` entry.
         comparing_s: the time spent on such entries. `pass_s` is the part since the last pass began.
+        parts: the number of parts in that pass.
         unmaintained_at: the time of the last command that may have changed an attribute which this version lacks.
         upcoming: the entries that will be applied next.
         on_load: called after a snapshot has replaced the state.
@@ -155,7 +156,7 @@ class ServiceMachine:
         self.commands = {
             name: codec_of(each, stored=True) for name, each in methods.items() if not each.marker(Reads)
         }
-        self.applied = self.seed = self.commands_run = self.commands_compared = 0
+        self.applied = self.seed = self.commands_run = self.commands_compared = self.parts = 0
         self.time = self.comparing_s = self.pass_s = self._proposed_at = 0.0
         self.unmaintained_at = -math.inf
         self.upcoming: Iterable[Entry] = ()
@@ -271,7 +272,8 @@ class ServiceMachine:
         except UnknownCommand:
             raise
         except Exception:
-            logger.exception("the replicated command %s raised an undeclared exception", codec.path)
+            with contextlib.suppress(Exception):  # the cause may be a logging filter
+                logger.exception("the replicated command %s raised an undeclared exception", codec.path)
             outcome = self._fail(codec)
         finally:
             replicating.reset(token)
@@ -319,7 +321,7 @@ class ServiceMachine:
     def _compare(self, request: CompareState) -> bytes:
         """Return the checksum of a part of an attribute. A long replay only repeats its last complete pass."""
         name, began, self.commands_compared = request.attribute, self.timer(), self.commands_run
-        columns = self.attributes.columns(name)
+        columns, self.parts = self.attributes.columns(name), request.parts
         if name in self.attributes.kept and self.commands_run:
             self.unmaintained_at = self.time
         if request.is_first:

@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
+from rpcfw._core.idempotency_keys import KEY
 from rpcfw._core.metadata import unpack_metadata
 from rpcfw._protocols.grpc.status import encode_base64
 from rpcfw._protocols.http.errors import EXECUTED
@@ -22,8 +23,10 @@ _TRANSPORT: Final = frozenset(
 
 def request_headers(packed: bytes, max_bytes: int) -> list[tuple[bytes, bytes]]:
     """Return the headers for encoded call metadata. Raises RpcError if they are invalid or exceed `max_bytes`."""
-    headers = []
-    for key, value in unpack_metadata(packed).items():
+    headers, metadata = [], unpack_metadata(packed)
+    if isinstance(metadata.get(KEY), bytes) and metadata.get(_HEADER_OF[KEY]):
+        del metadata[KEY]  # the caller's header takes precedence over a generated key
+    for key, value in metadata.items():
         name = _HEADER_OF.get(key, key)
         if name[0] == ":":
             continue  # this entry only has a meaning in the native protocol
