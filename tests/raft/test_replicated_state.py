@@ -242,3 +242,27 @@ def test_every_part_covers_the_items_that_recent_arguments_name():
     after, paths = copy.copy(before) | {0: 0.0, 50: 1.0}, {each.path for each in layout}
     assert layout.checksum(before, paths, 0, 10) == layout.checksum(after, paths, 0, 10)
     assert layout.checksum(before, paths, 0, 10, [50]) != layout.checksum(after, paths, 0, 10, [50])
+
+
+def test_related_types_have_few_columns():
+    declared = int
+    for _ in range(12):
+        declared = dataclasses.make_dataclass("Node", [(name, declared) for name in "ab"])
+    assert len([*Layout("root", declared)]) < 100
+
+
+def test_an_object_that_loading_would_reset_prevents_a_snapshot():
+    @dataclasses.dataclass
+    class Dice:
+        seed: int
+
+        def __post_init__(self):
+            self.rng = random.Random(self.seed)
+
+    machine = machine_of(dice=list[Dice], readings=list[float])
+    machine.instance.dice.append(Dice(1))
+    machine.instance.readings += [float("nan")] * 1000
+    assert len(machine.save()) < 10_000
+    machine.instance.dice[0].rng.random()
+    with pytest.raises(ValueError, match=r"dice\[\]\.rng"):
+        machine.save()

@@ -142,7 +142,7 @@ class Attributes:
             if name in notes.kept or name not in known:
                 self.stale[name] = notes.kept.get(name, (0,))[0]
             for column in layout:
-                stored = notes.origins.get(column.path, Origin("" if notes.origins else column.sort))
+                stored = notes.origins.get(column.path, Origin(""))  # snapshots of rpcfw 0.3 are not exact
                 is_same = stored.layout == column.sort and name not in self.stale
                 self.origins[column.path] = stored if is_same else Origin(column.sort, now)
         paths = [{path.replace("?", "") for path in each} for each in (notes.origins, self.origins)]

@@ -17,7 +17,7 @@ logger = get_logger("rpcfw_raft")
 _TICK_S = 0.1
 _BUSY_SHARE, _IDLE_SHARE = 0.01, 0.1
 """The fraction of the time that comparing the state may take, with and without new commands."""
-_PART_S, _PART_BYTES, _MAX_PARTS = 0.01, 256 * 1024, 256
+_PART_S, _PART_VALUES, _MAX_PARTS = 0.01, 10_000, 256
 _ROLLBACK_S = 3600.0
 
 
@@ -90,15 +90,11 @@ class Checkpoints:
         if self._part == self._parts:
             if events == self._covered and now < self._stepped_at + self._interval_s:
                 return
-            parts = (
-                machine.pass_s / _PART_S
-                if self._covered[1:2] == events[1:2]
-                else max(
-                    self._driver.application.state_bytes / _PART_BYTES,
-                    machine.pass_s / _PART_S,
-                    machine.parts - 1,
-                )
+            size = sum(
+                each.size(getattr(machine.instance, name, None))
+                for name, each in machine.attributes.layouts.items()
             )
+            parts = max(machine.pass_s / _PART_S, size / _PART_VALUES)
             self._covered, self._part, self._parts = events, 0, min(int(parts) + 1, _MAX_PARTS)
         keys = machine.recent_keys() if self._parts > 1 else []
         for at, name in enumerate(machine.attributes.types):

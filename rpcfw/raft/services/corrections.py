@@ -25,6 +25,8 @@ import msgspec
 
 from rpcfw._core.codec.pydantic_types import is_secret
 from rpcfw._core.codec.structure import SCALARS
+from rpcfw._core.codec.walker import same
+from rpcfw._core.custom_types import custom_of
 from rpcfw._core.hints.shape import sort_of
 from rpcfw.raft.services.initial_state import field_names, is_mutable
 
@@ -50,7 +52,8 @@ def _steps(cls: Any) -> tuple[str, ...]:
 
 def _is_mutable(cls: Any) -> bool:
     params = getattr(cls, "__dataclass_params__", None) or getattr(cls, "__struct_config__", None)
-    return is_mutable(cls) or bool(params and not params.frozen)
+    is_model = sort_of(cls) == "model" and not cls.model_config.get("frozen")
+    return is_mutable(cls) or is_model or bool(custom_of(cls) or (params and not params.frozen))
 
 
 def _key(key: Any) -> Any:
@@ -185,10 +188,10 @@ class _Column:
             and factory in (None, *_TYPES.values())
         ):
             return cls.__name__, factory.__name__ if factory else getattr(live, "maxlen", None)
-        if cls in (list, dict) and not field_names(other):
+        if cls in (list, tuple, dict) and not field_names(other):
             with contextlib.suppress(TypeError, OverflowError):
-                return "data", msgspec.msgpack.encode(live)
-        if isinstance(live, str | int | float | tuple) and live == restored:
+                return "data", (msgspec.msgpack.encode(live), cls.__name__)
+        if (isinstance(live, str | int | float | tuple) or sort_of(cls) == "model") and live == restored:
             return None
         result = "changes it" if cls is other else f"restores it as a {other.__name__}"
         raise ValueError(f"{self.path} holds a {cls.__name__}, but a snapshot {result}")
@@ -198,13 +201,24 @@ def _measure(cls: Any) -> Callable[[Any], Any]:
     """Return a function whose results are equal for identical values of a class, apart from their items and fields."""
     measures: list[tuple[object, Callable[[Any], Any]]] = [
         (cls is datetime.datetime, _moment),
-        (cls in (decimal.Decimal, datetime.time), str),  # `==` ignores the exponent and the offset
+        (cls is float, float.hex),  # NaN differs from itself
+        (cls in SCALARS and cls not in (decimal.Decimal, datetime.time), same),
+        (cls in SCALARS, str),  # `==` ignores the exponent and the offset
         (cls is collections.deque, lambda value: (len(value), value.maxlen)),
         (issubclass(cls, (dict, *_SEQUENCES)), len),
         (issubclass(cls, enum.Enum), id),
-        (sort_of(cls) or cls.__eq__ is object.__eq__ or hasattr(cls, "__array__"), type),
+        (sort_of(cls) or hasattr(cls, "__array__"), type),
+        (cls.__eq__ is object.__eq__, type if custom_of(cls) else _state),
     ]
-    return next((measure for applies, measure in measures if applies), lambda value: value)
+    return next((measure for applies, measure in measures if applies), same)
+
+
+def _state(value: Any) -> Any:
+    """Return what `copy.copy` would copy of an object that has no `__eq__`, such as a random number generator."""
+    try:
+        return value.__reduce_ex__(2)[1:3]
+    except Exception:  # a function or a lock
+        return None
 
 
 def _moment(value: datetime.datetime) -> tuple[str, str | None, int]:
@@ -334,7 +348,11 @@ def _recreate(kind: str, data: Any, restored: Any) -> Any:
     if kind == "keys":
         return _with_keys(restored, data)
     if kind in ("secret", "data"):
-        return restored.__class__(data) if kind == "secret" else msgspec.msgpack.decode(data)
+        return (
+            restored.__class__(data)
+            if kind == "secret"
+            else msgspec.msgpack.decode(data[0], type=_TYPES[data[1]])
+        )
     cls: Any = _TYPES[kind]
     if cls is datetime.datetime:
         moment, zone, fold = cls.fromisoformat(data[0]), data[1], data[2]

@@ -14,17 +14,19 @@ from typing import Any
 import msgspec
 
 from rpcfw._core.codec.pydantic_types import nested_types
-from rpcfw._core.codec.structure import bare, fields_of, is_union, parts_of, shape_of
+from rpcfw._core.codec.structure import bare, fields_of, is_union, parts_of, remembered, shape_of
 from rpcfw._core.custom_types import custom_of
 from rpcfw._core.hints.shape import REQUIRED, UNKNOWN, Field, sort_of
 from rpcfw.raft.services.values import LISTS, MAPS, comparable
 
 _Pieces = Iterator[tuple["Layout", Any]]
+_MAX_REPEATS, _VALUE_BYTES = 3, 256
 _RECENT_ITEMS, _RECENT_PIECES, _RECENT_BYTES = 8, 256, 4096
 
 
+@remembered
 def description_of(declared: Any) -> str:
-    """Describe how a type is encoded, without the names of its message classes."""
+    """Return a checksum of how a type is encoded, which ignores the names of its message classes."""
     words = []
     for part in nested_types(declared):
         words.append(_label(part))
@@ -32,7 +34,7 @@ def description_of(declared: Any) -> str:
             words += [f".{field.name} {_label(field.type)}" for field in fields_of(part)]
         else:
             words += map(_label, parts_of(part))
-    return " ".join(words)
+    return str(zlib.crc32(" ".join(words).encode()))
 
 
 def _label(declared: Any) -> str:
@@ -48,30 +50,34 @@ class Layout:
     """
 
     def __init__(
-        self, path: str, declared: Any, parents: tuple[Any, ...] = (), field: Field | None = None
+        self, path: str, declared: Any, seen: list[Any] | None = None, field: Field | None = None
     ) -> None:
         self.path, self._field = path, field
         self._type = inner = bare(declared)
         kind, types = typing.get_origin(inner) or inner, typing.get_args(inner) or (Any, Any)
-        if inner in parents or custom_of(inner):
+        seen = [] if seen is None else seen
+        if custom_of(inner) or seen.count(inner) >= _MAX_REPEATS:  # related types have countless paths
             kind = None
-        parents = (*parents, inner)
+        if kind and (
+            sort_of(kind) or (inner is not declared and typing.get_args(inner))
+        ):  # an alias can recur
+            seen.append(inner)
         self._parts: list[Layout] = []
         self._by_class: dict[Any, Layout] = {}
         if kind in (*MAPS, OrderedDict, defaultdict):
             self.sort, self._parts = (
                 "dict",
-                [Layout(f"{path}{{}}", types[0], parents), Layout(f"{path}[]", types[-1], parents)],
+                [Layout(f"{path}{{}}", types[0], seen), Layout(f"{path}[]", types[-1], seen)],
             )
         elif kind in LISTS:
-            self.sort, self._parts = "list", [Layout(f"{path}[]", types[0], parents)]
+            self.sort, self._parts = "list", [Layout(f"{path}[]", types[0], seen)]
         elif kind and is_union(inner) and len(types) == 2 and type(None) in types:
-            self.sort, self._parts = "optional", [Layout(f"{path}?", types[types[0] is type(None)], parents)]
+            self.sort, self._parts = "optional", [Layout(f"{path}?", types[types[0] is type(None)], seen)]
         elif sort_of(kind) in ("dataclass", "struct", "model") and not shape_of(inner).allows_extra:
             fields = sorted(fields_of(inner), key=operator.attrgetter("name"))
             self.sort, self._parts = (
                 "record",
-                [Layout(f"{path}.{each.name}", each.type, parents, each) for each in fields],
+                [Layout(f"{path}.{each.name}", each.type, seen, each) for each in fields],
             )
         else:
             self.sort = description_of(inner)
@@ -112,6 +118,21 @@ class Layout:
             return
         for part, column in zip(self._parts, inside, strict=True):
             yield from part._columns(column)
+
+    def size(self, value: Any, samples: int = 32) -> float:
+        """Estimate the number of scalars in a value. Long text counts as several."""
+        with contextlib.suppress(Exception):  # the value is empty, or does not match its annotation
+            if self.sort in ("dict", "list"):
+                last = [*islice(reversed(value.values() if self.sort == "dict" else value), samples)]
+                sizes = [1 + self._parts[-1].size(each, samples // len(last)) for each in last]
+                return len(value) * sum(sizes) / len(last)
+            if self._parts:
+                return sum(
+                    each.size(each._of([value])[0] if each._field else value, samples) for each in self._parts
+                )
+            inside = self._inside(value)
+            return inside.size(value, samples) if inside else 1 + operator.length_hint(value) / _VALUE_BYTES
+        return 1
 
     def used_fields(self, value: Any) -> Iterator[str]:
         """Yield the paths of the fields that differ from their defaults in a value. Generated defaults never do."""

@@ -21,6 +21,7 @@ class Outcomes:
     Attributes:
         digests: the digest of each command's arguments, if the caller chose or retried its key.
         evicted: the first bytes of evicted keys, in buckets. A set would take ten times as much memory.
+        sizes: the sizes that rpcfw 0.3 counts for results, which it encodes differently.
         evicted_until: the time of the last evicted outcome.
     """
 
@@ -29,19 +30,21 @@ class Outcomes:
         stored: dict[bytes, Stored],
         digests: dict[bytes, str],
         evicted: dict[int, bytearray],
+        sizes: dict[bytes, int],
         until: float,
     ) -> None:
         self.stored = OrderedDict(stored)
         self.digests, self.evicted, self.evicted_until = digests, evicted, until
-        self._bytes = sum(_OUTCOME_BYTES + len(each[2]) for each in stored.values())
+        self.sizes = sizes
+        self._bytes = sum(_OUTCOME_BYTES + sizes.get(key, len(each[2])) for key, each in stored.items())
 
     def add(self, key: bytes, outcome: Stored, max_bytes: int) -> None:
         """Store an outcome, and evict the oldest ones that exceed the limit."""
         self.stored[key] = outcome
-        self._bytes += _OUTCOME_BYTES + len(outcome[2])
+        self._bytes += _OUTCOME_BYTES + self.sizes.get(key, len(outcome[2]))
         while self._bytes > max_bytes:
             key, (self.evicted_until, _, value) = self.stored.popitem(last=False)
-            self._bytes -= _OUTCOME_BYTES + len(value)
+            self._bytes -= _OUTCOME_BYTES + self.sizes.pop(key, len(value))
             at, limit = key[-1] << 4 | key[0] & 15, _GENERATED_BYTES
             if self.digests.pop(key, ""):
                 at, limit = at + _BUCKETS, _CHOSEN_BYTES

@@ -206,10 +206,13 @@ class Roster:
                 raise _too_early(address, name, "it has no such command")
             if profile and profile.fields[name] != self._fields[name]:
                 known = {path.replace("?", "") for path in profile.fields[name]}
+                records = {path.rpartition(".")[0] for path in known} | {""}  # a union has no columns
                 values = self._machine.commands[name].arguments.decode_stored(arguments)
                 for layout, value in zip(self._layouts[name], values, strict=True):
                     for path in () if layout.path in defaulted else (layout.path, *layout.used_fields(value)):
-                        if (plain := path.replace("?", "")) not in known:
+                        if (plain := path.replace("?", "")) not in known and plain.rpartition(".")[
+                            0
+                        ] in records:
                             raise _too_early(address, name, f"it does not know {plain}")
 
     async def submit(self, command: Command) -> Command:

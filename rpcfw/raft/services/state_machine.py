@@ -96,6 +96,7 @@ class _History(msgspec.Struct):
     checksums: bytes = b""
     last_command: str = ""
     evicted: dict[int, bytearray] = {}
+    sizes: dict[bytes, int] = {}
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -140,7 +141,6 @@ class ServiceMachine:
         commands_run: the number of commands that this process has run.
         commands_compared: how many of those had run before the last `CompareState` entry.
         comparing_s: the time spent on such entries. `pass_s` is the part since the last pass began.
-        parts: the number of parts in that pass.
         unmaintained_at: the time of the last command that may have changed an attribute which this version lacks.
         upcoming: the entries that will be applied next.
         on_load: called after a snapshot has replaced the state.
@@ -156,7 +156,7 @@ class ServiceMachine:
         self.commands = {
             name: codec_of(each, stored=True) for name, each in methods.items() if not each.marker(Reads)
         }
-        self.applied = self.seed = self.commands_run = self.commands_compared = self.parts = 0
+        self.applied = self.seed = self.commands_run = self.commands_compared = 0
         self.time = self.comparing_s = self.pass_s = self._proposed_at = 0.0
         self.unmaintained_at = -math.inf
         self.upcoming: Iterable[Entry] = ()
@@ -164,7 +164,7 @@ class ServiceMachine:
         self.rng: Random | None = None
         self.timer: Callable[[], float] = monotonic
         self.on_load: Callable[[], None] = lambda: None
-        self.ledger, self.outcomes = Ledger(), Outcomes({}, {}, {}, 0.0)
+        self.ledger, self.outcomes = Ledger(), Outcomes({}, {}, {}, {}, 0.0)
         self._tags = {
             name: self.ledger.tag(f"the outcome of {codec.path}", description_of(codec.spec.result))
             for name, codec in self.commands.items()
@@ -268,13 +268,13 @@ class ServiceMachine:
             if len(defaulted) > 1 and defaulted[1].startswith(CORRECTIONS):
                 values = corrected_arguments(codec.arguments.names, values, defaulted[1])
             self._call = codec.spec, values, defaulted
-            outcome = self._run(codec, values)
+            outcome, result = self._run(codec, values)
         except UnknownCommand:
             raise
         except Exception:
             with contextlib.suppress(Exception):  # the cause may be a logging filter
                 logger.exception("the replicated command %s raised an undeclared exception", codec.path)
-            outcome = self._fail(codec)
+            outcome, result = self._fail(codec), None
         finally:
             replicating.reset(token)
             self._call = None
@@ -285,13 +285,22 @@ class ServiceMachine:
             tag = ledger.tag(f"the outcome of {codec.path}", sorted(codec.errors))
             ledger.checksums += pack(tag | DECLARED, crc32(kind.encode()))
         else:
-            crc = crc32(value if name in self._exact else canonical(codec.result, value))
-            ledger.checksums += pack(self._tags[name], crc)
+            compared = (
+                value if name in self._exact else self._compared(codec, result, value, b"" if age_s else key)
+            )
+            ledger.checksums += pack(self._tags[name], crc32(compared))
         if key:
             if defaulted and DIGEST in defaulted[-1]:
                 outcomes.digests[key] = _digest_in(defaulted)
             outcomes.add(key, (self.time, kind, value), MAX_OUTCOME_BYTES)
         return outcome
+
+    def _compared(self, codec: MethodCodec, result: Any, encoded: bytes, legacy_key: bytes) -> bytes:
+        """Return the form of a result that members compare, and note its size if a leader on rpcfw 0.3 stores it."""
+        if legacy_key:  # that leader expects all members to evict the same outcomes
+            with contextlib.suppress(Exception):
+                self.outcomes.sizes[legacy_key] = len(joined(codec_of(codec.spec).result.encode(result)))
+        return canonical(codec.result, result, encoded)
 
     def _repeat(self, codec: MethodCodec, key: bytes, digest: str) -> Outcome:
         """Return the outcome of a command that must not run again."""
@@ -321,7 +330,7 @@ class ServiceMachine:
     def _compare(self, request: CompareState) -> bytes:
         """Return the checksum of a part of an attribute. A long replay only repeats its last complete pass."""
         name, began, self.commands_compared = request.attribute, self.timer(), self.commands_run
-        columns, self.parts = self.attributes.columns(name), request.parts
+        columns = self.attributes.columns(name)
         if name in self.attributes.kept and self.commands_run:
             self.unmaintained_at = self.time
         if request.is_first:
@@ -345,7 +354,7 @@ class ServiceMachine:
         """Serialize the state and the stored outcomes."""
         outcomes, ledger = self.outcomes, self.ledger
         checksums = ledger.between(ledger.unrecorded, self.applied)
-        history = _History(ledger.recorded, checksums, self._last_command, outcomes.evicted)
+        history = _History(ledger.recorded, checksums, self._last_command, outcomes.evicted, outcomes.sizes)
         collects = gc.isenabled()
         gc.disable()  # the collector would traverse the state repeatedly while its temporary copy is built
         try:
@@ -388,7 +397,11 @@ class ServiceMachine:
         attributes = self.attributes.decode(entries)
         history = msgspec.msgpack.decode(entries.get(_HISTORY, b"\x80"), type=_History)
         outcomes = Outcomes(
-            stored, msgspec.msgpack.decode(entries.get(DIGEST, b"\x80")), history.evicted, evicted
+            stored,
+            msgspec.msgpack.decode(entries.get(DIGEST, b"\x80")),
+            history.evicted,
+            history.sizes,
+            evicted,
         )
 
         def install() -> None:
@@ -405,8 +418,8 @@ class ServiceMachine:
 
         return install
 
-    def _run(self, codec: MethodCodec, values: tuple[Any, ...]) -> Outcome:
-        method, attributes = codec.spec, vars(self.instance)
+    def _run(self, codec: MethodCodec, values: tuple[Any, ...]) -> tuple[Outcome, Any]:
+        method, attributes, result = codec.spec, vars(self.instance), None
         if len(attributes) != len(self._state):  # a read has cached a value, which this command may outdate
             self._drop_other_attributes()
         function = getattr(self.instance, method.attribute)
@@ -419,7 +432,7 @@ class ServiceMachine:
         try:
             running.send(None)
         except StopIteration as returned:
-            outcome = RESULT, joined(codec.result.encode(returned.value))
+            outcome = RESULT, joined(codec.result.encode(result := returned.value))
         except method.raises as error:
             name = next(kind.__name__ for kind in type(error).__mro__ if kind in method.raises)
             outcome = name, codec.errors[name].encode(error)
@@ -433,7 +446,7 @@ class ServiceMachine:
                 if not isinstance(getattr(self._cls, name, None), functools.cached_property):
                     raise AttributeError(f"{name} is not part of the state; annotate it in the class")
             self._drop_other_attributes()
-        return outcome
+        return outcome, result
 
     def _drop_other_attributes(self) -> None:
         attributes = vars(self.instance)

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+import rpcfw.middleware  # noqa: F401  # before its submodules, or threads can deadlock
 from rpcfw._core.codec import ArgumentsPlan, Encoded, Plan, plan_of_arguments
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw.middleware.idempotency.digest import digest_of
@@ -23,12 +24,12 @@ def joined(encoded: Encoded) -> bytes:
     return encoded if isinstance(encoded, bytes) else b"".join(encoded)
 
 
-def canonical(plan: Plan, encoded: bytes) -> bytes:
+def canonical(plan: Plan, value: Any, encoded: bytes) -> bytes:
     """Return the encoding that a value has after decoding, which turns 0 into 0.0 in a `float`, for example."""
-    try:
-        return joined(plan.encode(plan.decode_stored(encoded)))
-    except Exception:
-        return encoded
+    with contextlib.suppress(Exception):
+        if (decoded := plan.decode_stored(encoded)) == value:  # otherwise, a validator has changed it
+            return joined(plan.encode(decoded))
+    return encoded
 
 
 def _plan(name: str, declared: Any) -> ArgumentsPlan:
@@ -98,12 +99,6 @@ def comparable(declared: Any, values: list[Any]) -> bytes:
         if declared in (int, str, bytes, bool) and {*map(type, values)} == {declared}:
             return msgspec.msgpack.encode({"values": values})
         plan = _plan("values", list[declared])
-        encoded = joined(plan.encode((values,)))
-        with contextlib.suppress(Exception):
-            if (restored := plan.decode_stored(encoded)) == (
-                values,
-            ):  # otherwise, a validator could hide a difference
-                return joined(plan.encode(restored))
-        return encoded
+        return canonical(plan, (values,), joined(plan.encode((values,))))
     except Exception:  # such as an integer beyond 64 bits
         return digest_of((values,))

@@ -15,6 +15,7 @@ from rpcfw.raft import (  # noqa: F401  # a star import only gets the released n
     StateMachine,
     Status,
     UnknownCommand,
+    check_determinism,
     now,
     random,
     reads,
