@@ -535,14 +535,14 @@ async def test_arguments_that_cannot_be_decoded_again_do_not_enter_the_log(tmp_p
         assert await client.stub(Launches).start(Countdown(3)) == 1  # as in an ordinary service
 
 
-def test_entries_of_rpcfw_0_3_have_a_call_and_keep_their_outcomes_as_long(monkeypatch):
+def test_entries_of_rpcfw_0_3_keep_their_outcomes_as_long(monkeypatch):
     @raft.replicated
     @rpcfw.service
     class Clinic:
-        callers: list[str]
+        plans: int
 
         async def plan(self) -> list[datetime.datetime]:
-            self.callers.append(rpcfw.current_call().principal.name)
+            self.plans += 1
             return [datetime.datetime.fromisoformat("2027-01-01T00:00+01:00")] * 100
 
     monkeypatch.setattr(state_machine, "MAX_OUTCOME_BYTES", 2000)
@@ -550,4 +550,4 @@ def test_entries_of_rpcfw_0_3_have_a_call_and_keep_their_outcomes_as_long(monkey
     for key in b"a", b"b", b"a":
         run(machine, "plan", key=key)
         machine.load(machine.save())
-    assert machine.instance.callers == ["", ""]
+    assert machine.instance.plans == 2

@@ -7,7 +7,9 @@ import datetime
 import decimal
 import enum
 import html
+import pathlib
 import random
+import re
 import uuid
 import zoneinfo
 from typing import Annotated, Any
@@ -19,7 +21,7 @@ import typing_extensions
 
 import rpcfw
 from rpcfw import raft
-from rpcfw.raft.services import values
+from rpcfw.raft.services import corrections, values
 from rpcfw.raft.services.layout import Layout
 from rpcfw.raft.services.state_machine import ServiceMachine
 
@@ -99,6 +101,11 @@ def reordered(number):
     return recent
 
 
+class Watch(pydantic.BaseModel):
+    folder: pathlib.Path
+    pattern: re.Pattern
+
+
 def sold(number):
     show = Show(100)
     show.left, show.stage = number, Stage.SOLD
@@ -110,6 +117,7 @@ LEAVES = [
     (int, int),
     (str, str),
     (float, int),
+    (Watch, lambda number: Watch(folder=f"/{number}", pattern="a+")),
     (dict[str, int], reordered),
     (Any, lambda number: datetime.datetime.fromisoformat(f"2027-01-01T01:0{number}+02:00")),
     (Cart, filled),
@@ -170,6 +178,7 @@ def checksums(layout, value, parts, paths=None):
 def test_a_generated_state_is_restored_and_compared(case, monkeypatch):
     rng = random.Random(case)
     monkeypatch.setattr(values, "_PART_BYTES", rng.choice((1, 40, 100_000)))
+    monkeypatch.setattr(corrections, "_BULK", rng.choice((1, 1, 1000)))
     declared, make = generate(rng, *divmod(case, len(LEAVES)))
     saved, loaded = (
         machine_of(items=list[list[declared]], index=dict[str, list[declared]]) for _ in range(2)

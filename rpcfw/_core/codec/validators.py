@@ -244,7 +244,7 @@ def _as_bytes(value: Any) -> Any:
 
 def _if_possible(convert: Convert) -> Convert:
     def convert_or_keep(value: Any) -> Any:
-        with contextlib.suppress(ValueError):
+        with contextlib.suppress(ValueError, NotImplementedError):  # pydantic may support the type
             return convert(value)
         return value
 

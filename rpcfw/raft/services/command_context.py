@@ -42,8 +42,10 @@ def _storable(claim: Any) -> Any:
 
 
 def call_of(method: MethodSpec, arguments: tuple[Any, ...], defaulted: list[str]) -> Call:
-    """Return the call of a log entry. rpcfw 0.3 stored no caller, so its calls are anonymous."""
-    encoded = base64.b64decode(defaulted[0].partition(CALLER)[2]) if defaulted else b""
+    """Return the call of a log entry. Raises `LookupError` if the entry has no caller."""
+    if not (defaulted and defaulted[0].startswith(CALLER)):
+        raise LookupError("current_call() is not available in a command that rpcfw 0.3 received")
+    encoded = base64.b64decode(defaulted[0].removeprefix(CALLER))
     principal = msgspec.msgpack.decode(encoded, type=Principal) if encoded else NOBODY
     return _CommandCall(method, arguments, exchange=_Context(principal))
 

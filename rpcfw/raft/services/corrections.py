@@ -17,7 +17,7 @@ import functools
 import operator
 import sys
 import zoneinfo
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from itertools import chain, compress, repeat
 from typing import Any
 
@@ -37,6 +37,7 @@ Correction = tuple[str, Any, list[Place]]
 CORRECTIONS = ":corrections="
 """Marks the corrections for a command's arguments among its defaulted parameters."""
 _SHARED, _DICT, _LIST = "shared", "{}", "[]"
+_BULK = 1000
 _SEQUENCES = (list, tuple, collections.deque)
 _PLAIN, _MISSING = {type(None), bool, int, float, str, bytes}, object()
 _CONTAINERS = (*_SEQUENCES, dict, collections.Counter, collections.OrderedDict, collections.defaultdict)
@@ -48,6 +49,16 @@ def _steps(cls: Any) -> tuple[str, ...]:
         return (_DICT if issubclass(cls, dict) else _LIST,)
     has_extra = getattr(cls, "model_config", {}).get("extra") == "allow"
     return (*field_names(cls), "__pydantic_extra__") if has_extra else field_names(cls)
+
+
+def _items(owners: Iterable[Any], step: str) -> list[Any]:
+    if step not in (_DICT, _LIST):
+        return [*map(getattr, owners, repeat(step), repeat(_MISSING))]
+    return [*chain.from_iterable(owners if step == _LIST else map(operator.methodcaller("values"), owners))]
+
+
+def _keys(owner: Any, step: str) -> Iterable[Any]:
+    return [*owner] if step == _DICT else range(len(owner)) if step == _LIST else (step,)
 
 
 def _is_mutable(cls: Any) -> bool:
@@ -103,22 +114,14 @@ class _Column:
             }
         for step in sorted({*chain(*steps.values())}):
             owners = [*map({cls for cls in steps if step in steps[cls]}.__contains__, map(type, self.live))]
-            sides = [*compress(self.live, owners)], [*compress(self.restored, owners)]
-            if step not in (_DICT, _LIST):
-                items = [[*map(getattr, side, repeat(step), repeat(_MISSING))] for side in sides]
-            elif step == _LIST:
-                items = [[*chain.from_iterable(side)] for side in sides]
-            else:
-                items = [[*chain.from_iterable(map(operator.methodcaller("values"), side))] for side in sides]
-            yield _Column(step, items[0], items[1], self, owners)
+            live, restored = (_items(compress(side, owners), step) for side in (self.live, self.restored))
+            yield _Column(step, live, restored, self, owners)
 
     @functools.cached_property
     def _slots(self) -> list[tuple[int, Any]]:
         assert self._parent is not None
-        owners, step = compress(enumerate(self._parent.live), self._owners), self._step
-        if step not in (_DICT, _LIST):
-            return [(at, step) for at, _ in owners]
-        return [(at, key) for at, owner in owners for key in (owner if step == _DICT else range(len(owner)))]
+        owners = compress(enumerate(self._parent.live), self._owners)
+        return [(at, key) for at, owner in owners for key in _keys(owner, self._step)]
 
     def place(self, at: int) -> Place:
         if self._parent is None:
@@ -126,7 +129,40 @@ class _Column:
         owner, key = self._slots[at]
         return [*self._parent.place(owner), _key(key)]
 
+    def _route(self) -> list[str]:
+        return [*(self._parent._route() if self._parent else ()), self._step]
+
+    def _in_bulk(self) -> Iterator[Correction]:
+        """Yield one correction for all integers or time zones that a long column loses, with a byte for each value."""
+        if (
+            len(self.live) < _BULK
+            or not self._parent
+            or any(issubclass(cls, tuple) for cls in self._parent.classes)
+        ):
+            return
+        kinds = {*map(type, self.restored)} - {type(None)}
+        if int in self.classes and kinds in ({float}, {decimal.Decimal}):
+            zones, mask = [], bytes(map(operator.is_, map(type, self.live), repeat(int)))
+        elif kinds == {datetime.datetime}:
+            keys = [
+                *map(
+                    getattr,
+                    map(getattr, self.live, repeat("tzinfo"), repeat(None)),
+                    repeat("key"),
+                    repeat(None),
+                )
+            ]
+            zones = sorted(filter(None, {*keys}))[:255]
+            mask = bytes(map({zone: at for at, zone in enumerate(zones, 1)}.get, keys, repeat(0)))
+        else:
+            return
+        if any(mask):
+            self.restored = _converted(self.restored, zones, mask)
+            name, *steps = self._route()
+            yield "column", (steps, zones, mask), [[name]]
+
     def corrections(self) -> Iterator[Correction]:
+        yield from self._in_bulk()
         for at, (kind, data) in self._changes():
             yield kind, data, [self.place(at)]
         dicts = (
@@ -156,6 +192,8 @@ class _Column:
         if all(map(operator.is_, map(type, self.live), map(type, self.restored))):
             if self.classes <= _PLAIN and self.live == self.restored:
                 return
+            if self.classes == {datetime.datetime} and self.live == self.restored:
+                measures = {datetime.datetime: operator.attrgetter("tzinfo", "fold")}
             if len(used := {*measures.values()}) == 1:
                 measure = used.pop()
                 if measure is type or [*map(measure, self.live)] == [*map(measure, self.restored)]:
@@ -333,20 +371,43 @@ class Corrector:
         owner, key = self._get(place[:-1]), place[-1]
         if isinstance(owner, tuple):
             self._put(place[:-1], getattr(owner, "_make", tuple)((*owner[:key], value, *owner[key + 1 :])))
-        elif isinstance(owner, dict | list | collections.deque):
-            owner[self._key_in(owner, key)] = value
-        elif isinstance(owner, msgspec.Struct):
-            msgspec.structs.force_setattr(owner, key, value)
         else:
-            object.__setattr__(owner, key, value)
+            _setter(owner.__class__)(owner, self._key_in(owner, key), value)
+
+
+@functools.lru_cache(maxsize=1024)
+def _setter(cls: Any) -> Callable[[Any, Any, Any], None]:
+    if issubclass(cls, (dict, *_SEQUENCES)):
+        return operator.setitem
+    return msgspec.structs.force_setattr if issubclass(cls, msgspec.Struct) else object.__setattr__
+
+
+def _converted(values: list[Any], zones: list[str], mask: bytes) -> list[Any]:
+    converters: list[Any] = [
+        operator.methodcaller("astimezone", zoneinfo.ZoneInfo(zone)) for zone in zones
+    ] or [int]
+    return [converters[at - 1](value) if at else value for value, at in zip(values, mask, strict=True)]
+
+
+def _with_column(attribute: Any, steps: list[str], zones: list[str], mask: bytes) -> Any:
+    """Correct all values at a path in place, and return the attribute."""
+    values, owners = [attribute], []
+    for step in steps:
+        classes = {cls for cls in {*map(type, values)} if step in _steps(cls)}
+        owners = [*compress(values, map(classes.__contains__, map(type, values)))]
+        values = _items(owners, step)
+    slots = ((owner, key) for owner in owners for key in _keys(owner, steps[-1]))
+    for (owner, key), value in compress(zip(slots, _converted(values, zones, mask), strict=True), mask):
+        _setter(owner.__class__)(owner, key, value)
+    return attribute
 
 
 def _recreate(kind: str, data: Any, restored: Any) -> Any:
     if kind == "enum":
         found: Any = operator.attrgetter(data[2])(sys.modules[data[1]]) if data[1:] else restored.__class__
         return found(data[0]) if issubclass(found, enum.Enum) else restored
-    if kind == "keys":
-        return _with_keys(restored, data)
+    if kind in ("keys", "column"):
+        return _with_keys(restored, data) if kind == "keys" else _with_column(restored, *data)
     if kind in ("secret", "data"):
         return (
             restored.__class__(data)
