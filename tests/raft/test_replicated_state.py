@@ -117,6 +117,11 @@ LEAVES = [
     (int, int),
     (str, str),
     (float, int),
+    (
+        dict[tuple[int, datetime.time], Show],
+        lambda number: {(1, datetime.time(9, tzinfo=ZONE)): sold(number)},
+    ),
+    (Any, lambda number: {(uuid.UUID(int=number),): 1}),
     (Watch, lambda number: Watch(folder=f"/{number}", pattern="a+")),
     (dict[str, int], reordered),
     (Any, lambda number: datetime.datetime.fromisoformat(f"2027-01-01T01:0{number}+02:00")),
@@ -205,7 +210,6 @@ class Premiere(Show):
         (int, 2**64),
         (Show, Premiere(1)),
         (Any, Show(1)),
-        (Any, {(uuid.UUID(int=1),): 1}),
         (Show, {"capacity": 1}),
     ],
 )

@@ -37,6 +37,7 @@ Correction = tuple[str, Any, list[Place]]
 CORRECTIONS = ":corrections="
 """Marks the corrections for a command's arguments among its defaulted parameters."""
 _SHARED, _DICT, _LIST = "shared", "{}", "[]"
+_TIMES = (datetime.datetime, datetime.time)
 _BULK = 1000
 _SEQUENCES = (list, tuple, collections.deque)
 _PLAIN, _MISSING = {type(None), bool, int, float, str, bytes}, object()
@@ -171,7 +172,7 @@ class _Column:
             else []
         )
         ours, theirs = ([*chain.from_iterable(compress(side, dicts))] for side in (self.live, self.restored))
-        if ours == theirs and not any(_Column(self.path, ours, theirs)._changes()):
+        if ours == theirs and not (ours and any(corrections_for({"keys": ours}, {"keys": theirs}))):
             return
         for at in compress(range(len(dicts)), dicts):
             live, restored = self.live[at], self.restored[at]
@@ -179,12 +180,12 @@ class _Column:
                 raise ValueError(f"{self.path} would have other keys")
             held = {key: key for key in restored}
             order = [held[key] for key in live] if live.keys() == held.keys() else [*held]
-            changes = dict(_Column(f"{self.path}.keys()", [*live], order)._changes())
+            changes, losses = corrections_for({"keys": [*live]}, {"keys": order})
             if changes or order != [*held]:
-                keys = [(_key(key), changes.get(number)) for number, key in enumerate(order)]
+                keys = [*map(_key, order)], changes
                 _recreate("keys", keys, restored)
                 yield "keys", keys, [self.place(at)]
-            if [*live] != [*restored]:
+            if losses or [*live] != [*restored]:
                 raise ValueError(f"{self.path} would have other keys")
 
     def _changes(self) -> Iterator[tuple[int, tuple[str, Any]]]:
@@ -211,7 +212,7 @@ class _Column:
         factory = getattr(live, "default_factory", None) if cls is collections.defaultdict else None
         if restored is _MISSING:
             raise ValueError(f"{self.path} is not a field of its class, so a snapshot omits it")
-        if cls is datetime.datetime:
+        if cls in _TIMES:
             return cls.__name__, _moment(live)
         if cls in SCALARS:
             return cls.__name__, msgspec.msgpack.encode(live)
@@ -238,14 +239,14 @@ class _Column:
 def _measure(cls: Any) -> Callable[[Any], Any]:
     """Return a function whose results are equal for identical values of a class, apart from their items and fields."""
     measures: list[tuple[object, Callable[[Any], Any]]] = [
-        (cls is datetime.datetime, _moment),
+        (cls in _TIMES, _moment),
         (cls is float, float.hex),  # NaN differs from itself
-        (cls in SCALARS and cls not in (decimal.Decimal, datetime.time), same),
-        (cls in SCALARS, str),  # `==` ignores the exponent and the offset
+        (cls in SCALARS and cls is not decimal.Decimal, same),
+        (cls in SCALARS, str),  # `==` ignores the exponent
         (cls is collections.deque, lambda value: (len(value), value.maxlen)),
         (issubclass(cls, (dict, *_SEQUENCES)), len),
         (issubclass(cls, enum.Enum), id),
-        (sort_of(cls) or hasattr(cls, "__array__"), type),
+        (sort_of(cls) or field_names(cls) or hasattr(cls, "__array__"), type),
         (cls.__eq__ is object.__eq__, type if custom_of(cls) else _state),
     ]
     return next((measure for applies, measure in measures if applies), same)
@@ -259,12 +260,14 @@ def _state(value: Any) -> Any:
         return None
 
 
-def _moment(value: datetime.datetime) -> tuple[str, str | None, int]:
-    return (
-        value.isoformat(),
-        value.tzinfo.key if isinstance(value.tzinfo, zoneinfo.ZoneInfo) else None,
-        value.fold,
-    )
+def _moment(value: Any) -> tuple[str, str | None, int]:
+    zone = value.tzinfo
+    key = zone.key if isinstance(zone, zoneinfo.ZoneInfo) else None
+    if (
+        zone and not key and zone.utcoffset(None) is None and not hasattr(zone, "localize")
+    ):  # pytz fixes the offset
+        raise ValueError(f"a snapshot cannot store the time zone {zone!r}, which is not a ZoneInfo")
+    return value.isoformat(), key, value.fold
 
 
 def corrections_for(live: dict[str, Any], restored: dict[str, Any]) -> tuple[list[Correction], list[str]]:
@@ -279,7 +282,7 @@ def corrections_for(live: dict[str, Any], restored: dict[str, Any]) -> tuple[lis
             if not column.is_cyclic:
                 pending += column.children()
         except (ValueError, ArithmeticError) as error:
-            losses.append(str(error))
+            losses.append(str(error) if str(error).startswith(column.path) else f"{column.path}: {error}")
         if classes := set(filter(_is_mutable, column.classes)):
             mutable.append(column)
             identities.update(
@@ -407,7 +410,7 @@ def _recreate(kind: str, data: Any, restored: Any) -> Any:
         found: Any = operator.attrgetter(data[2])(sys.modules[data[1]]) if data[1:] else restored.__class__
         return found(data[0]) if issubclass(found, enum.Enum) else restored
     if kind in ("keys", "column"):
-        return _with_keys(restored, data) if kind == "keys" else _with_column(restored, *data)
+        return _with_keys(restored, *data) if kind == "keys" else _with_column(restored, *data)
     if kind in ("secret", "data"):
         return (
             restored.__class__(data)
@@ -415,7 +418,7 @@ def _recreate(kind: str, data: Any, restored: Any) -> Any:
             else msgspec.msgpack.decode(data[0], type=_TYPES[data[1]])
         )
     cls: Any = _TYPES[kind]
-    if cls is datetime.datetime:
+    if cls in _TIMES:
         moment, zone, fold = cls.fromisoformat(data[0]), data[1], data[2]
         return moment.replace(tzinfo=zoneinfo.ZoneInfo(zone), fold=fold) if zone else moment
     if kind in ("defaultdict", "deque"):
@@ -423,15 +426,18 @@ def _recreate(kind: str, data: Any, restored: Any) -> Any:
     return cls(restored) if cls in _CONTAINERS else msgspec.msgpack.decode(data, type=cls)
 
 
-def _with_keys(mapping: Any, wanted: list[tuple[Any, Any]]) -> Any:
+def _with_keys(mapping: Any, order: list[Any], changes: list[Correction]) -> Any:
     """Reorder and correct the keys of a dict in place, and return it."""
-    keys = {_key(key): key for key in mapping}
-    for name, change in wanted:
-        if (key := keys.get(name, _MISSING)) is _MISSING:
-            continue
-        if isinstance(mapping, collections.OrderedDict) and not change:
+    held = {_key(key): key for key in mapping}
+    keys = [held[name] for name in order if name in held]
+    if changes and len(keys) == len(order):
+        values, corrector = [*map(mapping.pop, keys)], Corrector({"keys": keys}, ())
+        for change in changes:
+            corrector.apply(*change)
+        mapping.update(dict(zip(keys, values, strict=True)))
+    for key in keys:
+        if isinstance(mapping, collections.OrderedDict):
             mapping.move_to_end(key)  # unlike a new insertion, this keeps the order that encoders see
         else:
-            corrected = _recreate(change[0], change[1], key) if change else key
-            mapping[corrected] = mapping.pop(key)
+            mapping[key] = mapping.pop(key)
     return mapping

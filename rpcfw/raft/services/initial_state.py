@@ -144,7 +144,9 @@ def is_mutable(cls: Any) -> bool:
 
 @functools.lru_cache(maxsize=1024)
 def field_names(cls: Any) -> tuple[str, ...]:
-    """Return the fields of a dataclass, Struct or pydantic model. Other classes have none."""
+    """Return the fields of a dataclass, attrs class, Struct or pydantic model. Other classes have none."""
     if dataclasses.is_dataclass(cls):
         return tuple(field.name for field in dataclasses.fields(cls))
+    if hasattr(cls, "__attrs_attrs__"):
+        return tuple(field.name for field in cls.__attrs_attrs__)
     return tuple(getattr(cls, "__struct_fields__", None) or getattr(cls, "model_fields", ()))

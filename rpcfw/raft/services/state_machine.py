@@ -25,6 +25,8 @@ import msgspec
 
 import rpcfw
 from rpcfw._core.call import outside_call
+from rpcfw._core.codec.pydantic_types import nested_types
+from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.method_codec import MethodCodec, codec_of
 from rpcfw._core.principal import replicating
 from rpcfw._core.text.logs import get_logger
@@ -165,10 +167,19 @@ class ServiceMachine:
         self.timer: Callable[[], float] = monotonic
         self.on_load: Callable[[], None] = lambda: None
         self.ledger, self.outcomes = Ledger(), Outcomes({}, {}, {}, {}, 0.0)
-        self._tags = {
-            name: self.ledger.tag(f"the outcome of {codec.path}", description_of(codec.spec.result))
-            for name, codec in self.commands.items()
-        }
+        self._tags, self._normalized = dict[str, int](), set[str]()
+        for name, codec in self.commands.items():
+            types = [*nested_types(codec.spec.result)]
+            is_untyped = any(
+                each in types for each in (Any, object, dict, list, tuple)
+            )  # it may show the state's fields
+            version = (
+                description_of(codec.spec.result),
+                is_untyped and sorted(self.attributes.origins.items()),
+            )
+            self._tags[name] = self.ledger.tag(f"the outcome of {codec.path}", version)
+            if float in types and "model" not in map(sort_of, types):  # `==` would compare private attributes
+                self._normalized.add(name)
         self._exact = {name for name, codec in self.commands.items() if codec.spec.result in EXACT}
         self._failures: list[int] = []
         self._earlier_failures = 0
@@ -300,7 +311,7 @@ class ServiceMachine:
         if legacy_key:  # that leader expects all members to evict the same outcomes
             with contextlib.suppress(Exception):
                 self.outcomes.sizes[legacy_key] = len(joined(codec_of(codec.spec).result.encode(result)))
-        return canonical(codec.result, result, encoded)
+        return canonical(codec.result, result, encoded) if codec.spec.name in self._normalized else encoded
 
     def _repeat(self, codec: MethodCodec, key: bytes, digest: str) -> Outcome:
         """Return the outcome of a command that must not run again."""
@@ -432,7 +443,7 @@ class ServiceMachine:
         try:
             running.send(None)
         except StopIteration as returned:
-            outcome = RESULT, joined(codec.result.encode(result := returned.value))
+            outcome = _outcome_of(codec, result := returned.value)
         except method.raises as error:
             name = next(kind.__name__ for kind in type(error).__mro__ if kind in method.raises)
             outcome = name, codec.errors[name].encode(error)
@@ -475,6 +486,17 @@ def result_of(codec: MethodCodec, outcome: Outcome) -> Any:
         )
     code, message, details = msgspec.msgpack.decode(value)
     raise rpcfw.RpcError(rpcfw.Code(code), message, details)
+
+
+def _outcome_of(codec: MethodCodec, result: Any) -> Outcome:
+    try:
+        return RESULT, joined(codec.result.encode(result))
+    except Exception:
+        _encode(result)  # rpcfw 0.3 counts a failure only if this raises too, and members compare the counts
+        logger.exception("the result of the replicated command %s does not match its annotation", codec.path)
+        return _rpc_error(
+            rpcfw.Code.INTERNAL, f"{codec.path} returned an invalid result; see the server's log", {}
+        )
 
 
 def _decode_arguments(codec: MethodCodec, arguments: bytes, defaulted: list[str]) -> tuple[Any, ...]:

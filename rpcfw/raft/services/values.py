@@ -96,9 +96,8 @@ def _items(view: memoryview, width: int) -> list[Any]:
 def comparable(declared: Any, values: list[Any]) -> bytes:
     """Encode values of one type so that equal values have equal bytes."""
     try:
-        if declared in (int, str, bytes, bool) and {*map(type, values)} == {declared}:
-            return msgspec.msgpack.encode({"values": values})
-        plan = _plan("values", list[declared])
-        return canonical(plan, (values,), joined(plan.encode((values,))))
+        if declared is float:  # a deployment may replace 0 with 0.0
+            values = [*map(float, values)]
+        return joined(_plan("values", list[declared]).encode((values,)))
     except Exception:  # such as an integer beyond 64 bits
         return digest_of((values,))
