@@ -25,7 +25,7 @@ sim-cluster: env-test ## a simulated cluster with crashes, partitions, pauses an
 sim-consensus: env-test ## Raft with faults: its core with SEEDS seeds, whole services with a tenth of them
 	@$(SIM) tests/sim/raft/scenario.py:scenario --seeds $(SEEDS) && $(SIM) tests/sim/raft/stack.py:scenario --seeds $$(( ($(SEEDS) + 9) / 10 ))
 sim-replicated: env-test ## a @replicated service with nondeterminism, deploys, duplicates and damaged journals (SEEDS)
-	@$(SIM) tests/sim/raft/services/scenario.py:scenario --seeds $(SEEDS)
+	@n=0; while [ $$n -lt $(SEEDS) ]; do $(SIM) tests/sim/raft/services/scenario.py:in_series --first $$n --seeds $$(( $(SEEDS) - n < 100 ? $(SEEDS) - n : 100 )) || exit 1; n=$$((n + 100)); done
 sim-paxos: env-test ## Paxos with crashes, partitions and message loss (SEEDS)
 	@$(SIM) tests/sim/paxos/shuffle.py:scenario --seeds $(SEEDS)
 sim-replication: env-test ## master-slave failover and active-active replication (SEEDS)

@@ -348,3 +348,14 @@ async def test_a_wrong_replay_is_not_backed_up(cluster):
     async with rpcfw.connect(leader) as client:
         with pytest.raises(rpcfw.RpcError):
             await anext(client.stub(raft.Admin).backup())
+
+
+@simulated(3, options=raft.MemberOptions(compare_state_s=None))
+async def test_members_that_restart_together_adopt_the_newest_snapshot(cluster):
+    await cluster.deploy(version())
+    await cluster.sell("a")
+    await asyncio.sleep(0.5)
+    await cluster.hosts[2].call(cluster.servers.pop(2).close)
+    await cluster.sell("b")
+    await cluster.deploy(version(price=15))
+    assert (await cluster.view())[0] == 20

@@ -37,7 +37,7 @@ class Repair:
         self._driver, self._snapshots, _ = member._running
         self._application = self._driver.application
         self._due = asyncio.Event()
-        self._repaired = 0
+        self._repaired, roster.started_from = 0, machine.time
         self._unusable: dict[str, float] = {}  # when to ask again after a failed copy
         self._started_at = machine.attributes.clock()
         self._application.repairs = self._repairs
@@ -113,6 +113,10 @@ class Repair:
             return ranked  # nothing would detect that the defaults have changed since the log began
         if better := [at for at in ranked if peers[at] in alike and rank(peers[at]) < rank(own)]:
             return better
+        # Members that stop together save at different entries, and new code must not run the commands in between.
+        newer = [at for at in ranked if peers[at].started_from > self._machine.time]
+        if newer and own.has_snapshot and not own.is_settled:
+            return [max(newer, key=lambda at: peers[at].started_from)]
         stale = self._machine.attributes.stale.items()
         gains = {at: sum(peers[at].reflects.get(name, 0) - number for name, number in stale) for at in ranked}
         return sorted(

@@ -49,6 +49,7 @@ class Profile:
         has_snapshot: whether the state is independent of the defaults in the member's code.
         is_settled: whether the member has decided which state to use.
         string_hash: the hash of a fixed string, which reveals different hash seeds.
+        started_from: the time of the last command in the snapshot from which the member started.
     """
 
     service: str
@@ -59,6 +60,7 @@ class Profile:
     has_snapshot: bool
     is_settled: bool
     string_hash: int
+    started_from: float
 
 
 class Roster:
@@ -78,7 +80,7 @@ class Roster:
         self.profiles: dict[str, Profile] = {}
         self.unreachable: set[str] = set()
         self.legacy: set[str] = set()
-        self.starts = 0
+        self.starts, self.started_from = 0, 0.0
         self._member, self._machine, self._connect, self._service = member, machine, connect, service
         self._clients: dict[str, rpcfw.Client] = {}
         self.urgent = functools.lru_cache(self._urgent)
@@ -146,6 +148,7 @@ class Roster:
             has_snapshot,
             is_settled,
             string_hash,
+            self.started_from,
         )
 
     def note(self, address: str, profile: Profile) -> None:

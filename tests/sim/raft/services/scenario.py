@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import gc
 import logging
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -333,6 +334,12 @@ async def scenario(simulation: Simulation) -> int:
         except ExceptionGroup as group:
             raise group.exceptions[0] from None
     return len(run.buyers.sales)
+
+
+async def in_series(simulation: Simulation) -> int:
+    """Play one of many seeds. Caches keep earlier servers alive, and each crash would traverse them in a collection."""
+    gc.freeze()
+    return await scenario(simulation)
 
 
 def main(seed: int) -> None:
