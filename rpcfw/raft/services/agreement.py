@@ -34,7 +34,7 @@ class Agreement:
         self._due = asyncio.Event()
         self._code = rpcfw.Code.UNAVAILABLE
         self._last_error = "they are behind"
-        self._generation = 0
+        self._generation = self._contradicted_at = 0
         self._partner, self._partner_s = "", 0.0
         driver.failed.add_done_callback(lambda _: self.give_up(f"{driver.node.id} has stopped"))
 
@@ -78,6 +78,11 @@ class Agreement:
     def keeps_history(self) -> bool:
         """Whether the state agrees with all replies that this member knows of."""
         return self._driver.application.is_current and not self._votes.contradiction()
+
+    @property
+    def is_contradicted(self) -> bool:
+        """Whether a voter has another checksum for an entry that no majority has confirmed yet."""
+        return self._contradicted_at > self._ledger.confirmed
 
     def request(self) -> None:
         """Start a comparison, although no reply waits for it."""
@@ -179,7 +184,9 @@ class Agreement:
                 await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
                 for call in [*filter(asyncio.Task[bytes].done, calls)]:
                     address = calls.pop(call)
-                    answers[address] = call.result()
+                    answers[address] = theirs = call.result()
+                    if theirs and not matching(ours, theirs):
+                        self._contradicted_at = start + 1
                     if agreed := self._agreed(ours, answers):
                         if self._agreed(ours, {node.id: ours, address: ours}):
                             self._partner = address

@@ -162,9 +162,14 @@ class Repair:
                 index, state = application.applied, application.save()
             except ValueError as error:
                 raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, str(error)) from error
-        with contextlib.suppress(TimeoutError):  # the other members may all be waiting for this copy
+        try:
             async with asyncio.timeout(_REFRESH_S):
                 await self._agreement.verify()
+        except TimeoutError:  # the other members may all be waiting for this copy
+            if self._agreement.is_contradicted:
+                raise rpcfw.RpcError(
+                    rpcfw.Code.FAILED_PRECONDITION, "another member has a different state"
+                ) from None
         yield b"%d" % index
         async for piece in pieces_of(state):
             yield piece
