@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 import rpcfw
 from rpcfw._core.text.logs import get_logger
 from rpcfw.raft.contract import PeerReply
-from rpcfw.raft.core import InstallSnapshot
+from rpcfw.raft.core import InstallSnapshot, Snapshot
 from rpcfw.raft.driver import TICK_S, Driver
 from rpcfw.raft.journal import Journal
 from rpcfw.raft.machine import StateMachine
@@ -116,11 +116,15 @@ class Snapshots:
         if to not in self._sending:
             self._sending[to] = self._begin(self._send(to, message))
 
+    async def latest(self) -> tuple[Snapshot, bytes]:
+        """Read the latest snapshot from disk."""
+        async with self._disk, self.pause(self._driver.application.state_bytes):
+            snapshot = self._driver.node.log.snapshot
+            return snapshot, await self._journal.load_state(snapshot) or b""
+
     async def _send(self, to: str, message: InstallSnapshot) -> None:
         try:
-            async with self._disk, self.pause(self._driver.application.state_bytes):
-                snapshot = self._driver.node.log.snapshot
-                state = await self._journal.load_state(snapshot) or b""
+            snapshot, state = await self.latest()
             message = InstallSnapshot(message.term, message.sender, snapshot)
             try:
                 async with asyncio.timeout(_TRANSFER_S):

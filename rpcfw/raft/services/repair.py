@@ -128,8 +128,12 @@ class Repair:
         application, roster = self._application, self._roster
         application.pause()
         index = max(application.failed_at, application.applied, application.skips_until)
+        theirs = roster.profiles.get(address, own := roster.own)
+        # A snapshot is enough to skip old commands, and has none of the errors of an unverified replay.
+        stored = theirs.started_from > self._machine.time and theirs.origins == own.origins
+        stored = stored and not (application.obstacle or self._machine.attributes.stale)
         try:
-            async with contextlib.aclosing(roster.copy_state(address, index)) as pieces:
+            async with contextlib.aclosing(roster.copy_state(address, index, stored)) as pieces:
                 index = int(await anext(pieces))
                 state = await self._snapshots.read_state(pieces)
             async with self._snapshots.pause(len(state)), self._machine.prepared(state):
@@ -152,8 +156,18 @@ class Repair:
         self._machine.attributes.is_outdated = True
         return True
 
-    async def send(self, index: int) -> AsyncIterator[bytes]:
+    async def send(self, index: int, stored: bool) -> AsyncIterator[bytes]:
         """Yield a log index of at least `index`, and then the pieces of the state after that entry."""
+        if stored and self._driver.node.log.snapshot.index >= index:
+            snapshot, state = await self._snapshots.latest()
+            index = snapshot.index
+        else:
+            index, state = await self._current_state(index)
+        yield b"%d" % index
+        async for piece in pieces_of(state):
+            yield piece
+
+    async def _current_state(self, index: int) -> tuple[int, bytes]:
         application = self._application
         async with self._snapshots.pause(application.state_bytes):
             if application.applied < index or not self._agreement.may_save:
@@ -170,9 +184,7 @@ class Repair:
                 raise rpcfw.RpcError(
                     rpcfw.Code.FAILED_PRECONDITION, "another member has a different state"
                 ) from None
-        yield b"%d" % index
-        async for piece in pieces_of(state):
-            yield piece
+        return index, state
 
 
 def _layouts(profile: Profile) -> dict[str, str]:

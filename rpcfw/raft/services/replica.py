@@ -100,10 +100,10 @@ class Replica:
             self._roster.note(sender, profile)
         return self._roster.own
 
-    async def copy_state(self, token: str, index: int) -> AsyncIterator[bytes]:
-        """Stream a log index of at least `index`, and the state after that entry."""
+    async def copy_state(self, token: str, index: int, stored: bool = False) -> AsyncIterator[bytes]:
+        """Stream a log index of at least `index`, and the state after that entry. `stored` prefers a snapshot."""
         self._member._admission.sender_of(token)
-        async for piece in self._repair.send(index):
+        async for piece in self._repair.send(index, stored):
             yield piece
 
     async def read_index(self) -> int:

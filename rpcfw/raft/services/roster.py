@@ -106,12 +106,12 @@ class Roster:
             self._clients[address] = self._connect(address, retry=None, options=_OPTIONS)
         return self._clients[address].stub(self._service)
 
-    async def copy_state(self, address: str, index: int) -> AsyncGenerator[bytes, None]:
+    async def copy_state(self, address: str, index: int, stored: bool) -> AsyncGenerator[bytes, None]:
         """Stream a member's state over a connection that tolerates the pause in which the member saves it."""
         options = dataclasses.replace(_OPTIONS, keepalive_timeout_s=_SAVE_S)
         async with self._connect(address, retry=None, options=options) as client:
             peer: Any = rpcfw.with_options(client.stub(self._service), timeout_s=_TRANSFER_S)
-            async for piece in peer.copy_state(self.token(address), index):
+            async for piece in peer.copy_state(self.token(address), index, stored):
                 yield piece
 
     def _urgent(self, address: str, timeout_s: float = CALL_S) -> Any:
