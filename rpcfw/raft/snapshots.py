@@ -52,6 +52,7 @@ class Snapshots:
         self._peers = peers
         self._options = options
         self._disk = asyncio.Lock()  # prevents deleting a state file while it is being read
+        self._saving = asyncio.Lock()
         self._compacted_bytes = 0
         self._compacting = False
         self._pauses = 0
@@ -77,19 +78,26 @@ class Snapshots:
 
     async def compact(self) -> None:
         """Take a snapshot, and discard the entries that it replaces."""
-        driver, options = self._driver, self._options
+        driver = self._driver
         growth = driver.application.applied_bytes - self._compacted_bytes
-        async with self._disk, self.pause(driver.application.state_bytes + growth):
+        async with self._saving, self.pause(driver.application.state_bytes + growth):
             self._compacted_bytes = driver.application.applied_bytes
-            # A snapshot from the leader may have just arrived. After a fatal error, the state may be inconsistent.
+            # After a fatal error, the state may be inconsistent.
             if driver.application.applied > driver.node.log.snapshot.index and not driver.failed.done():
                 snapshot = driver.node.snapshot_at(driver.application.applied)
-                keep = driver.node.log.count_within(snapshot.index, options.keep_entries, options.keep_bytes)
+                # The disk is not locked yet, because `save` may wait for members that need the stored snapshot.
                 state = await self.save() if self.save else driver.application.save()
                 if state is not None:
-                    await self._journal.compact(snapshot, state, first=snapshot.index - keep)
-                    driver.node.compact(snapshot, keep)
+                    await self._store(snapshot, state)
             self._compacting = False
+
+    async def _store(self, snapshot: Snapshot, state: bytes) -> None:
+        node, options = self._driver.node, self._options
+        async with self._disk:
+            if snapshot.index > node.log.snapshot.index:  # a snapshot from the leader may have just arrived
+                keep = node.log.count_within(snapshot.index, options.keep_entries, options.keep_bytes)
+                await self._journal.compact(snapshot, state, first=snapshot.index - keep)
+                node.compact(snapshot, keep)
 
     @contextlib.asynccontextmanager
     async def pause(self, state_bytes: int) -> AsyncIterator[None]:
