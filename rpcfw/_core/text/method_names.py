@@ -1,0 +1,40 @@
+"""The spellings of a method's name that rpcfw prints, and therefore accepts from users."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+_OPERATION_SUFFIXES = ("", "_get", "_post", "_put", "_patch", "_delete")
+
+
+def pascal_case(name: str) -> str:
+    """Convert a name such as ``get_order`` or ``Page[Order]`` to ``GetOrder`` or ``PageOrder``."""
+    return "".join(word[0].upper() + word[1:] for word in re.findall(r"[A-Za-z0-9]+", name))
+
+
+def spellings(service: str, method: str) -> set[str]:
+    """Return the full names of a method: with a dot, as a path, as in gRPC, and as an OpenAPI operationId.
+
+    Two methods can share a gRPC name or an operationId. Use `find_method` to select exactly one.
+    """
+    operation = re.sub(r"\W", "_", f"{service}/{method}")
+    names = _joined(service, method) | _joined(service, pascal_case(method))
+    return names | {operation + suffix for suffix in _OPERATION_SUFFIXES}
+
+
+def find_method(name: str, paths: Iterable[str]) -> str | None:
+    """Return the path, such as ``shop.Orders/get``, that a name refers to, or None. A declared name has priority.
+
+    Raises:
+        ValueError: The name refers to several of the paths.
+    """
+    found = sorted({path for path in paths if name in spellings(*path.rsplit("/", 1))})
+    found = [path for path in found if name in _joined(*path.rsplit("/", 1))] or found
+    if len(found) > 1:
+        raise ValueError(f"the method name {name!r} is ambiguous; use {' or '.join(found)}")
+    return found[0] if found else None
+
+
+def _joined(service: str, method: str) -> set[str]:
+    return {f"{service}.{method}", f"{service}/{method}", f"/{service}/{method}"}
