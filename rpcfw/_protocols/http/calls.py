@@ -48,7 +48,7 @@ class ExchangeContext(ServerContext, eq=False):
     @property
     def peer(self) -> str:
         """The caller's address."""
-        return self.exchange.peer
+        return self.exchange.forwarded_peer or self.exchange.peer
 
     @property
     def certificate(self) -> Mapping[str, Any]:

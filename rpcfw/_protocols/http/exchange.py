@@ -47,6 +47,8 @@ class Exchange(abc.ABC):
         is_upload: Set this if the body is a stream, so that it does not have to arrive at a minimum rate.
         root_path: The prefix under which the application is mounted.
         raw_path: If a parent application has decoded slashes in `path`, the path in which they are still encoded.
+        forwarded_peer: The address of the client, if a trusted proxy has reported it.
+        forwarded_scheme: The scheme that the client used, if a trusted proxy has reported it.
     """
 
     # Class-level defaults make an exchange cheaper to create.
@@ -55,6 +57,7 @@ class Exchange(abc.ABC):
     started = False
     is_upload = False
     root_path = raw_path = ""
+    forwarded_peer = forwarded_scheme = ""
 
     def __init__(self, method: str, path: str, query: str, headers: dict[str, str]) -> None:
         self.method = method
