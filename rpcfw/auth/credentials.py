@@ -53,12 +53,12 @@ def bearer_token(call: Call) -> str | None:
     return credentials_of(call).token
 
 
-def credentials_of(call: Call) -> Credentials:
-    """Return the credentials in a call's metadata. Results are cached, since credentials rarely change."""
+def credentials_of(call: Call, scheme: str = "Bearer") -> Credentials:
+    """Return the credentials in a call's metadata, which are cached. `scheme` is accepted in addition to Bearer."""
     data = call.metadata_bytes
     if not data:
         return _NONE
-    return _read(data) if len(data) <= _MAX_CACHED else _read.__wrapped__(data)
+    return _read(data, scheme) if len(data) <= _MAX_CACHED else _read.__wrapped__(data, scheme)
 
 
 def unverified_claims(token: str) -> Mapping[str, Any]:
@@ -95,9 +95,9 @@ def _hash(token: str) -> bytes:
 
 
 @functools.lru_cache(maxsize=1024)
-def _read(metadata_bytes: bytes) -> Credentials:
+def _read(metadata_bytes: bytes, accepted: str) -> Credentials:
     metadata = unpack_metadata(metadata_bytes)
     authorization = metadata.get("authorization", "")
     scheme, _, token = authorization.partition(" ") if isinstance(authorization, str) else ("", "", "")
-    token = token.strip() if scheme.lower() == "bearer" else ""
+    token = token.strip() if scheme.lower() in ("bearer", accepted.lower()) else ""
     return Credentials(token or None, metadata.get(ON_BEHALF_OF), token_hash(token) if token else b"")

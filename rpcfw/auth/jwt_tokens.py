@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
+import ssl
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Self
 
 import jwt
 
@@ -20,10 +22,10 @@ from rpcfw._core.principal import Principal
 from rpcfw._core.runtime.clock import wall_clock
 from rpcfw.auth.credentials import credentials_of, is_date, refused, token_hash, unverified_claims
 from rpcfw.auth.followed_file import FollowedFile
-from rpcfw.auth.keys import Key, VerifyingKey, check_algorithms, read_key_file, read_keys
+from rpcfw.auth.keys import ASYMMETRIC, Key, VerifyingKey, check_algorithms, read_key_file, read_keys
 from rpcfw.auth.refreshed import Refreshed
 from rpcfw.auth.verifiers import UNKNOWN_ISSUER, UNKNOWN_KEY, TokenVerifier
-from rpcfw.errors import RpcError
+from rpcfw.errors import Code, RpcError
 
 KeySource = Key | Path | Callable[[], Key | Awaitable[Key]]
 """Verification keys, the path of a key file, or a function that fetches keys."""
@@ -58,6 +60,8 @@ class JwtTokens(TokenVerifier):
             is a single role, except in ``scope`` and ``scp``, which are split on spaces.
         claims: Additional required claims, each with one accepted value or a list of them, such as
             ``{"token_use": "access"}``. If the token's claim is a list, at least one item must match.
+        scheme: The word before the token in the ``authorization`` header, such as ``Token``. ``Bearer`` is always
+            accepted too.
 
     Raises:
         ValueError: If the keys are unusable or the algorithms are unsafe.
@@ -81,8 +85,13 @@ class JwtTokens(TokenVerifier):
         name: str = "sub",
         roles: str | Callable[[Mapping[str, Any]], Iterable[str]] = "roles",
         claims: Mapping[str, Any] | None = None,
+        scheme: str = "Bearer",
     ) -> None:
         check_number(leeway_s, "leeway_s")
+        if not isinstance(scheme, str) or not re.fullmatch(r"[A-Za-z0-9._-]+", scheme):
+            raise ValueError(f"scheme must be a single word, such as 'Token', got {scheme!r}")
+        self.scheme = scheme
+        self._keep_s: float | None = None  # only downloaded keys expire
         self._algorithms = check_algorithms(algorithms)
         self._issuers = [issuer] if isinstance(issuer, str) else issuer
         self._audience = audience
@@ -103,6 +112,67 @@ class JwtTokens(TokenVerifier):
         else:
             self._keys = read_keys(keys, self._algorithms)
 
+    @classmethod
+    def of_jwks(
+        cls,
+        url: str,
+        *,
+        issuer: str | Sequence[str] | None,
+        audience: str | Sequence[str] | None,
+        ca: str | Path | ssl.SSLContext | None = None,
+        keep_s: float = 3600.0,
+        **options: Any,
+    ) -> Self:
+        """Create an authenticator that downloads a JSON Web Key Set when it is first needed, and follows its changes.
+
+        Args:
+            url: The URL of the key set. It must use HTTPS, except on loopback.
+            issuer: The accepted issuer or issuers. None accepts any issuer.
+            audience: The audience or audiences that identify this service.
+            ca: A file with the certificates to trust instead of the system's, or an `ssl.SSLContext`.
+            keep_s: How long keys are used if they cannot be refreshed. After that, calls fail with UNAVAILABLE.
+            **options: Further arguments for `JwtTokens`. `algorithms` defaults to all asymmetric ones.
+        """
+        from rpcfw.auth.jwks import KeyDownload
+
+        return cls._downloading(
+            KeyDownload(url, ca).fetch, keep_s, issuer=issuer, audience=audience, **options
+        )
+
+    @classmethod
+    def of_issuer(
+        cls,
+        issuer: str,
+        *,
+        audience: str | Sequence[str] | None,
+        ca: str | Path | ssl.SSLContext | None = None,
+        keep_s: float = 3600.0,
+        **options: Any,
+    ) -> Self:
+        """Create an authenticator that discovers the keys of an OpenID Connect provider.
+
+        `issuer` must equal the tokens' ``iss`` claim, including any trailing slash. See `of_jwks` for the options.
+        """
+        from rpcfw.auth.jwks import KeyDownload
+
+        if not isinstance(issuer, str) or re.search(r"[?#\s]|/\.well-known/", issuer):
+            raise ValueError(f"issuer must be the URL in the tokens' 'iss' claim, got {issuer!r}")
+        download = KeyDownload(f"{issuer.rstrip('/')}/.well-known/openid-configuration", ca, issuer)
+        return cls._downloading(download.fetch, keep_s, issuer=issuer, audience=audience, **options)
+
+    @classmethod
+    def _downloading(cls, fetch: KeySource, keep_s: float, **options: Any) -> Self:
+        check_number(keep_s, "keep_s")
+        if not keep_s >= _OLD_S:
+            raise ValueError(f"keep_s must be at least the refresh interval of {_OLD_S:g} s, got {keep_s!r}")
+        if not ASYMMETRIC.issuperset(check_algorithms(options.setdefault("algorithms", sorted(ASYMMETRIC)))):
+            raise ValueError(
+                f"keys from a URL are public, so use algorithms such as RS256, not {options['algorithms']}"
+            )
+        tokens = cls(fetch, **options)
+        tokens._keep_s = keep_s
+        return tokens
+
     def __call__(self, call: Call) -> Principal | Awaitable[Principal | None] | None:
         """Verify the call's JSON Web Token and return the caller, or None if the call has no such token.
 
@@ -111,16 +181,20 @@ class JwtTokens(TokenVerifier):
         Raises:
             RpcError: If the token is invalid or no keys are available.
         """
-        credentials = credentials_of(call)
+        credentials = credentials_of(call, self.scheme)
         token, digest = credentials.token, credentials.digest
         if token is None or (digest not in self._known and token.count(".") != 2):
             return None
         if self._file is not None and (changed := self._file.changed()) is not None:
             self._use(changed)
+        if self._keep_s and asyncio.get_running_loop().time() - self._fetched_at > self._keep_s:
+            self._use(())
         known = self._known.get(digest)
         if known is None:
             self._check_issuer(token)
         if self._source is not None and not self._keys:
+            if self._keep_s and not self._should_fetch(0) and self._source.has_failed:
+                raise self._unknown_key(token)
             return self._check_with_new_keys(call, token)
         if self._source is not None and self._should_fetch(_OLD_S):
             self._source.begin()
@@ -132,7 +206,16 @@ class JwtTokens(TokenVerifier):
             return principal
         if self._source is not None and (self._source.is_fetching or self._should_fetch(_UNKNOWN_S)):
             return self._check_with_new_keys(call, token)
-        raise refused(UNKNOWN_KEY)
+        raise self._unknown_key(token)
+
+    def _unknown_key(self, token: str) -> RpcError:
+        """Return the error for a token that no key verifies. During an outage, its key may be a new one."""
+        if self._keep_s and self._source and self._source.has_failed and not self._candidates(token):
+            message = (
+                "the token cannot be verified, because the keys of the identity provider are unavailable"
+            )
+            return RpcError(Code.UNAVAILABLE, message, executed=False)
+        return refused(UNKNOWN_KEY)
 
     def has_verified(self, token: str) -> bool:
         """Return whether the token is in the cache of verified tokens."""
@@ -146,6 +229,9 @@ class JwtTokens(TokenVerifier):
         if self._issuers is not None:
             issuer = unverified_claims(token).get("iss")
             if isinstance(issuer, str) and issuer not in self._issuers:
+                # If only a trailing slash differs, discovery logs the correct spelling.
+                if self._keep_s and issuer.rstrip("/") in (each.rstrip("/") for each in self._issuers):
+                    return
                 raise refused(UNKNOWN_ISSUER)
 
     async def _check_with_new_keys(self, call: Call, token: str) -> Principal:
@@ -153,7 +239,7 @@ class JwtTokens(TokenVerifier):
         try:
             await self._source.wait(call)
         except RpcError:
-            if not self._keys:
+            if not self._keys or (self._keep_s and not self._candidates(token)):
                 raise
         principal = self._verify(token)
         if principal is None:

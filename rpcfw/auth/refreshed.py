@@ -62,6 +62,12 @@ class Refreshed(Generic[T]):
         task = self._task
         return task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop()
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether the latest fetch has ended without a value."""
+        task = self._task
+        return task is not None and task.done() and not task.cancelled() and task.result() is not None
+
     def begin(self) -> asyncio.Task[_Failure | None]:
         """Start fetching the token or keys, unless a fetch is already running.
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from rpcfw._core.call import Call
 from rpcfw._core.principal import Principal
-from rpcfw.auth.credentials import bearer_token
+from rpcfw.auth.credentials import credentials_of
 from rpcfw.errors import Code, RpcError
 
 UNKNOWN_ISSUER: Final = "the token comes from an issuer that this server does not trust"
@@ -24,6 +24,9 @@ _Authenticator = Callable[[Call], Principal | Awaitable[Principal | None] | None
 
 class TokenVerifier(abc.ABC):
     """An authenticator for signed tokens, such as JWTs. If it rejects a token, the other verifiers are still tried."""
+
+    scheme: str = "Bearer"
+    """The word before the token in the ``authorization`` header. Bearer is always accepted too."""
 
     @abc.abstractmethod
     def __call__(self, call: Call) -> Principal | Awaitable[Principal | None] | None:
@@ -45,10 +48,13 @@ def combine_verifiers(authenticators: Sequence[_Authenticator]) -> Sequence[_Aut
     verifiers = [each for each in authenticators if isinstance(each, TokenVerifier)]
     if len(verifiers) < 2:
         return authenticators
+    schemes = {each.scheme for each in verifiers}
 
     async def verify(call: Call) -> Principal | None:
-        token = bearer_token(call)
-        if token is None:
+        for scheme in schemes:
+            if (token := credentials_of(call, scheme).token) is not None:
+                break
+        else:
             return None
         errors: list[RpcError] = []
         for verifier in sorted(verifiers, key=lambda each: not each.has_verified(token)):

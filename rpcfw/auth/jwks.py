@@ -1,0 +1,105 @@
+"""Downloads a JSON Web Key Set (RFC 7517), and finds its URL with OpenID Connect Discovery 1.0. Requires aiohttp."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import json
+import os
+import ssl
+from typing import Any, Final
+
+from rpcfw._core.text.logs import get_logger
+from rpcfw.errors import Code, RpcError
+
+try:
+    import aiohttp
+    from yarl import URL
+except ModuleNotFoundError as error:
+    raise ImportError(
+        "downloading keys requires aiohttp: pip install 'rpcfw[jwt]'", name="aiohttp"
+    ) from error
+
+_TIMEOUT_S: Final = 5.0
+"""The time limit for one attempt, including discovery and redirects."""
+_MAX_BYTES: Final = 512 * 1024
+_MAX_KEYS: Final = 100
+_MAX_REDIRECTS: Final = 3
+_HEADERS: Final = {"accept": "application/json, application/jwk-set+json", "accept-encoding": "identity"}
+
+
+class KeyDownload:
+    """Fetches the signing keys of an identity provider. If `issuer` is set, `url` is its discovery document."""
+
+    def __init__(
+        self, url: str, ca: str | os.PathLike[str] | ssl.SSLContext | None, issuer: str = ""
+    ) -> None:
+        self._url, self._issuer = _checked(URL(url)), issuer
+        try:
+            self._tls = ca if isinstance(ca, ssl.SSLContext) else ssl.create_default_context(cafile=ca)
+        except OSError as error:
+            raise ValueError(f"ca must be a file with PEM certificates, got {ca!r}: {error}") from None
+        if not self._tls.check_hostname:
+            raise ValueError("ca must verify certificates and host names; use ssl.create_default_context()")
+
+    async def fetch(self) -> dict[str, Any]:
+        """Return the key set. The cause of an error is only logged, because unauthenticated callers see the error."""
+        try:
+            async with asyncio.timeout(_TIMEOUT_S):
+                return {"keys": await self._keys()}
+        except (aiohttp.ClientError, OSError, ValueError, RecursionError) as error:
+            cause = str(getattr(error, "message", error)) or f"no complete response within {_TIMEOUT_S:g} s"
+            get_logger("rpcfw.auth").warning("cannot get keys from %s: %.500r", _shown(self._url), cause)
+            raise RpcError(Code.UNAVAILABLE, "the identity provider is unavailable") from error
+
+    async def _keys(self) -> list[Any]:
+        url, document = await self._get(self._url)
+        if self._issuer:
+            if (issuer := document.get("issuer")) != self._issuer:
+                raise ValueError(f"its issuer is {issuer!r:.200}, which must be exactly {self._issuer!r}")
+            if not isinstance(location := document.get("jwks_uri"), str):
+                raise ValueError("the discovery document has no jwks_uri")
+            _, document = await self._get(_checked(URL(location), url))
+        if not isinstance(keys := document.get("keys"), list) or len(keys) > _MAX_KEYS:
+            raise ValueError(f"expected a JSON Web Key Set with at most {_MAX_KEYS} keys")
+        # Anyone can sign with a key whose private part, "d", is published.
+        public = [key for key in keys if isinstance(key, dict) and "d" not in key]
+        return [key for key in public if "verify" in str(key.get("key_ops") or "verify")]
+
+    async def _get(self, url: URL) -> tuple[URL, dict[str, Any]]:
+        """Return the URL after redirects, and the JSON object there."""
+        for _ in range(_MAX_REDIRECTS + 1):
+            async with (  # a proxy could change an unencrypted response
+                aiohttp.ClientSession(trust_env=url.scheme == "https", auto_decompress=False) as session,
+                session.get(url, headers=_HEADERS, ssl=self._tls, allow_redirects=False) as response,
+            ):
+                if response.status in (301, 302, 303, 307, 308):
+                    url = _checked(url.join(URL(response.headers.get("location", ""))), url)
+                    continue
+                if response.status != 200:
+                    raise ValueError(f"{_shown(url)} answered with the status {response.status}")
+                body = bytearray()
+                async for chunk in response.content.iter_any():
+                    if len(body) + len(chunk) > _MAX_BYTES:
+                        raise ValueError(f"the response is larger than {_MAX_BYTES:,} bytes")
+                    body += chunk
+            if not (text := body.decode("utf-8-sig", "replace").lstrip()).startswith("{"):
+                raise ValueError(f"{_shown(url)} did not answer with a JSON object")
+            return url, json.loads(text)
+        raise ValueError(f"more than {_MAX_REDIRECTS} redirects")
+
+
+def _checked(url: URL, referrer: URL | None = None) -> URL:
+    """Return a URL if it uses HTTPS, or if it is on this host and no HTTPS response has led to it."""
+    try:
+        is_local = url.host == "localhost" or ipaddress.ip_address(url.host or "").is_loopback
+    except ValueError:
+        is_local = False
+    allows_http = is_local and (referrer is None or referrer.scheme == "http")
+    if not url.host or not (url.scheme == "https" or (url.scheme == "http" and allows_http)):
+        raise ValueError(f"keys must come from an https:// URL, got {_shown(url)!r}")
+    return url
+
+
+def _shown(url: URL) -> str:
+    return str((url.with_user(None) if url.host else url).with_query(None))
