@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from rpcfw._protocols.native.client.options import ConnectionOptions
     from rpcfw._server.background import after_reply, wait_for_shutdown
     from rpcfw._server.batching import batched
+    from rpcfw._server.dependencies import guard
     from rpcfw._server.offload import in_process, in_thread
     from rpcfw._server.references.proxies import release
     from rpcfw._server.registration import Membership, ServiceRegistration, register
@@ -127,6 +128,7 @@ __all__ = [
     "connect",
     "current_call",
     "detached",
+    "guard",
     "idempotent",
     "in_process",
     "in_thread",
@@ -166,6 +168,7 @@ _SOURCES = {
     ),
     "rpcfw._core.interface.declare": "on_release",
     "rpcfw._core.interface.dependencies": "Depends",
+    "rpcfw._server.dependencies": "guard",
     "rpcfw._core.items": "aclosing",
     "rpcfw._core.limits": "ConnectionLimits Settings",
     "rpcfw._core.metadata": "Metadata",

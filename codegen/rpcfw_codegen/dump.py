@@ -25,7 +25,7 @@ from rpcfw._core.interface.dependencies import dependencies_of, dependency_of, p
 from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.guards import checks_of
 from rpcfw._core.interface.implementation import implemented_class_spec
-from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
+from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE, guards_in
 from rpcfw._core.interface.schema_file import document_of
 from rpcfw._core.text.module_files import locate
 from rpcfw.errors import InterfaceError
@@ -157,6 +157,7 @@ def _schema(spec: ServiceSpec, cls: type) -> Schema:
         function: Any = getattr(cls, method.attribute, None)
         own = dependencies_of(function, [each.name for each in method.parameters])
         providers = [each.provider for _, each in (*own.items(), *method.inherited.dependencies)]
+        providers += [each.provider for each in guards_in(method.markers)]
         rules: list[Any] = []
         for declared in providers:  # nested providers are appended
             provider = getattr(cls, members.get(id(declared), ""), declared)
@@ -174,7 +175,7 @@ def _rules_of(provider: Any) -> list[Any]:
         return _rules_of(provider.func)
     called = provider.__init__ if issubclass(type(provider), type) else type(provider).__call__
     checks: list[Any] = checks_of(provider) or checks_of(called)
-    return [check.func.__self__ for check in checks]
+    return [check.func.__self__ for check in checks if hasattr(check, "func")]  # a guard is not a rule
 
 
 def _served_by(cls: type) -> list[ServiceSpec]:

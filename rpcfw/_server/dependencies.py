@@ -12,10 +12,11 @@ from concurrent.futures import Executor
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final
 
-from rpcfw._core.call import Call, Handler
+from rpcfw._core.call import Call, Handler, serving
 from rpcfw._core.call_scope import CallScope, scoped_items
 from rpcfw._core.hints import signature_of
-from rpcfw._core.interface import MethodSpec, blocking_of, is_async
+from rpcfw._core.idempotency_keys import is_replicated_method
+from rpcfw._core.interface import Marker, MethodSpec, blocking_of, is_async
 from rpcfw._core.interface.dependencies import (
     Dependency,
     Depends,
@@ -29,8 +30,16 @@ from rpcfw._core.interface.dependencies import (
     report_hidden,
     warn_once,
 )
-from rpcfw._core.interface.guards import Check, checks_of, report_skipped, unguarded
-from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE, markers_of, unconsumed
+from rpcfw._core.interface.guards import Check, checks_of, guarded, report_skipped, unguarded
+from rpcfw._core.interface.implementation.provider_arguments import check_argument
+from rpcfw._core.interface.markers import (
+    SERVICE_ATTRIBUTE,
+    Guard,
+    guards_in,
+    is_remote,
+    markers_of,
+    unconsumed,
+)
 from rpcfw._core.results import prepare, run_detached
 from rpcfw._server.executors import Executors
 from rpcfw._server.offload import run_in_thread, thread_items
@@ -52,7 +61,7 @@ class _Plan:
         key: Identifies the provider.
         cache_key: Identifies the value in the cache of a call. None if it is not cached.
         blocks: Whether calling the provider runs sync code, which needs a thread.
-        needs: The source of each argument: another provider, "call" or "self".
+        needs: The source of each argument: another provider, "call", "self" or "argument".
         checks: The access rules, which a cache or an override would skip.
         defaults: The parameters that keep their default, including those of the providers in `needs`.
         classes: The classes of values that `_check_class` has recently accepted.
@@ -69,6 +78,54 @@ class _Plan:
 
 
 _overrides: dict[Hashable, _Plan] = {}
+
+
+class _CheckedGuard(Guard):
+    """A guard that fails on a function that is not a remote method, because nothing would run it."""
+
+    __repr__ = Guard.__repr__
+
+    def _wrap(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        problem = f"{name_of(function)} is not a remote method, so {self!r} has no effect; move it to one"
+        is_in_class = name_of(function).rpartition("<locals>.")[2].count(".")
+        first = next(iter(signature_of(function).parameters.values()), None)
+        if not (is_in_class or (first and (first.name == "self" or first.kind is first.VAR_POSITIONAL))):
+            raise InterfaceError(problem)
+
+        def check(instance: object = None, *_: Any) -> None:  # at startup, a helper class looks like a mixin
+            if (
+                (call := serving())
+                and self not in call.method.markers
+                and not is_remote(type(instance), function)
+            ):
+                raise InterfaceError(problem)
+
+        return guarded(function, check)
+
+
+def guard(provider: Provider, /, *providers: Provider) -> Marker:
+    """Run dependencies before a remote method, without passing their values to it. They raise to reject the call.
+
+    To guard all methods of a class, place this decorator below ``@rpcfw.service``. Subclasses and overrides keep the
+    guards of their bases. The guards of classes run first, then those of the method, and then its other dependencies.
+
+    Args:
+        provider: A provider, or the result of `Depends`.
+        *providers: Further providers, which run in order.
+
+    Example:
+        ```python
+        @rpcfw.guard(owns_order)
+        async def cancel(self, order_id: int) -> None: ...
+        ```
+    """
+    given: tuple[Any, ...] = (provider, *providers)
+    for each in given:
+        if isinstance(each, Marker) or not (callable(each) or isinstance(each, Dependency)):
+            raise TypeError(
+                f"guard() expects providers or rpcfw.Depends, as in guard(is_owner), got {each!r}"
+            )
+    return _CheckedGuard(tuple(each if isinstance(each, Dependency) else Depends(each) for each in given))
 
 
 @contextlib.contextmanager
@@ -130,17 +187,17 @@ def _plan(
         elif parameter.name == "self":
             needs.append((parameter.name, "self"))
         elif parameter.default is parameter.empty:
-            raise InterfaceError(
-                f"the provider {name} has no value for its parameter {parameter.name!r}; annotate it as rpcfw.Call, "
-                "use rpcfw.Depends, or give it a default value"
-            )
+            check_not_from_request(f"the provider {name}, parameter {parameter.name!r}", parameter)
+            if method:  # an override applies to any method
+                check_argument(name, parameter, method)
+            needs.append((parameter.name, "argument"))
         else:
             defaults.add(parameter.name)
             check_not_from_request(f"the provider {name}, parameter {parameter.name!r}", parameter)
             if method and parameter.name in _argument_names(service, method):
                 warn_once(
                     f"the provider {name} receives its own default for {parameter.name!r}, not the argument of "
-                    f"{method.path}; take a rpcfw.Call and use call.argument(), or rename the parameter"
+                    f"{method.path}; remove the default to receive the argument, or rename the parameter"
                 )
             continue
         if parameter.kind is parameter.POSITIONAL_ONLY:
@@ -162,6 +219,20 @@ def _plan(
         checks_of(provider) or checks_of(declared),
         defaults.union(*(need.defaults for _, need in needs if isinstance(need, _Plan))),
     )
+
+
+def _guard_plans(service: object, method: MethodSpec) -> list[_Plan]:
+    """Check the guards of a method. Raises InterfaceError if one cannot run."""
+    plans = [_plan(each, service, method=method) for each in guards_in(method.markers)]
+    nested = [*plans] if is_replicated_method(method) else []
+    for plan in nested:
+        nested += [need for _, need in plan.needs if isinstance(need, _Plan)]
+        if ("self", "self") in plan.needs or getattr(plan.dependency.provider, "__self__", None) is service:
+            raise InterfaceError(
+                f"the guards of {method.path} run outside the replicated state, so "
+                f"{name_of(plan.dependency.provider)} cannot take `self`; check the state in the method"
+            )
+    return plans
 
 
 def _argument_names(service: object, method: MethodSpec) -> set[str]:
@@ -223,10 +294,12 @@ class _Dependencies(CallScope):
             check()
         arguments: dict[str, Any] = {}
         for name, need in plan.needs:
-            if isinstance(need, str):
-                arguments[name] = self.call if need == "call" else self._service
-            else:
+            if not isinstance(need, str):
                 arguments[name] = await self.provide(need)
+            elif need == "call":
+                arguments[name] = self.call
+            else:
+                arguments[name] = self._service if need == "self" else self.call.argument(name)
         self._replacing, provider = replacing, plan.dependency.provider
         value = await self.in_thread(provider, **arguments) if plan.blocks else provider(**arguments)
         if type(value) is CoroutineType:
@@ -285,6 +358,19 @@ def _adopt(context: contextvars.Context) -> None:
             variable.set(value)
 
 
+def guard_handler(service: object, method: MethodSpec, executors: Executors) -> Handler:
+    """Return a handler that only runs a method's guards, for calls that are answered without running the method."""
+    plans = _guard_plans(service, method)
+
+    async def run_guards(call: Call) -> None:
+        scope = _Dependencies(call, service, executors)
+        async with scope:
+            for plan in plans:
+                await scope.provide(plan)
+
+    return run_guards
+
+
 def dependency_handler(
     service: object,
     method: MethodSpec,
@@ -296,7 +382,7 @@ def dependency_handler(
 ) -> Handler:
     """Return the handler for a method that has dependencies. Raises InterfaceError if a provider is invalid.
 
-    Pass `replies=False` if the return value is not the result of the call.
+    Pass `replies=False` for the follow-up of a call. It runs no guards, and its return value is not a result.
     """
     function = unguarded(getattr(service, method.attribute))
     dependencies = {**dependencies, **{name: each for name, each in method.inherited.dependencies if name}}
@@ -306,7 +392,10 @@ def dependency_handler(
     positional = sum(not parameter.keyword_only for parameter in method.parameters)
     names = [parameter.name for parameter in method.parameters[positional:]]
     # A dependency is passed by keyword, unless a positional argument follows it.
-    places: list[tuple[int | str, _Plan]] = [
+    places: list[tuple[int | str, _Plan]] = (
+        [("", plan) for plan in _guard_plans(service, method)] if replies else []
+    )
+    places += [
         (name, _plan(each, service, method=method))
         for name, each in method.inherited.dependencies
         if all(name != parameter.name for parameter in parameters)

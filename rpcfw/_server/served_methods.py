@@ -4,24 +4,28 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from types import CodeType
 from typing import Any, cast
 
-from rpcfw._core.call import Middleware
-from rpcfw._core.interface import ServiceSpec, implemented_spec, spec_of, specs_of
+from rpcfw._core.call import Call, Handler, Middleware, serving
+from rpcfw._core.idempotency_keys import PACKED_KEY
+from rpcfw._core.interface import MethodSpec, ServiceSpec, implemented_spec, spec_of, specs_of
 from rpcfw._core.interface.dependencies import warn_once
+from rpcfw._core.interface.markers import Guard
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.method_codec import codec_of
+from rpcfw._core.results import context_of
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.native.server.exchange import MethodTable
 from rpcfw._protocols.native.wire.handshake import Hello, MethodEntry
-from rpcfw._server.dependencies import dependency_handler
+from rpcfw._server.dependencies import dependency_handler, guard_handler
 from rpcfw._server.executors import Executors
 from rpcfw._server.skeleton import handlers_of
 from rpcfw._server.worker_state import check_start_hooks
 from rpcfw.errors import InterfaceError
-from rpcfw.middleware import IdempotencyCache
+from rpcfw.middleware import IdempotencyCache, RateLimit
+from rpcfw.middleware.scope import _Scoped
 from rpcfw.middleware.whole_call import around
 
 
@@ -78,7 +82,9 @@ def serve_methods(
             )
         methods: dict[str, MethodEntry] = {}
         for method, handler in handlers_of(implementation, spec, executors).items():
-            entry = ServedMethod(codec_of(method), handler, middleware)
+            _check_rate_limits(middleware, method)
+            own = guarding_replays(middleware, method, guard_handler(implementation, method, executors))
+            entry = ServedMethod(codec_of(method), handler, own)
             methods[method.name] = MethodEntry(len(entries), method.fingerprint, method.places)
             by_name[method.path] = entry
             entries.append(entry)
@@ -97,6 +103,41 @@ def serve_methods(
         services[spec.name] = (spec.version, methods)
     _check_idempotency_cache(middleware)
     return ServedMethods(MethodTable(entries, Hello(limits, services, memory_of(middleware))), by_name, codes)
+
+
+def guarding_replays(
+    middleware: Sequence[Middleware], method: MethodSpec, run_guards: Handler
+) -> Sequence[Middleware]:
+    """Return the middleware for a method, so that its guards also run if `IdempotencyCache` answers the call."""
+    place = next((index for index, wrap in enumerate(middleware) if isinstance(wrap, IdempotencyCache)), None)
+    if place is None or not method.marker(Guard):
+        return middleware
+    if any(marker.middleware.startswith("transactions") for marker in method.markers):
+        return [
+            *middleware[:place],
+            *middleware[place + 1 :],
+        ]  # a step checks its duplicates, with its session
+
+    async def check(call: Call) -> None:
+        context: Any = context_of(call) or context_of(serving())
+        if PACKED_KEY in call.metadata_bytes and not context.begun:
+            context.begun = True  # an error must not tell the caller that the method has never run
+            await run_guards(call)
+
+    def guard_replays(handler: Handler) -> Handler:
+        async def replay(call: Call) -> Any:
+            try:
+                result = await handler(call)
+            except Exception as error:
+                if getattr(error, "executed", None) is not False:
+                    await check(call)
+                raise
+            await check(call)  # this only waits if the result is the cache's copy
+            return result
+
+        return replay
+
+    return [*middleware[:place], guard_replays, *middleware[place:]]
 
 
 def memory_of(middleware: Sequence[Middleware]) -> str:
@@ -118,6 +159,30 @@ def services_of(implementations: Sequence[Any]) -> list[tuple[Any, ServiceSpec]]
         for spec in specs_of(implementation)
         if spec is first or spec.name not in names
     ]
+
+
+def _applied(middleware: Sequence[Any], method: MethodSpec | None = None) -> Iterator[Any]:
+    """Yield the middleware that runs for a method, or for any method, including that inside `only_for`."""
+    for wrap in middleware:
+        if not isinstance(wrap, _Scoped):
+            yield wrap
+        elif method is None or wrap._chosen(method):
+            yield from _applied(wrap.scoped, method)
+
+
+def _check_rate_limits(middleware: Sequence[Middleware], method: MethodSpec) -> None:
+    """Raise ValueError if a limit per user comes before authentication, where every caller is anonymous."""
+    is_limited = False
+    for wrap in _applied(middleware, method):
+        if is_limited and hasattr(wrap, "admit"):
+            raise ValueError(
+                f"RateLimit(per_user=True) must come after {type(wrap).__name__} in the middleware list"
+            )
+        is_limited |= isinstance(wrap, RateLimit) and wrap._per_user
+    if is_limited and not any(hasattr(wrap, "admit") for wrap in _applied(middleware)):
+        warn_once(
+            "RateLimit(per_user=True) limits unauthenticated callers by address; add Login(...) before it"
+        )
 
 
 def _check_idempotency_cache(middleware: Sequence[Middleware]) -> None:

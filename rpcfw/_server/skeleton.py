@@ -19,6 +19,7 @@ from rpcfw._core.interface import MethodSpec, Offload, ServiceSpec, blocking_of,
 from rpcfw._core.interface.decorated import is_blocking_generator
 from rpcfw._core.interface.dependencies import dependencies_of
 from rpcfw._core.interface.guards import unguarded
+from rpcfw._core.interface.markers import Guard
 from rpcfw._server.dependencies import dependency_handler
 from rpcfw._server.executors import Executors
 from rpcfw._server.offload import thread_handler, thread_stream_handler, with_keywords
@@ -95,11 +96,11 @@ def handler_of(implementation: Any, method: MethodSpec, executors: Executors) ->
     call_it = with_keywords(function, method)
     streams_out = method.kind.streams_out
     offload = _stream_offload(name, function, method) if streams_out else offload_of(method, implementation)
-    if dependencies or method.inherited.dependencies:
+    if dependencies or method.inherited.dependencies or method.marker(Guard):
         if offload == "process":
             raise InterfaceError(
-                f"{name}.{method.attribute} runs in another process, so it cannot have dependencies; run it in a "
-                "thread, or create the value inside the method"
+                f"{name}.{method.attribute} runs in another process, so it cannot have dependencies or guards; run "
+                "it in a thread, or move its work to a private method with @rpcfw.in_process"
             )
         return dependency_handler(
             implementation, method, dependencies, executors, in_thread=offload == "thread"

@@ -1,8 +1,9 @@
-"""Rate limiting, either global or per caller, service or method."""
+"""Rate limiting, either global or per user, caller, service or method."""
 
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from typing import Any
@@ -27,6 +28,8 @@ class RateLimit:
         key: A function that groups calls into separate limits, such as `per_caller`, `per_service` or `per_method`. By
             default, all calls share one limit.
         max_keys: The maximum number of keys to track. The least recently used key is evicted, which resets its limit.
+        per_user: Whether each authenticated user has a separate limit, for each `key`. Anonymous callers are grouped
+            as by `per_caller`. Place the middleware after `Login`.
 
     Example:
         ```python
@@ -41,6 +44,7 @@ class RateLimit:
         *,
         key: Callable[[Call], Hashable] | None = None,
         max_keys: int = MAX_KEYS,
+        per_user: bool = False,
     ) -> None:
         check_number(rate_per_s, "rate_per_s")
         if burst is not None:
@@ -51,7 +55,8 @@ class RateLimit:
         if max_keys < 1:
             raise ValueError(f"max_keys must be at least 1, got {max_keys!r}")
         self._all = TokenBucket(rate_per_s, burst)
-        self._key = key
+        self._key = functools.partial(_user_key, key) if per_user else key
+        self._per_user = bool(per_user)
         self._max_keys = max_keys
         self._buckets: OrderedDict[Hashable, TokenBucket] = OrderedDict()
 
@@ -89,6 +94,13 @@ class RateLimit:
             buckets.popitem(last=False)
         bucket = buckets[key] = TokenBucket(self._all.rate_per_s, self._all.burst)
         return bucket
+
+
+def _user_key(key: Callable[[Call], Hashable] | None, call: Call) -> Hashable:
+    if call.server_context is None:
+        raise ValueError("RateLimit(per_user=True) is server middleware; on a client, pass key=... instead")
+    caller = f"user {call.principal.name}" if call.principal else f"anonymous {per_caller(call)}"
+    return caller if key is None else (caller, key(call))
 
 
 def per_caller(call: Call) -> str:

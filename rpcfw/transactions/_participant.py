@@ -19,10 +19,12 @@ import msgspec
 from rpcfw._core.call import Call, Handler, serving
 from rpcfw._core.codec import Encoded, plan_of
 from rpcfw._core.interface import MethodSpec
+from rpcfw._core.interface.markers import Guard
 from rpcfw._core.metadata import pack_metadata
 from rpcfw._core.method_codec import codec_of
 from rpcfw._core.results import detach
 from rpcfw._core.text.logs import get_logger
+from rpcfw._server.dependencies import guard_handler
 from rpcfw._server.executors import Executors
 from rpcfw.crash_points import crash_point
 from rpcfw.errors import Code, RpcError
@@ -82,7 +84,7 @@ class Participant:
     def __init__(self, store: Store, keep_s: float, keep_metadata: Sequence[str]) -> None:
         self.executors = Executors(8, 1)  # for the sync dependencies of follow-ups
         self._store, self._keep_s, self._keep_metadata = store, keep_s, keep_metadata
-        self.steps: dict[str, tuple[MethodSpec, dict[str, FollowUp]]] = {}
+        self.steps: dict[str, tuple[MethodSpec, dict[str, FollowUp], Handler]] = {}
         self.database, self.is_in_memory = "", False
 
     async def open(self, store: Reserved, location: str) -> None:
@@ -102,7 +104,8 @@ class Participant:
     def entries_of(self, service: object, method: MethodSpec, step: Step) -> dict[str, Any]:
         """Check a step, and return its entries for `steps`. Raises InterfaceError."""
         follow_ups = follow_ups_of(service, method, step, self.executors)
-        return {f"{method.service}/{name}": (method, follow_ups) for name in (method.name, *step.formerly)}
+        entry = method, follow_ups, guard_handler(service, method, self.executors)
+        return {f"{method.service}/{name}": entry for name in (method.name, *step.formerly)}
 
     async def call(self, call: Call, step: Step, handler: Handler) -> Any:
         """Handle the call of a step or inbox method."""
@@ -118,7 +121,10 @@ class Participant:
             row["delete_at"] = None
 
         async def run(connection: Connection) -> Any:
-            if (found := await self._claim(connection, row)) is not None:
+            if (found := await self._claim(connection, row)) is not None or step.kind == "after_commit":
+                with setting(current_connection, connection):
+                    await self._run_guards(call)
+            if found is not None:
                 if step.kind == "inbox" and found.arguments != row["arguments"]:
                     _logger.warning(
                         "%s skipped the repeated message %r, whose arguments differ", method.path, context.id
@@ -148,6 +154,12 @@ class Participant:
         crash_point("step has committed")
         return result
 
+    async def _run_guards(self, call: Call) -> None:
+        """Check the caller of a method that has already run, or that runs later."""
+        if call.method.marker(Guard):
+            *_, run_guards = self.steps[call.method.path]
+            await run_guards(call)
+
     async def claim_message(self, connection: Connection, consumer: str, id: str) -> bool:
         """Record that a message is being processed. Return False if that has already happened."""
         row = self._new_row(_message_context(consumer, id), "done")
@@ -157,7 +169,7 @@ class Participant:
         """Complete or undo a step. Return FOUND, ABSENT, or the reason why that is impossible."""
         if path not in self.steps:  # raised, because another instance may be newer
             raise LookupError(f"{path} is not a step; if you renamed it, add formerly=[...] to its decorator")
-        method, follow_ups = self.steps[path]
+        method, follow_ups, _ = self.steps[path]
         follow_up = follow_ups.get(action)
         final = {"id": branch, "state": _FINAL[action], "delete_at": now_ms(self._keep_s)}
 
@@ -229,6 +241,7 @@ class Participant:
             return None
 
         if (found := await transact(self._store, record_intent)) is not None:
+            await self._run_guards(call)
             return _stored_result(call.method, context, found)
         end = functools.partial(
             execute,

@@ -20,6 +20,10 @@ class Audited(rpcfw.Marker, middleware="Audit()"): ...
 async def deny():
     raise rpcfw.RpcError(rpcfw.Code.PERMISSION_DENIED, "denied")
 
+async def positive(amount: int):
+    if amount < 0:
+        await deny()
+
 def hiding(function):
     async def wrapper(*arguments, **keywords):
         return await function(*arguments, **keywords)

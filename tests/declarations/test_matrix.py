@@ -129,6 +129,7 @@ ROWS = {
     "Depends": Row(
         Method(parameters="amount: int, guard: None = rpcfw.Depends(deny)"), gives("PERMISSION_DENIED")
     ),
+    "guard": Row(Method("@rpcfw.guard(positive)"), gives("PERMISSION_DENIED")),
     "timeout_s": Row(
         Method("@rpcfw.method(timeout_s=0.01)", body="await asyncio.Event().wait()"),
         gives("DEADLINE_EXCEEDED"),

@@ -18,7 +18,7 @@ from rpcfw._core.hints import Namespace, class_bindings, namespace_of
 from rpcfw._core.interface.decorated import function_of
 from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.fingerprint import Fingerprints
-from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE, is_marked, layers_of, markers_of
+from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE, Guard, is_marked, layers_of, markers_of
 from rpcfw._core.interface.options import NO_OPTIONS, MethodOptions, attach, options_of
 from rpcfw._core.interface.schema import method_schema, service_document
 from rpcfw._core.interface.signature import Declaration, read_method
@@ -257,6 +257,10 @@ def _declarations(cls: type, namespace: Namespace) -> Iterator[Declaration]:
     bindings = class_bindings(cls)
     for attribute, definer in definers.items():
         value = definer.__dict__[attribute]
+        if isinstance(value, Guard) and layers_of(definer, attribute):  # the method became the provider
+            raise InterfaceError(
+                f"{cls.__qualname__}.{attribute}: pass a provider, as in @rpcfw.guard(is_owner)"
+            )
         options = options_of(value) or NO_OPTIONS
         hidden = layers_of(definer, attribute) if isinstance(value, FunctionType) else ()
         if options.local or any(each.local for each in map(options_of, hidden) if each):

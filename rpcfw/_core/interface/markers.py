@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Sequence
 from types import FrameType, FunctionType, MethodType
 from typing import Any, ClassVar, TypeVar, cast, dataclass_transform
 
-from rpcfw._core.interface.dependencies import warn_once
+from rpcfw._core.interface.dependencies import Dependency, name_of, warn_once
 from rpcfw._core.interface.guards import CACHED, unguarded
 from rpcfw._core.interface.wrappers import wrapped_by
 from rpcfw.errors import InterfaceError
@@ -116,6 +116,20 @@ class Marker:
         return {"name": self.schema_name, "values": values}
 
 
+class Guard(Marker, middleware="rpcfw.serve(...)"):
+    """The dependencies that `rpcfw.guard` lists. Every server handles this marker, and no other one replaces it."""
+
+    dependencies: tuple[Dependency, ...]
+
+    def __repr__(self) -> str:
+        return f"@rpcfw.guard({', '.join(name_of(each.provider) for each in self.dependencies)})"
+
+
+def guards_in(markers: Iterable[Marker]) -> list[Dependency]:
+    """Return the dependencies of a method's guards, in the order in which they run."""
+    return [each for marker in markers if isinstance(marker, Guard) for each in marker.dependencies]
+
+
 class _Record:
     """Records the `Marker` decorators applied to each method of a class.
 
@@ -172,7 +186,10 @@ def markers_of(attribute: str, *classes: type, replaced: tuple[Marker, ...] = ()
         )
 
     found = _nearest([*of_methods, replaced, *map(defaults, marked)])
-    return (*found, *(each for each in own if each.middleware and each not in found))
+    guarding = [cls for cls in reversed(marked) if cls not in siblings or SERVICE_ATTRIBUTE not in vars(cls)]
+    levels = [*map(_own, guarding), replaced, *reversed(of_methods)]
+    guards = dict.fromkeys(each for level in levels for each in level if isinstance(each, Guard))
+    return (*found, *(each for each in own if each.middleware and each not in found), *guards)
 
 
 def _has_methods(cls: type) -> bool:
@@ -189,7 +206,7 @@ def check_handled(methods: Iterable[Any], middleware: Sequence[Any]) -> None:
     everywhere = tuple(kind for wrap in middleware for kind in getattr(wrap, "handles", ()))
     scoped = [wrap.handles_at for wrap in middleware if hasattr(wrap, "handles_at")]
     for method in methods:
-        handled = (*everywhere, *(kind for handles_at in scoped for kind in handles_at(method)))
+        handled = (Guard, *everywhere, *(kind for handles_at in scoped for kind in handles_at(method)))
         for marker in method.markers:
             if marker.middleware and not isinstance(marker, handled):
                 is_factory = marker.middleware.endswith("serve(...)")
@@ -279,7 +296,7 @@ def unconsumed(member: Any) -> list[Marker]:
         if type(layer) is FunctionType and unguarded(layer) is not layer
         for marker in _own(layer)[:1]
     ]
-    return [marker for marker in markers if marker not in checked]
+    return [marker for marker in markers if marker not in checked or isinstance(marker, Guard)]
 
 
 def is_marked(cls: type, attribute: str) -> bool:
@@ -372,5 +389,5 @@ def _nearest(levels: Iterable[tuple[Marker, ...]]) -> tuple[Marker, ...]:
     found: list[Marker] = []
     for level in levels:
         kinds = {type(marker) for marker in found}
-        found += [marker for marker in level if type(marker) not in kinds]
+        found += [marker for marker in level if type(marker) not in kinds and not isinstance(marker, Guard)]
     return tuple(found)
