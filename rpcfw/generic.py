@@ -23,6 +23,7 @@ from rpcfw._core.interface import REQUIRED, CallKind, Marker, MethodSpec, Parame
 from rpcfw._core.interface.fingerprint import Fingerprint, Fingerprints
 from rpcfw._core.metadata import Metadata
 from rpcfw._core.reflection import Reflection, ServiceInfo
+from rpcfw._core.text.method_names import declared_name
 from rpcfw._imports import _keeper
 from rpcfw._protocols.calls.stub import (
     Caller,
@@ -157,13 +158,15 @@ class GenericStub(Stub):
         return self._stream(spec, bind_arguments(spec, (), arguments))
 
     def method(self, name: str) -> MethodSpec:
-        """Look up a method by its wire name.
+        """Look up a method by its wire name, its gRPC name or its full name.
 
         Raises:
             RpcError: With code UNIMPLEMENTED, if the method passes objects by reference, or if there is no such
                 method. In that case, the message lists the available methods.
         """
-        found = self.spec.methods.get(name)
+        found = self.spec.methods.get(name) or self.spec.methods.get(
+            declared_name(self.spec.name, name, self.spec.methods)
+        )
         if found is None:
             known = ", ".join(self.spec.methods)
             message = f"{self.spec.name} has no method {name!r}; available methods: {known}"

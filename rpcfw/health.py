@@ -48,6 +48,7 @@ class Health:
         self._statuses = dict.fromkeys(services, Status.SERVING)
         self.ended = False
         self._unready: frozenset[str] = frozenset()  # the Raft members without a majority
+        self._failing: dict[object, str] = {}  # the names of the readiness checks that fail
         self._watches = 0
         self._changed = Notifier()
 
@@ -92,9 +93,9 @@ class Health:
         """Return the status of a service, or SERVICE_UNKNOWN if there is no such service."""
         if service:
             known = self._statuses.get(service, Status.SERVICE_UNKNOWN)
-            is_down = self.ended or (self._unready and service != _RAFT_PEER)
+            is_down = self.ended or ((self._unready or self._failing) and service != _RAFT_PEER)
             return Status.NOT_SERVING if is_down and known is Status.SERVING else known
-        serves = not (self.ended or self._unready) and all(
+        serves = not (self.ended or self._unready or self._failing) and all(
             status is Status.SERVING for status in self._statuses.values()
         )
         return Status.SERVING if serves else Status.NOT_SERVING
@@ -149,6 +150,14 @@ class Health:
         """
         self._unready = self._unready - {member} if is_ready else self._unready | {member}
         self._changed.notify()
+
+    def _not_ready(self) -> list[str]:
+        """Return the services that were set to NOT_SERVING, or all services while a readiness check fails."""
+        return self.services() if self._failing else self.unhealthy()
+
+    def _to_avoid(self) -> list[str]:
+        """Return the services that heartbeats report. Checks do not hide a Raft member, which may be the leader."""
+        return self.unhealthy() if _RAFT_PEER in self._statuses else self._not_ready()
 
     def _known(self) -> str:
         return ", ".join(sorted(self._statuses)) or "none"

@@ -101,6 +101,7 @@ class ServerChecks:
         checks = [
             Check("listening", "" if served.endpoints else "the server is not listening yet"),
             Check("draining", "the server is shutting down" if self._draining or health.ended else ""),
+            *(Check(f"check {name}", "see the server's log") for name in health._failing.values()),
         ]
         for name in health.services():
             status = health.status(name)

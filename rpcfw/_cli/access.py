@@ -22,11 +22,11 @@ from rpcfw._cli.metadata import TOKEN_VARIABLE, TypedMetadata, read_metadata
 from rpcfw._cli.notation import DEFAULT_ENDPOINT, DEFAULT_REGISTRY
 from rpcfw._cli.output import CommandError, Exit
 from rpcfw._core.endpoint import plain_url, without_password
+from rpcfw._core.text.addresses import HOST_AND_PORT, as_url
 
 ENDPOINT_VARIABLE = "RPCFW_ENDPOINT"
 REGISTRY_VARIABLE = "RPCFW_REGISTRY"
 _URL = re.compile(r"""\s*["']?[A-Za-z][A-Za-z0-9+.-]*://""")
-_HOST_AND_PORT = re.compile(r"([\w.-]+|\[[0-9A-Fa-f:]+\]):\d+")
 
 SERVER_PANEL: dict[str, Any] = {"rich_help_panel": "Server and authentication"}
 _TLS_FILE: dict[str, Any] = {**SERVER_PANEL, "exists": True, "dir_okay": False, "metavar": "FILE"}
@@ -73,7 +73,7 @@ class ServerOptions:
         Raises:
             CommandError: If two servers were specified, or the metadata or token cannot be read.
         """
-        named = [url for url in (place, self.endpoint, self.registry) if url]
+        named = [as_url(url) for url in (place, self.endpoint, as_url(self.registry or "", "rpcfw")) if url]
         if len(named) > 1:
             both = " and ".join(repr(without_password(url)) for url in named)
             raise CommandError(f"multiple servers specified ({both}); specify only one", Exit.USAGE)
@@ -98,15 +98,14 @@ class ServerOptions:
 def split_url(words: Sequence[str | None]) -> tuple[str, list[str]]:
     """Split command line arguments into the leading server URL (empty if absent) and the remaining arguments."""
     given = [word for word in words if word is not None]
-    if given and (_URL.match(given[0]) or _HOST_AND_PORT.fullmatch(given[0])):
+    if given and (_URL.match(given[0]) or HOST_AND_PORT.fullmatch(given[0])):
         return given[0], given[1:]
     return "", given
 
 
 def _of_environment(*, prefers_registry: bool) -> str:
-    variables = (REGISTRY_VARIABLE, ENDPOINT_VARIABLE) if prefers_registry else (ENDPOINT_VARIABLE,)
-    found = (plain_url(os.environ.get(variable, "")) for variable in variables)
-    return next(filter(None, found), "")
+    registry = plain_url(os.environ.get(REGISTRY_VARIABLE, "")) if prefers_registry else ""
+    return as_url(registry, "rpcfw") or as_url(plain_url(os.environ.get(ENDPOINT_VARIABLE, "")))
 
 
 _OPTIONS: dict[str, Any] = {

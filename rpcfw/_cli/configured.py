@@ -31,23 +31,16 @@ def load(sources: Sequence[str], flags: dict[str, Any]) -> dict[str, Any]:
     return options.model_dump(include={"server", "log"}, exclude_unset=True)
 
 
-def server_arguments(served: object, limits: dict[str, Any], target: str) -> dict[str, Any]:
-    """Return the configured arguments of `rpcfw.serve`.
-
-    Raises CommandError if `served` is a server that was created with other limits than the configured ones.
-    """
-    table = ServerTable.model_validate({"limits": limits}).limits
-    wanted = table.build()
-    if not isinstance(served, rpcfw.Server):
-        return {"limits": wanted, "middleware": [TrafficRules()] if default_sources() else []}
-    for name in sorted(table.model_fields_set):
-        if getattr(wanted, name) != getattr(served.limits, name):
-            raise CommandError(
-                f"rpcfw.server.limits.{name} cannot be applied, because {target} has its own server; create it with "
-                'limits=Config(Options, section="rpcfw").current.server.limits.build(), or remove the setting',
-                Exit.USAGE,
-            )
-    return {}
+def override(
+    table: dict[str, Any], limits: rpcfw.Limits, middleware: Sequence[rpcfw.Middleware]
+) -> tuple[rpcfw.Limits, Sequence[rpcfw.Middleware]]:
+    """Apply the configured limits to a new server, and add the traffic rules unless it already follows them."""
+    rules = [
+        one for wrap in middleware for one in getattr(wrap, "scoped", [wrap]) if isinstance(one, TrafficRules)
+    ]
+    if set(default_sources()) - {str(source) for one in rules for source in one._sources}:
+        middleware = [*middleware, TrafficRules()]  # last, so that the caller is authenticated
+    return ServerTable.model_validate({"limits": table}).limits._over(limits), middleware
 
 
 @contextlib.asynccontextmanager

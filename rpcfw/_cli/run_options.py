@@ -13,6 +13,7 @@ from rpcfw._cli.serve.log import use_json_messages
 from rpcfw._cli.serve.protocols import ProtocolOptions
 from rpcfw._cli.serve.registrations import RegistrationOptions
 from rpcfw._cli.serve.run import RunOptions
+from rpcfw._core.text.addresses import as_host_and_port, as_url
 
 _LOG_CHOICES = {"level": ("debug", "info", "warning", "error", "critical"), "format": ("text", "json")}
 _VARIABLES = re.compile(r"RPCFW_(CONFIG$|SERVER__|LOG__)", re.IGNORECASE)
@@ -51,7 +52,9 @@ def resolve(
     if base.reload:  # overrides the configured options that it cannot be combined with
         server["workers"] = flags["server"].get("workers", 1)
         server["worker_timeout_s"] = flags["server"].get("worker_timeout_s")
-    server["register"] = server.pop("registries", ())
+    server["register"] = [as_url(address, "rpcfw") for address in server.pop("registries", ())] or ()
+    server |= {key: [*map(as_url, server[key])] for key in ("listen", "advertise") if key in server}
+    server |= {key: as_host_and_port(server[key]) for key in ("probes", "metrics") if key in server}
     options = dataclasses.replace(
         base,
         registration=RegistrationOptions(**_fields_of(RegistrationOptions, server)),

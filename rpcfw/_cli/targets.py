@@ -21,6 +21,7 @@ from rpcfw._core.endpoint import without_password as shown
 from rpcfw._core.idempotency_keys import is_replicated_method
 from rpcfw._core.interface import Schema, service_schema, spec_of
 from rpcfw._core.reflection import REFLECTION, Reflection, ServiceInfo
+from rpcfw._core.text.method_names import find_method
 from rpcfw._protocols.native.client.channel import Channel
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.generic import schema_from, services_of
@@ -117,10 +118,11 @@ class TargetServers:
             await self.registry.close()
 
     async def split(self, name: str) -> tuple[str, str | None]:
-        """Split ``shop.Orders``, ``shop.Orders.get`` or ``shop.Orders/get`` into service and method.
+        """Split a service's name, or any spelling of a method's name, into service and method.
 
         Raises CommandError if the service does not exist. The error message lists the available services.
         """
+        name = name.removeprefix("/")
         needs_no_reflection = self._is_grpc and not self._own.keys().isdisjoint(_candidates(name))
         try:
             known = {} if needs_no_reflection else await self._names(_candidates(name))
@@ -139,6 +141,15 @@ class TargetServers:
             parts = service, method
         if parts[0] in known or (self.registry is None and parts[0] in self._own):
             return parts
+        owners = [one for one in known if name.startswith(re.sub(r"\W", "_", f"{one}/"))]  # of an operationId
+        paths = [f"{one}/{each}" for one in owners for each in (await self.schema(one))["methods"]]
+        try:
+            if path := find_method(name, paths):
+                return path.partition("/")[0], path.partition("/")[2]
+        except ValueError as error:
+            raise CommandError(str(error), Exit.USAGE) from None
+        if len(owners) == 1:
+            return owners[0], name[len(owners[0]) + 1 :]
         has = ", ".join(sorted(known)) or "none"
         place = f"on this server; available services: {has}"
         if self.registry is not None:
@@ -307,8 +318,6 @@ def _unknown(url: str) -> str:
     registries = registry_schemes()
     near = near_scheme(url, [*SCHEMES, *registries]) if "://" in url else ""
     fix = f"; did you mean {near}://?" if near else ""
-    if re.fullmatch(r"\S+:\d+", url) and "://" not in url:
-        fix = f"; use tcp://{url}"
     return (
         f"invalid server or registry URL {url!r}: expected one of "
         f"{', '.join(f'{scheme}://' for scheme in SCHEMES)} for a server, or "

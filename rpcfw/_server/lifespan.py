@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import functools
 import inspect
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -15,6 +16,7 @@ from typing import Any, TypeAlias
 
 LifespanSource: TypeAlias = AbstractAsyncContextManager[Any] | Callable[[], AbstractAsyncContextManager[Any]]
 """An async context manager, or a factory for one. The factory is called without arguments on the server's loop."""
+Lifespans: TypeAlias = LifespanSource | Sequence[LifespanSource] | None
 PATIENCE_S = 3.0
 """The minimum time in seconds allowed for lifespan shutdown, even if the server's grace period has expired."""
 _EXAMPLE = (
@@ -30,12 +32,38 @@ def is_manager(value: object) -> bool:
     return not isinstance(value, type) and hasattr(type(value), "__aenter__") and hasattr(value, "__aexit__")
 
 
-def check_lifespan(source: object) -> None:
-    """Raise TypeError unless `source` is an async context manager or a function that may return one."""
-    if inspect.isasyncgenfunction(source) or inspect.iscoroutinefunction(source):
-        raise TypeError(f"lifespan={_name(source)} must be decorated with @contextlib.asynccontextmanager")
-    if not is_manager(source) and not callable(source):
-        raise TypeError(f"lifespan={source!r} is not an async context manager; use {_EXAMPLE}")
+def sources_of(lifespan: Any) -> list[LifespanSource]:
+    """Return a `lifespan` argument as a list. Raise TypeError if an item cannot provide an async context manager."""
+    is_list = isinstance(lifespan, list | tuple) and not is_manager(lifespan) and not callable(lifespan)
+    sources: list[Any] = [*lifespan] if is_list else [] if lifespan is None else [lifespan]
+    for source in sources:
+        if inspect.isasyncgenfunction(source) or inspect.iscoroutinefunction(source):
+            raise TypeError(
+                f"lifespan={name_of(source)} must be decorated with @contextlib.asynccontextmanager"
+            )
+        if not is_manager(source) and not callable(source):
+            raise TypeError(f"lifespan={source!r} is not an async context manager; use {_EXAMPLE}")
+    return sources
+
+
+def requires_arguments(function: Any, *, follow_wrapped: bool = True) -> bool:
+    """Return whether a function has a required parameter."""
+    try:
+        with contextlib.suppress(ValueError, NameError):  # the signature is unavailable
+            inspect.signature(function, follow_wrapped=follow_wrapped).bind()
+    except TypeError:
+        return True
+    return False
+
+
+def _create(factory: Callable[[], object]) -> object:
+    try:
+        return factory()
+    except TypeError as error:
+        if not requires_arguments(factory):  # not checked earlier, because a decorator may supply them
+            raise
+        fix = f"remove its parameters, or use `lifespan=lambda: {name_of(factory)}(app)`"
+        raise TypeError(f"{error}; a lifespan is called without arguments, so {fix}") from error
 
 
 def failed_in(error: BaseException) -> str:
@@ -56,13 +84,13 @@ async def entered(source: LifespanSource, patience_s: Callable[[], float]) -> As
         TimeoutError: exiting took too long and was cancelled.
     """
     try:
-        manager: Any = source() if callable(source) and not is_manager(source) else source
+        manager: Any = _create(source) if callable(source) and not is_manager(source) else source
         if not is_manager(manager):
             raise TypeError(
-                f"{_name(source)} returned {manager!r}, which is not an async context manager; use {_EXAMPLE}"
+                f"{name_of(source)} returned {manager!r}, which is not an async context manager; use {_EXAMPLE}"
             )
         if isinstance(manager, _Once) and not hasattr(manager, "args"):
-            name = _name(manager)
+            name = name_of(manager)
             raise RuntimeError(
                 f"the context manager returned by {name}() can only be entered once; pass the function instead: "
                 f"`lifespan={name}`"
@@ -90,7 +118,7 @@ async def _leave(
             return await manager.__aexit__(*exc_info)
     except Exception as error:
         if limit.expired():
-            late = TimeoutError(f"{_name(manager)} did not exit within {patience_s:g} s")
+            late = TimeoutError(f"{name_of(manager)} did not exit within {patience_s:g} s")
             late.add_note(_NOTES[1])
             raise late from None
         if error is not cause:
@@ -105,25 +133,15 @@ class Lifespan:
     entered and exited in the same task.
 
     Args:
-        source: the application's context manager, if any.
+        sources: the context managers, which are entered in order and exited in reverse order.
         on_end: called if the lifespan exits early, for example because a task in its task group failed.
-        outer: further lifespans, which are entered first and exited last.
 
     Attributes:
-        has_source: whether the application has a lifespan.
         context: holds the context variables that the lifespan has set.
     """
 
-    def __init__(
-        self,
-        source: LifespanSource | None,
-        on_end: Callable[[], object],
-        outer: Sequence[LifespanSource] = (),
-    ) -> None:
-        self.has_source = source is not None
-        self._source = contextlib.nullcontext() if source is None else source
-        check_lifespan(self._source)
-        self._outer = outer
+    def __init__(self, sources: Sequence[LifespanSource], on_end: Callable[[], object]) -> None:
+        self._sources = sources
         self._on_end = on_end
         self._patience_s = PATIENCE_S
         self._leaving = asyncio.Event()
@@ -158,26 +176,22 @@ class Lifespan:
 
     async def _live(self, begun: asyncio.Future[None]) -> None:
         async with contextlib.AsyncExitStack() as stack:
-            for source in (*self._outer, self._source):
+            for source in self._sources:
                 await stack.enter_async_context(entered(source, lambda: self._patience_s))
             begun.set_result(None)
             await self._leaving.wait()
         if not self._leaving.is_set():
-            raise RuntimeError(f"{_name(self._source)} exited while the server was running")
+            raise RuntimeError(
+                f"{' or '.join(map(name_of, self._sources))} exited while the server was running"
+            )
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         if not self._leaving.is_set() and not task.cancelled():
             self._on_end()
 
 
-def lifespan_of(
-    source: LifespanSource | None, middleware: Sequence[Any], on_end: Callable[[], object]
-) -> Lifespan | None:
-    """Combine a server's lifespan with the `server_lifespan` of each middleware. Return None if there is none."""
-    outer = [wrap.server_lifespan for wrap in middleware if hasattr(type(wrap), "server_lifespan")]
-    return None if source is None and not outer else Lifespan(source, on_end, outer)
-
-
-def _name(thing: object) -> str:
+def name_of(thing: object) -> str:
+    """Return the name of a function or of an object's class. Unlike `repr`, it contains no values."""
+    thing = thing.func if isinstance(thing, functools.partial) else thing
     thing = getattr(thing, "gen", thing)  # made by @contextlib.asynccontextmanager
     return getattr(thing, "__qualname__", "") or type(thing).__qualname__

@@ -10,7 +10,7 @@ import contextlib
 import functools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, cast
 
 from rpcfw._core.budget import Budget
 from rpcfw._core.call import Handler, Middleware, chain
@@ -41,8 +41,9 @@ from rpcfw._protocols.native.server.limits import Limits
 from rpcfw._server.background import Background
 from rpcfw._server.drain import ENDING_S, PARTING_S, Drain
 from rpcfw._server.executors import Executors
-from rpcfw._server.lifespan import PATIENCE_S, LifespanSource, lifespan_of
+from rpcfw._server.lifespan import PATIENCE_S, Lifespan, Lifespans, sources_of
 from rpcfw._server.process_calls import start_pool
+from rpcfw._server.readiness import check_readiness, polling
 from rpcfw._server.references.objects import ExportedObjects
 from rpcfw._server.references.table import References
 from rpcfw._server.served_methods import serve_methods, services_of
@@ -68,6 +69,13 @@ LOCAL_URL = "mem://local"
 _LAG_INTERVAL_S = 0.5
 _MAX_UNHEALTHY = 64
 """The maximum number of unhealthy services listed in a heartbeat. Clients ignore any beyond this."""
+overrides: list[Callable[[Limits, Sequence[Middleware]], tuple[Limits, Sequence[Middleware]]]] = []
+"""Holds the configuration of `rpcfw run` while the command loads the application, and is empty otherwise."""
+
+
+def configured(limits: Limits, middleware: Sequence[Middleware]) -> tuple[Limits, Sequence[Middleware]]:
+    """Return a new server's limits and middleware, with the configuration of `rpcfw run` applied."""
+    return overrides[-1](limits, middleware) if overrides else (limits, middleware)
 
 
 class Server:
@@ -91,9 +99,10 @@ class Server:
         transports: the transport for each URL scheme. Defaults to the built-in transports.
         observers: notified of each call and each rejected request. See `Observer`.
         lifespan: an async context manager, or a function that returns one, for resources such as a database pool. It is
-            entered before the server listens and exited after the server has shut down.
+            entered before the server listens and exited after the server has shut down. A list is entered in order.
         protocols: additional protocols that expose the same methods. See `ServerProtocol`.
         callback_middleware: client middleware for the calls that the server makes on references from its clients.
+        readiness: functions to poll. The server is not ready while one returns False, raises or times out.
 
     Attributes:
         protocols: the additional protocols. Each has its own `endpoints`.
@@ -116,9 +125,10 @@ class Server:
         dev: bool = False,
         transports: Mapping[str, Transport] | None = None,
         observers: Sequence[Observer] = (),
-        lifespan: LifespanSource | None = None,
+        lifespan: Lifespans = None,
         protocols: Sequence[ServerProtocol] = (),
         callback_middleware: Sequence[Middleware] = (),
+        readiness: Sequence[Callable[[], object]] = (),
     ) -> None:
         check_middleware(callback_middleware, "callback_middleware")
         if limits is not None:
@@ -129,11 +139,12 @@ class Server:
             raise TypeError(
                 f"listen must be a list of endpoints, got {str(listen)!r}; use `listen=[{str(listen)!r}]`"
             )
-        self.limits = limits or Limits()
+        check_readiness(readiness)
+        self.limits, middleware = configured(limits or Limits(), middleware)
         self.grace_s = grace_s
         self._transports = dict(transports or default_transports())
         self._listen = self._listenable(listen)
-        self._lifespan = lifespan_of(lifespan, middleware, self._begin_drain)
+        self._own_lifespans = sources_of(lifespan)
         self.implementations = implementations
         self.middleware = tuple(middleware)
         check_observers(observers)
@@ -152,6 +163,12 @@ class Server:
         self.specs = [spec for _, spec in served]
         check_handled((method for spec in self.specs for method in spec.methods.values()), middleware)
         self.health = Health(spec.name for spec in self.specs)
+        sources = [
+            cast(Any, wrap).server_lifespan for wrap in middleware if hasattr(type(wrap), "server_lifespan")
+        ]
+        sources += self._own_lifespans
+        sources += [functools.partial(polling, tuple(readiness), self.health)] if readiness else []
+        self._lifespan = Lifespan(sources, self._begin_drain) if sources else None
         self.instance = f"{new_rng().getrandbits(64):016x}"
         own = services_of([Reflection(self.specs), self.health])
         methods = serve_methods([*served, *own], middleware, self._executors, self.limits.connection)
@@ -308,7 +325,7 @@ class Server:
     @property
     def has_lifespan(self) -> bool:
         """Whether the server has a lifespan."""
-        return self._lifespan is not None and self._lifespan.has_source
+        return bool(self._own_lifespans)
 
     async def start(self) -> Self:
         """Enter the lifespan and start listening. Does nothing if the server has already started.
@@ -473,7 +490,7 @@ class Server:
         }
         if self._references.tables:
             load["references"] = self.references
-        unhealthy = self.health.unhealthy()[:_MAX_UNHEALTHY]
+        unhealthy = self.health._to_avoid()[:_MAX_UNHEALTHY]
         if unhealthy:
             load["unhealthy"] = unhealthy
         return load
@@ -521,9 +538,10 @@ def serve(  # noqa: PLR0913  # mirrors the arguments of Server
     dev: bool = False,
     transports: Mapping[str, Transport] | None = None,
     observers: Sequence[Observer] = (),
-    lifespan: LifespanSource | None = None,
+    lifespan: Lifespans = None,
     protocols: Sequence[ServerProtocol] = (),
     callback_middleware: Sequence[Middleware] = (),
+    readiness: Sequence[Callable[[], object]] = (),
 ) -> Server:
     """Create a server for the given implementations. It starts listening when you enter it with `async with`.
 
@@ -543,9 +561,10 @@ def serve(  # noqa: PLR0913  # mirrors the arguments of Server
         transports: the transport for each URL scheme. Defaults to the built-in transports.
         observers: notified of each call and each rejected request. See `Observer`.
         lifespan: an async context manager, or a function that returns one, for resources such as a database pool. It is
-            entered before the server listens and exited after the server has shut down.
+            entered before the server listens and exited after the server has shut down. A list is entered in order.
         protocols: additional protocols that expose the same methods. See `ServerProtocol`.
         callback_middleware: client middleware for the calls that the server makes on references from its clients.
+        readiness: functions to poll. The server is not ready while one returns False, raises or times out.
 
     Raises:
         InterfaceError: an implementation is missing a method, or two services have the same name.
@@ -566,4 +585,5 @@ def serve(  # noqa: PLR0913  # mirrors the arguments of Server
         lifespan=lifespan,
         protocols=protocols,
         callback_middleware=callback_middleware,
+        readiness=readiness,
     )

@@ -25,6 +25,7 @@ from rpcfw._client.client import DEFAULT_TIMEOUT_S
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._core.call import MAX_TIMEOUT_S
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.text.addresses import as_url
 from rpcfw._core.text.text_input import json_of
 from rpcfw._protocols.native.client.options import ConnectionOptions
 from rpcfw._protocols.native.server.limits import Limits
@@ -46,7 +47,7 @@ def _list(value: object) -> object:
 
 
 def _endpoint(url: str) -> str:
-    Endpoint.parse(url)
+    Endpoint.parse(url := as_url(url))
     return url
 
 
@@ -67,8 +68,15 @@ class DerivedTable(_Table):
 
     def build(self) -> Any:
         """Return the options object, such as `Limits`."""
+        return self._over(None)
+
+    def _over(self, base: Any) -> Any:
+        """Return a copy of an options object with the fields that are set in this table."""
         values = {name: getattr(self, name) for name in self.model_fields_set}
-        return self.target(**{k: v.build() if isinstance(v, DerivedTable) else v for k, v in values.items()})
+        values |= {
+            k: v._over(getattr(base, k, None)) for k, v in values.items() if isinstance(v, DerivedTable)
+        }
+        return self.target(**values) if base is None else dataclasses.replace(base, **values)
 
     @model_validator(mode="after")
     def _check(self) -> Self:
@@ -121,6 +129,10 @@ class ServerTable(_Table):
     grpc_listen: str | None = None
     cors_origins: _Words = []
     allowed_hosts: _Words = []
+    cors_credentials: bool = False
+    trusted_proxies: _Words = []
+    expose: Annotated[list[str] | None, NoDecode, BeforeValidator(_list)] = None
+    rest_only: bool = False
     registries: _Words = []
     advertise: _Words = []
     weight: Annotated[Count, Field(ge=0)] | None = None

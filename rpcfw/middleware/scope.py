@@ -9,6 +9,7 @@ from typing import Any
 from rpcfw._core.call import Call, Handler, Middleware, chain
 from rpcfw._core.checks.arguments import check_middleware, shown
 from rpcfw._core.interface import Marker, MethodSpec, names_of_extensions, specs_of
+from rpcfw._core.text.method_names import find_method
 
 _MAX_METHODS = 4096
 
@@ -87,12 +88,17 @@ def _named(interface: type, methods: Sequence[str]) -> Callable[[MethodSpec], bo
         raise TypeError(f"methods must be a list of names, got a string; use methods=[{methods!r}] instead")
     specs = specs_of(interface)
     paths = {method.attribute: method.path for spec in reversed(specs) for method in spec.methods.values()}
-    for name in methods:
-        if name not in paths:
+    known = [method.path for spec in specs for method in spec.methods.values()]
+
+    def path_of(name: str) -> str:
+        path = paths.get(name) or find_method(name, known) or find_method(f"{specs[0].name}/{name}", known)
+        if path is None:
             raise ValueError(
                 f"{interface.__name__} has no method {name!r}; available methods: {', '.join(paths)}"
             )
-    wanted = frozenset(paths[name] for name in methods or paths)
+        return path
+
+    wanted = frozenset(map(path_of, methods or paths))
 
     @functools.lru_cache(maxsize=_MAX_METHODS)
     def is_chosen(method: MethodSpec) -> bool:

@@ -6,13 +6,14 @@ It uses no ports, files or network, whether real or simulated, and runs on any e
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from msgspec import UNSET, UnsetType
 
 import rpcfw
 from rpcfw import Server as _Server  # noqa: F401  # loads the internal packages before their submodules
+from rpcfw._server.lifespan import Lifespans
 from rpcfw._server.skeleton import allow_missing_methods
 from rpcfw.middleware import Retry
 from rpcfw.transport import MemoryTransport
@@ -37,6 +38,8 @@ async def in_memory(  # noqa: PLR0913  # independent options
     observers: Sequence[rpcfw.Observer] = (),
     transactions: Transactions | None = None,
     store: Store | None = None,
+    lifespan: Lifespans = None,
+    readiness: Sequence[Callable[[], object]] = (),
 ) -> AsyncIterator[rpcfw.Client]:
     """Start an in-memory server for the given services, and yield a client that is connected to it.
 
@@ -53,6 +56,8 @@ async def in_memory(  # noqa: PLR0913  # independent options
         observers: observers that are attached to both the server and the client.
         transactions: runs sagas, steps and the outbox. All its stubs call the given services, whatever their URLs.
         store: replaces the database of `transactions`.
+        lifespan: the resources to open and close, as for `rpcfw.serve`.
+        readiness: the readiness checks, as for `rpcfw.serve`.
 
     Example:
         ```python
@@ -75,6 +80,8 @@ async def in_memory(  # noqa: PLR0913  # independent options
                 dev=True,
                 transports=transports,
                 observers=observers,
+                lifespan=lifespan,
+                readiness=readiness,
             )
         await stack.enter_async_context(server)
         client = rpcfw.connect(

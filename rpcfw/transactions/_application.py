@@ -13,9 +13,9 @@ from rpcfw._core.call import Call, Handler, outside_call
 from rpcfw._core.checks.arguments import check_function, check_number, check_object
 from rpcfw._core.interface import spec_of, specs_of
 from rpcfw._core.runtime.backoff import Backoff
-from rpcfw._server.lifespan import check_lifespan, entered
+from rpcfw._server.lifespan import entered, sources_of
 from rpcfw._server.served_methods import services_of
-from rpcfw._server.server import Server, serve
+from rpcfw._server.server import Limits, Server, configured, serve
 from rpcfw.errors import Code, RpcError
 from rpcfw.transactions._block import run_block
 from rpcfw.transactions._branches import branches_of
@@ -134,11 +134,9 @@ class Transactions:
         Raises:
             InterfaceError: A step lacks a follow-up, or does not use the session.
         """
-        middleware, lifespan = (
-            [*options.pop("middleware", ())],
-            options.pop("lifespan", None) or contextlib.nullcontext,
-        )
-        check_lifespan(lifespan)
+        # Configured rate limits must reject a step before its database transaction starts.
+        middleware = [*configured(Limits(), [*options.pop("middleware", ())])[1]]
+        lifespans = sources_of(options.pop("lifespan", None))
         has_login = any(
             hasattr(each, "admit") for wrap in middleware for each in getattr(wrap, "scoped", [wrap])
         )
@@ -157,7 +155,10 @@ class Transactions:
             self._check_stopped()
             self._participant.steps = steps
             self._served = {spec.name for spec in server.specs}
-            async with entered(lifespan, lambda: server.grace_s or 1.0), self:
+            async with contextlib.AsyncExitStack() as stack:
+                for lifespan in lifespans:
+                    await stack.enter_async_context(entered(lifespan, lambda: server.grace_s or 1.0))
+                await stack.enter_async_context(self)
                 yield
 
         if middleware and branches:

@@ -44,8 +44,7 @@ def test_every_command_takes_a_server_and_a_registry_in_every_way(
             ["list", "tcp://127.0.0.1:1", "-e", "zeroconf://"],
             "multiple servers specified ('tcp://127.0.0.1:1' and 'zeroconf://')",
         ),
-        (["call", "127.0.0.1:7000", "A.b"], "invalid server or registry URL '127.0.0.1:7000'"),
-        (["call", "127.0.0.1:7000", "A.b"], "use tcp://127.0.0.1:7000"),
+        (["call", "-e", "127.0.0.1", "A.b"], "invalid server or registry URL '127.0.0.1'"),
         (
             ["call", "tcp://127.0.0.1:7000"],
             "must be followed by a method name: tcp://127.0.0.1:7000 SERVICE.METHOD",

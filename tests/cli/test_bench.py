@@ -393,9 +393,9 @@ def test_what_cannot_be_called_is_told_with_the_fix(
 
 
 def test_an_endpoint_that_is_none_or_where_nobody_is_is_told(rpcfw: Rpcfw, tmp_path: Path) -> None:
-    done = rpcfw("bench", "127.0.0.1:7000", "shop.Counter.add")
+    done = rpcfw("bench", "-e", "127.0.0.1", "shop.Counter.add")
     assert (done.code, done.out) == (2, "")
-    assert "invalid server or registry URL '127.0.0.1:7000'" in done.err
+    assert "invalid server or registry URL '127.0.0.1'" in done.err
     done = rpcfw("bench", f"unix://{tmp_path}/nobody.sock", "shop.Counter.add", "--json")
     assert (done.code, done.out) == (3, "")
     assert json.loads(done.err)["error"] == "UNAVAILABLE"

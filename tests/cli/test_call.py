@@ -278,7 +278,7 @@ def test_an_undeclared_error_exits_with_1_and_shows_no_traceback_of_ours(at_shop
         (["shop.Orders.nothing", "-m", "x"], "invalid --metadata 'x': expected key=value"),
         (["shop.Orders"], "specify one of its methods: get, place"),
         (
-            ["shop.Orders.get", "-e", "127.0.0.1:7000"],
+            ["shop.Orders.get", "-e", "127.0.0.1"],
             "expected one of tcp://",
         ),
     ],

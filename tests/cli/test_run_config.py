@@ -2,7 +2,10 @@
 
 import json
 import os
+import re
 import signal
+import urllib.error
+import urllib.request
 from pathlib import Path
 
 import pytest
@@ -35,9 +38,44 @@ class App:
             raise ValueError("茶\\nsecond line")
         except ValueError:
             log.exception("größe\\n\\u2028%s", "🍵")
+"""
+OWN = """
+import contextlib, os, rpcfw, rpcfw.raft
 
-def own():
-    return rpcfw.serve(App())
+LIMITS = rpcfw.Limits(threads=9, max_running=77, connection=rpcfw.ConnectionLimits(max_streams=21))
+
+@rpcfw.service("test.Own")
+class Own:
+    async def limits(self) -> list[int]:
+        return limits()
+
+def limits():
+    own, later = server.limits, rpcfw.serve().limits
+    return [own.threads, own.max_running, own.connection.max_message_bytes, own.connection.max_streams, later.threads]
+
+@rpcfw.raft.replicated
+@rpcfw.service("test.Own")
+class Replicated:
+    async def limits(self) -> list[int]:
+        return limits()
+
+server = rpcfw.serve(Own(), limits=LIMITS, readiness=[lambda: not os.path.exists("down")])
+
+@contextlib.asynccontextmanager
+async def started():
+    global server
+    async with rpcfw.serve(Own(), limits=LIMITS) as server:
+        yield server
+
+def raft():
+    global server
+    return (server := rpcfw.raft.serve(Replicated, "mem://a", data="data", listen="tcp://127.0.0.1:0", limits=LIMITS))
+
+def transactions():
+    from rpcfw.transactions import Transactions
+    from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
+    global server
+    return (server := Transactions("own", SqlAlchemyStore("sqlite:///db")).serve(Own(), limits=LIMITS))
 """
 ANY_PORT = ("--listen", "tcp://127.0.0.1:0")
 
@@ -94,10 +132,38 @@ def test_invalid_options_are_usage_errors(rpcfw, text, arguments, message):
 
 
 @pytest.mark.slow
-def test_limits_that_cannot_reach_the_applications_server_are_rejected(start):
-    running = start("run", "app.py:own", "--log-format", "json", RPCFW_SERVER__LIMITS__THREADS="3")
-    assert running.code() == 2
-    assert "rpcfw.server.limits.threads cannot be applied" in json.loads(running.text)["message"]
+@pytest.mark.parametrize("target", ["server", "started", "raft", "transactions"])
+def test_the_applications_server_gets_the_limits_and_follows_the_rules(start, rpcfw, target):
+    Path("own.py").write_text(OWN)
+    save(fixed := "[rpcfw.server.limits]\nthreads = 3\nconnection.max_message_bytes = 20000\n")
+    endpoint, _ = start("run", f"own.py:{target}", "--config", "rpcfw.toml").serving()
+    assert json.loads(rpcfw("call", endpoint, "test.Own.limits", "--json").out) == [3, 77, 20000, 21, 32]
+    save(fixed + '[rpcfw.rules.services."test.Own"]\nrate_limit = { rate_per_s = 0.001, burst = 1 }')
+    while (done := rpcfw("call", endpoint, "test.Own.limits")).code == 0:
+        pass
+    assert "RESOURCE_EXHAUSTED" in done.err
+
+
+@pytest.mark.slow
+def test_the_readiness_probe_follows_the_checks_of_workers(start):
+    def status(page):
+        try:
+            response = urllib.request.urlopen(f"{url}/{page}")
+        except urllib.error.HTTPError as error:
+            response = error
+        with response:
+            return response.status
+
+    Path("own.py").write_text(OWN)
+    Path("down").touch()
+    running = start("run", "own.py:server", "-w", "2", "-l", "127.0.0.1:0", "--probes", "http://127.0.0.1:0")
+    url = re.search(r"http://[^/]+", running.wait_for("probes:"))[0]
+    running.wait_for("2 workers serve")
+    assert (status("readyz"), status("livez")) == (503, 200)
+    Path("down").unlink()
+    running.wait_for("has recovered")
+    while status("readyz") != 200:
+        pass
 
 
 @pytest.mark.slow

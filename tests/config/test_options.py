@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import rpcfw
-from rpcfw._cli.configured import server_arguments
+from rpcfw._cli.configured import override
 from rpcfw.config.client import connect
 from rpcfw.config.config import Config
 from rpcfw.config.options import ClientTable, LogTable, Options, ServerTable
@@ -34,7 +34,7 @@ def test_derived_tables_build_the_options_classes(saved, monkeypatch):
     options = Config(Options, path, section="rpcfw").current
     limits = rpcfw.Limits(threads=3, idle_s=None, connection=rpcfw.ConnectionLimits(max_streams=7))
     assert options.server.limits.build() == limits
-    assert server_arguments([], options.server.limits.model_dump(exclude_unset=True), "")["limits"] == limits
+    assert override(options.server.limits.model_dump(exclude_unset=True), rpcfw.Limits(), [])[0] == limits
     assert options.client.cluster.build() == rpcfw.ClusterOptions(outlier=None)
     assert options.client.options.build() == rpcfw.ConnectionOptions()
 

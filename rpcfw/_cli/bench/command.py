@@ -26,6 +26,7 @@ from rpcfw._cli.serve.run import loop_factory
 from rpcfw._cli.targets import TargetServers
 from rpcfw._cli.values import ValueProblem
 from rpcfw._core.interface import CallKind, Schema, service_schema
+from rpcfw._core.text.method_names import declared_name
 
 PROGRESS_INTERVAL_S = 1.0
 """Interval between progress updates in a terminal. Each update takes about 1 ms and delays the calls in flight."""
@@ -112,6 +113,7 @@ async def _resolved(options: BenchOptions) -> BenchTarget:
             f"{', '.join(schema['methods'])}"
         )
         raise CommandError(message, Exit.USAGE)
+    name = declared_name(service, name, schema["methods"])
     method = callable_method(schema, name)
     _check_method_supported(schema, method)
     try:

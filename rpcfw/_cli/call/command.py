@@ -21,6 +21,7 @@ from rpcfw._cli.values import ValueProblem, ValueReader
 from rpcfw._client.client import DEFAULT_TIMEOUT_S
 from rpcfw._core.call_route import CallRoute, Note
 from rpcfw._core.interface import Schema
+from rpcfw._core.text.method_names import declared_name
 from rpcfw._core.text.printable import as_line
 from rpcfw.errors import Code, RpcError
 from rpcfw.generic import GenericStub, service_from_schema
@@ -95,6 +96,7 @@ async def _call(options: CallOptions) -> None:
                 f"{', '.join(schema['methods'])}",
                 Exit.USAGE,
             )
+        name = declared_name(service, name, schema["methods"])
         method = callable_method(schema, name)
         try:
             arguments = _arguments(method, schema["definitions"], options)

@@ -12,6 +12,7 @@ from rpcfw._cli.samples import callable_methods
 from rpcfw._cli.targets import TargetServers
 from rpcfw._core.interface import Schema
 from rpcfw._core.interface.schema_file import document_of
+from rpcfw._core.text.method_names import declared_name
 from rpcfw._core.text.printable import as_line
 from rpcfw._protocols.native.client.channel import Channel
 from rpcfw._protocols.native.client.connection import ClientConnection
@@ -47,6 +48,8 @@ def describe(name: str | None, access: Access, *, as_json: bool, as_schema: bool
         async with TargetServers(access, timeout_s, show_notices=not as_json) as servers:
             service, method = (None, None) if name is None else await servers.split(name)
             found = await _all_schemas(servers) if service is None else [await servers.schema(service)]
+            if service and method:
+                method = declared_name(service, method, found[0]["methods"])
             has_any = any(len(callable_methods(schema)) < len(schema["methods"]) for schema in found)
             return found, method, await _references(servers, timeout_s) if has_any else None
 

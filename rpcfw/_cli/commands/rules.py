@@ -14,6 +14,7 @@ import typer
 from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, Group
 from rpcfw._cli.options import JsonOption, TimeoutOption
 from rpcfw._cli.output import CommandError, Exit, put, put_table, reporting, say, to_json
+from rpcfw._core.text.addresses import as_url
 
 if TYPE_CHECKING:
     from rpcfw.config.source import Source
@@ -77,13 +78,14 @@ def set_(
 ) -> None:
     """Add or replace a rule. Running clients and servers follow the change."""
     from rpcfw.config.rules.editing import set_rule
+    from rpcfw.config.rules.model import METHOD_RULES
 
     with reporting():
         value = _value_of(values)
         _with_source(source, timeout, lambda opened: set_rule(opened, target, kind, value, key))
         put(f"set {kind} of {target}")
-        if method := re.fullmatch(r"((?:.*\.)?[A-Z]\w*)\.([a-z]\w*)", target):
-            say(f"warning: {target} names a service; for a method, write {method[1]}/{method[2]}")
+        if kind not in METHOD_RULES and (method := re.fullmatch(r"((?:.*\.)?[A-Z]\w*)\.([a-z]\w*)", target)):
+            say(f"warning: {kind} has no effect on a method; if {target} is one, set it for {method[1]}")
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)
@@ -137,7 +139,7 @@ def _value_of(words: list[str]) -> Any:
         if inner:
             table.setdefault(field, {})[inner] = text
         elif field in ("addresses", "methods"):
-            table.setdefault(field, []).extend(text.split(","))
+            table.setdefault(field, []).extend(map(as_url, text.split(",")))
         else:
             table[field] = text if field == "version" else _json_or_text(text)
     return table

@@ -10,6 +10,7 @@ import typer
 from rpcfw._cli.notation import DEFAULT_ENDPOINT
 from rpcfw._cli.options import DebugOption
 from rpcfw._cli.output import CommandError, Exit, reporting
+from rpcfw._core.text.addresses import as_url
 
 DEFAULT_REGISTRY_ENDPOINT = "tcp://127.0.0.1:7400"
 """The default listening address of `rpcfw registry`."""
@@ -67,6 +68,22 @@ def run(  # noqa: PLR0913  # one parameter per option
             help="Accept this name in the Host header; may be repeated. Implies --http without --grpc.",
         ),
     ] = None,
+    cors_credentials: Annotated[
+        bool, typer.Option("--cors-credentials", help="Let the origins in --cors-origin send cookies.")
+    ] = False,
+    trusted_proxy: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="ADDRESS_OR_CIDR", help="Trust this proxy's forwarded headers; may be repeated."
+        ),
+    ] = None,
+    expose: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME", help="Limit HTTP and gRPC to this service or method; may be repeated."),
+    ] = None,
+    rest_only: Annotated[
+        bool, typer.Option("--rest-only", help="Serve REST routes, but not POST /Service/method.")
+    ] = False,
     workers: Annotated[
         int | None,
         typer.Option("--workers", "-w", min=1, metavar="N", help="Number of worker processes. Default: 1"),
@@ -171,8 +188,8 @@ def run(  # noqa: PLR0913  # one parameter per option
     an rpcfw.Server, or a sync or async function that takes no arguments and returns one
     of them.
 
-    An rpcfw.Server keeps its middleware, limits and endpoints. --listen, --grace and
-    --dev override its settings.
+    An rpcfw.Server keeps its middleware, limits and endpoints. --listen, --grace, --dev
+    and the limits in --config override its settings.
 
     If a service is an async context manager, each worker enters it before the first
     call and exits it after the last. NAME can also be a function decorated with
@@ -222,6 +239,10 @@ def run(  # noqa: PLR0913  # one parameter per option
             "grpc_listen": grpc_listen,
             "cors_origins": cors_origin or None,
             "allowed_hosts": allowed_host or None,
+            "cors_credentials": cors_credentials or None,
+            "trusted_proxies": trusted_proxy or None,
+            "expose": expose or None,
+            "rest_only": rest_only or None,
             "registries": register or None,
             "advertise": advertise or None,
             "weight": weight,
@@ -326,7 +347,7 @@ def registry(  # noqa: PLR0913  # one parameter per option
         from rpcfw._cli.serve.registry import run as run_registry
 
         run_registry(
-            listen or [DEFAULT_REGISTRY_ENDPOINT],
+            [*map(as_url, listen or [DEFAULT_REGISTRY_ENDPOINT])],
             lease,
-            PeerOptions(peers, data, advertise, peer_secret_file),
+            PeerOptions(peers, data, as_url(advertise), peer_secret_file),
         )

@@ -17,18 +17,18 @@ from rpcfw._protocols.protobuf.method import proto_method
 from rpcfw.grpc import Grpc
 
 
-def grpc_hint(grpc: Grpc, spec: ServiceSpec, tls_options: str, *, uses_tokens: bool) -> list[str]:
+def grpc_hint(grpc: Grpc, specs: list[ServiceSpec], tls_options: str, *, uses_tokens: bool) -> list[str]:
     """Return the lines to print for a running server.
 
     Args:
         grpc: The server's gRPC protocol.
-        spec: The service to call in the example.
+        specs: The services that the example may call.
         tls_options: The TLS options of `rpcfw call` for the gRPC address.
         uses_tokens: Whether callers authenticate with a bearer token.
     """
     urls = [f"{url}?protocol=grpc" if url.startswith("unix:") else url for url in grpc.endpoints]
     lines = [f"gRPC: {', '.join(urls)}"]
-    if not grpc.has_reflection:
+    if not (specs and grpc.has_reflection):
         return lines
     url = grpc.endpoints[0].replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:")
     scheme, _, address = url.partition("://")
@@ -41,10 +41,10 @@ def grpc_hint(grpc: Grpc, spec: ServiceSpec, tls_options: str, *, uses_tokens: b
         options += ' -H "Authorization: Bearer $TOKEN"'
     address = url if scheme == "unix" else address
     try:
-        path, request = _sample(spec)
+        path, request = _sample(specs[0])
         arguments = ["-d", request, address, path]
     except Exception:  # the example does not satisfy the method's constraints or validators
-        arguments = [address, "describe", spec.name]
+        arguments = [address, "describe", specs[0].name]
     return [*lines, f"with grpcurl: grpcurl{options} {shlex.join(arguments)}"]
 
 

@@ -11,15 +11,18 @@ from urllib.parse import urlencode
 
 from rpcfw._cli.samples import Sampler, callable_methods, simplest_method
 from rpcfw._core.interface import CallKind, Schema, ServiceSpec, service_schema
+from rpcfw._protocols.http.operations import operations_of
 from rpcfw.http import Http
 
+_TOKEN = '-H "Authorization: Bearer $TOKEN" '
 
-def http_hint(http: Http, spec: ServiceSpec, tls_options: str, *, uses_tokens: bool) -> list[str]:
+
+def http_hint(http: Http, specs: list[ServiceSpec], tls_options: str, *, uses_tokens: bool) -> list[str]:
     """Return the lines to print for a running server.
 
     Args:
         http: The server's HTTP protocol.
-        spec: The service to call in the example.
+        specs: The services that the example may call.
         tls_options: The TLS options of `rpcfw call` for the HTTP address.
         uses_tokens: Whether callers authenticate with a bearer token.
     """
@@ -28,16 +31,29 @@ def http_hint(http: Http, spec: ServiceSpec, tls_options: str, *, uses_tokens: b
     is_unix = url.startswith("unix:")
     if is_unix:
         curl, url = f"{curl} --unix-socket {shlex.quote(url.removeprefix('unix://'))}", "http://localhost"
-    request = _request(service_schema(spec), url, uses_tokens=uses_tokens)
-    lines = [f"HTTP: {', '.join(http.endpoints)}", f"with curl: {curl} {request}"]
+    suggest = _rest_request if http.rest_only else _request
+    request = next(filter(None, (suggest(spec, url, uses_tokens=uses_tokens) for spec in specs)), "")
+    lines = [f"HTTP: {', '.join(http.endpoints)}", *([f"with curl: {curl} {request}"] if request else [])]
     if http.has_docs and not is_unix:
         note = "" if importlib.util.find_spec("swagger_ui") else " (requires rpcfw[http])"
         lines.append(f"API docs: {url}/docs{note}")
     return lines
 
 
-def _request(schema: Schema, url: str, *, uses_tokens: bool) -> str:
+def _rest_request(spec: ServiceSpec, url: str, *, uses_tokens: bool) -> str:
+    """Return curl's arguments for a GET route without required parameters, or an empty string if there is none."""
+    for name, method in callable_methods(service_schema(spec)).items():
+        has_required = any(parameter["required"] for parameter in method["parameters"])
+        for route in () if has_required else operations_of(spec.methods[name]):
+            if route.is_rest and route.verb == "GET" and not route.in_path:
+                token = _TOKEN if uses_tokens and not _is_public(method.get("markers", ())) else ""
+                return token + shlex.quote(url + route.path)
+    return ""
+
+
+def _request(spec: ServiceSpec, url: str, *, uses_tokens: bool) -> str:
     """Return curl's arguments for calling the simplest method of a service, preferring public methods."""
+    schema = service_schema(spec)
     public = {
         name: one for name, one in callable_methods(schema).items() if _is_public(one.get("markers", ()))
     }
@@ -53,7 +69,7 @@ def _request(schema: Schema, url: str, *, uses_tokens: bool) -> str:
         arguments = ["-X", "POST", f"{url}?{query}" if query else url]
     else:
         arguments = ["-d", _json(values), "-H", "Content-Type: application/json", url]
-    token = '-H "Authorization: Bearer $TOKEN" ' if uses_tokens and not public else ""
+    token = _TOKEN if uses_tokens and not public else ""
     return token + shlex.join(arguments)
 
 

@@ -40,7 +40,7 @@ def server_of(module: ModuleType) -> tuple[str, Server] | None:
 
 
 def dropped_settings(
-    module: ModuleType, kinds: Sequence[str] = ("middleware", "observers", "lifespan")
+    module: ModuleType, kinds: Sequence[str] = ("middleware", "observers", "lifespan", "readiness")
 ) -> str:
     """Search a module's source code for server settings, such as middleware, that `rpcfw run` would ignore.
 

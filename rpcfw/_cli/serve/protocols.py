@@ -11,13 +11,22 @@ from typing import TYPE_CHECKING, Any, Self
 
 from rpcfw._cli.output import CommandError, Exit
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._protocols.dispatcher.host import BuiltinProtocol
 
 if TYPE_CHECKING:
     from rpcfw import Server
     from rpcfw._protocols.http.listening import HttpProtocol
 
 _TITLES = {"http": "HTTP", "grpc": "gRPC"}
-_OPTIONS = {"listen": "--{}-listen", "cors_origins": "--cors-origin", "allowed_hosts": "--allowed-host"}
+_OPTIONS = {
+    "listen": "--{}-listen",
+    "cors_origins": "--cors-origin",
+    "allowed_hosts": "--allowed-host",
+    "cors_credentials": "--cors-credentials",
+    "trusted_proxies": "--trusted-proxy",
+    "expose": "--expose",
+    "rest_only": "--rest-only",
+}
 """The command-line option for each argument of `Http` and `Grpc`."""
 
 
@@ -32,6 +41,8 @@ class ProtocolOptions:
         allowed_hosts: Additional names to accept in the Host header.
         grpc: Whether to serve gRPC. `grpc_listen` implies this.
         grpc_listen: A separate address for gRPC, or None to share the server's ports.
+
+    The other attributes are the arguments of `Http` with the same names.
     """
 
     http: bool = False
@@ -40,6 +51,10 @@ class ProtocolOptions:
     allowed_hosts: Sequence[str] = ()
     grpc: bool = False
     grpc_listen: str | None = None
+    cors_credentials: bool = False
+    trusted_proxies: Sequence[str] = ()
+    expose: Sequence[str] | None = None
+    rest_only: bool = False
 
     def apply(self, server: Server, target: str) -> None:
         """Add the selected protocols to a server, unless it already has them.
@@ -48,6 +63,9 @@ class ProtocolOptions:
             CommandError: If an option is invalid, an extra is missing, or the server already configures that protocol.
             InterfaceError: If a REST route is invalid, or protobuf cannot carry a type.
         """
+        if self.expose is not None and any(isinstance(one, BuiltinProtocol) for one in server.protocols):
+            problem = f"--expose cannot be used because {target} already configures HTTP or gRPC"
+            raise CommandError(f"{problem}; use expose=[...] there", Exit.USAGE)
         for name, arguments in self._selected().items():
             cls = _class_of(name)
             if not any(isinstance(protocol, cls) for protocol in server.protocols):
@@ -71,15 +89,24 @@ class ProtocolOptions:
 
     def _selected(self) -> dict[str, dict[str, Any]]:
         """Return the arguments of each protocol to serve."""
-        lists = {"cors_origins": self.cors_origins, "allowed_hosts": self.allowed_hosts}
-        browsers = {key: values for key, values in lists.items() if values}
-        given = {"http": (self.http, self.http_listen), "grpc": (self.grpc, self.grpc_listen)}
-        selected: dict[str, dict[str, Any]] = {
-            name: browsers if listen is None else {"listen": listen, **browsers}
-            for name, (is_enabled, listen) in given.items()
-            if is_enabled or listen is not None
+        given = {key: value for key in _OPTIONS if (value := getattr(self, key, None))}
+        given |= {} if self.expose is None else {"expose": self.expose}  # an empty list exposes nothing
+        has_grpc = self.grpc or self.grpc_listen is not None
+        has_http = self.http or self.http_listen is not None
+        has_http = has_http or (not has_grpc and bool(self.cors_origins or self.allowed_hosts))
+        shared = {key: value for key, value in given.items() if key != "rest_only"}
+        if not has_http and (unused := [key for key in given if not has_grpc or key not in shared]):
+            needed = "--http or --grpc" if unused[0] in shared else "--http"
+            raise CommandError(f"{_OPTIONS[unused[0]]} requires {needed}", Exit.USAGE)
+        protocols = [
+            ("http", has_http, self.http_listen, given),
+            ("grpc", has_grpc, self.grpc_listen, shared),
+        ]
+        return {
+            name: arguments if listen is None else {"listen": listen, **arguments}
+            for name, is_enabled, listen, arguments in protocols
+            if is_enabled
         }
-        return {"http": browsers} if browsers and not selected else selected
 
 
 def _class_of(name: str) -> type[HttpProtocol]:
@@ -97,9 +124,11 @@ def _class_of(name: str) -> type[HttpProtocol]:
 def _create(name: str, arguments: dict[str, Any]) -> HttpProtocol:
     """Create a protocol. Raises CommandError with the name of the option that is invalid."""
     cls = _class_of(name)
+    checked: dict[str, Any] = {}
     for key, value in arguments.items():
+        checked[key] = value  # an argument may depend on an earlier one
         try:
-            cls(**{key: value})
+            cls(**checked)
         except ValueError as error:
             problem = str(error).replace(f" in {key}", "")
             raise CommandError(f"{_OPTIONS[key].format(name)}: {problem}", Exit.USAGE) from error

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import gc
 import io
 import os
@@ -35,6 +36,7 @@ from rpcfw._cli.serve.systemd import READY, notify
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.idempotency_keys import is_replicated_service
 from rpcfw._server.lifespan import failed_in
+from rpcfw._server.server import overrides
 from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore
 
 if TYPE_CHECKING:
@@ -141,10 +143,16 @@ def serve(
         use_json_messages()
     factory = loop_factory(options.uvloop)
     threads = set(threading.enumerate())
+    if options.configuration is not None:
+        from rpcfw._cli.configured import override
+
+        # A server cannot change its limits or middleware later, and a factory may even start it.
+        overrides.append(functools.partial(override, options.configuration["limits"]))
     try:
         # import before starting the event loop, because the module may run its own
         opening = load_to_serve(options.target, shutdown.patience_s)
     except BaseException:
+        overrides.clear()
         if any(not thread.daemon for thread in set(threading.enumerate()) - threads):
             shutdown.end(Exit.FAILED)  # the module has started a thread that would keep the process alive
         raise
@@ -161,6 +169,8 @@ def serve(
     except asyncio.CancelledError:  # stopped during startup
         if not shutdown.is_requested:
             raise
+    finally:
+        overrides.clear()
     shutdown.end()
 
 
@@ -212,6 +222,7 @@ async def serve_opened(
     shutdown.begin()
     async with opening as opened:
         server = await _server(opened.served, options, claim)
+        overrides.clear()
         start_logging(options.log_level, options.log_format)
         gc.collect()
         gc.freeze()  # exclude startup objects from future garbage collections
@@ -270,14 +281,9 @@ async def _server(
             served = options.replication.server(served, [*advertised, *options.listen])
         elif isinstance(served, rpcfw.Server) and any(map(is_replicated_service, served.specs)):
             fix_hash_seed(is_worker=claim is not None)
-        arguments: dict[str, Any] = {}
-        if options.configuration is not None:
-            from rpcfw._cli.configured import server_arguments
-
-            arguments = server_arguments(served, options.configuration["limits"], options.target)
         if not isinstance(served, rpcfw.Server):
             check_not_replicated(served)
-            served = rpcfw.serve(*served, listen=[DEFAULT_ENDPOINT], grace_s=GRACE_S, **arguments)
+            served = rpcfw.serve(*served, listen=[DEFAULT_ENDPOINT], grace_s=GRACE_S)
         if options.metrics:
             observe(served)
         served.reconfigure(listen=options.listen, grace_s=options.grace_s, dev=options.dev)

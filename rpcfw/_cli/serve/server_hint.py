@@ -5,14 +5,14 @@ from __future__ import annotations
 import dataclasses
 import shlex
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from rpcfw import Server
 from rpcfw._cli.notation import sample_call
 from rpcfw._cli.samples import callable_methods
 from rpcfw._core.endpoint import Endpoint
-from rpcfw._core.interface import ServiceSpec, service_schema
+from rpcfw._core.interface import MethodSpec, ServiceSpec, service_schema
 from rpcfw.auth import ClientCertificates, Login
 from rpcfw.transport import TlsConfig
 from rpcfw.transport.x509 import is_own_root
@@ -29,7 +29,7 @@ def hint_of(server: Server) -> str:
     credentials. If the server serves HTTP or gRPC, further lines show how to use them.
     """
     specs = _without_steps(server.specs)
-    spec = next((spec for spec in specs if callable_methods(service_schema(spec))), None)
+    spec = next(iter(_only(specs, lambda method: True)), None)
     if spec is None:
         return ""
     sample = sample_call(service_schema(spec), _address(server.endpoint))
@@ -44,7 +44,9 @@ def hint_of(server: Server) -> str:
             if isinstance(protocol, HttpProtocol) and protocol.endpoints:
                 options = tls if protocol.listen is None else tls_options([str(protocol.listen)])
                 hint: Any = http_hint if isinstance(protocol, Http) else _grpc_hint
-                lines += hint(protocol, spec, options, uses_tokens=login == _TOKEN_OPTION)
+                lines += hint(
+                    protocol, _only(specs, protocol.exposes), options, uses_tokens=login == _TOKEN_OPTION
+                )
     return "\n".join(lines)
 
 
@@ -55,13 +57,20 @@ def _without_steps(specs: Sequence[ServiceSpec]) -> Sequence[ServiceSpec]:
     from rpcfw.transactions._branches import Branches
     from rpcfw.transactions._markers import Step
 
+    specs = [spec for spec in specs if not issubclass(spec.interface, Branches)]
+    return _only(specs, lambda method: method.marker(Step) is None)
+
+
+def _only(specs: Sequence[ServiceSpec], keep: Callable[[MethodSpec], bool]) -> list[ServiceSpec]:
+    """Filter the methods of services, and return the services that can still be called from a shell."""
+
     def trimmed(spec: ServiceSpec) -> ServiceSpec:
         schema = service_schema(spec)
-        methods = {name: one for name, one in spec.methods.items() if one.marker(Step) is None}
+        methods = {name: one for name, one in spec.methods.items() if keep(one)}
         schemas = {name: schema["methods"][name] for name in methods}
         return dataclasses.replace(spec, methods=methods, schema={**schema, "methods": schemas})
 
-    return [trimmed(spec) for spec in specs if not issubclass(spec.interface, Branches)]
+    return [spec for spec in map(trimmed, specs) if callable_methods(service_schema(spec))]
 
 
 def _grpc_hint(*arguments: Any, uses_tokens: bool) -> list[str]:

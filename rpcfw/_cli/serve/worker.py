@@ -53,7 +53,7 @@ def main(descriptor: str, options_json: str) -> None:
 
     def on_serving(server: rpcfw.Server, hint: str) -> None:
         link.sendall(_status(server, hint).to_line())
-        reporters.append(asyncio.get_running_loop().create_task(_report_changes(link, server, hint)))
+        reporters.append(asyncio.create_task(_report_changes(link, server, hint, server.health._not_ready())))
         _send_heartbeats(link)
 
     with reporting(debug=options.debug), Shutdown(ignore, supervised=True) as shutdown:
@@ -70,7 +70,7 @@ def main(descriptor: str, options_json: str) -> None:
 
 def _status(server: rpcfw.Server, hint: str) -> WorkerStatus:
     services = {spec.name: spec.version for spec in server.specs}
-    return WorkerStatus(hint, services, server.health.unhealthy(), server.grace_s)
+    return WorkerStatus(hint, services, server.health._not_ready(), server.grace_s)
 
 
 def _send_heartbeats(link: socket.socket) -> None:
@@ -80,15 +80,14 @@ def _send_heartbeats(link: socket.socket) -> None:
     asyncio.get_running_loop().call_later(HEARTBEAT_S, _send_heartbeats, link)
 
 
-async def _report_changes(link: socket.socket, server: rpcfw.Server, hint: str) -> None:
+async def _report_changes(link: socket.socket, server: rpcfw.Server, hint: str, reported: list[str]) -> None:
     """Report the health of the services to the supervisor whenever it changes."""
-    reported = server.health.unhealthy()
     with contextlib.suppress(OSError):  # the supervisor is gone
         while not server.health.ended:
-            if reported == server.health.unhealthy():
+            if reported == server.health._not_ready():
                 await server.health.changed()
                 continue
-            reported = server.health.unhealthy()
+            reported = server.health._not_ready()
             # send from a thread, so that an unresponsive supervisor cannot block the event loop
             await asyncio.to_thread(link.sendall, _status(server, hint).to_line())
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 _OPERATION_SUFFIXES = ("", "_get", "_post", "_put", "_patch", "_delete")
 
@@ -34,6 +35,23 @@ def find_method(name: str, paths: Iterable[str]) -> str | None:
     if len(found) > 1:
         raise ValueError(f"the method name {name!r} is ambiguous; use {' or '.join(found)}")
     return found[0] if found else None
+
+
+def declared_name(service: str, name: str, methods: Collection[str]) -> str:
+    """Return the one of a service's methods that a short or full name refers to, or else `name`."""
+    if name in methods:
+        return name
+    typed = {name, f"{service}/{name}"}
+    found = [one for one in methods if name in _joined(service, one)]
+    found = found or [one for one in methods if typed & spellings(service, one) or one == pascal_case(name)]
+    return found[0] if len(found) == 1 else name
+
+
+@functools.lru_cache(maxsize=4096)
+def selectors(service: str, method: str) -> tuple[str, ...]:
+    """Return the names that select a method, by priority: its path, its other spellings, and its service."""
+    path = f"{service}/{method}"
+    return path, *sorted(spellings(service, method) - {path}, reverse=True), service
 
 
 def _joined(service: str, method: str) -> set[str]:

@@ -11,6 +11,7 @@ from typing import Any
 from rpcfw._core.call import Call, Handler, RuledCall, serving
 from rpcfw._core.call_route import CallRoute
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.text.method_names import selectors
 from rpcfw.balancer import Balancer, ClockAware, Node
 from rpcfw.config.rules.follower import Follower
 from rpcfw.config.rules.model import METHOD_RULES, Rules, TargetRules
@@ -58,7 +59,7 @@ class Subscription:
         self._closed = False
         self._random = new_rng().random
         self._version: Rules | None = None
-        self._targets: dict[str, _MethodRules] = {}
+        self._targets: dict[str, _MethodRules | None] = {}
         self._routings: dict[str, tuple[TargetRules, Routing]] = {}
         self._balancers: dict[tuple[str, str], Balancer] = {}
 
@@ -89,7 +90,10 @@ class Subscription:
             return self._send_when_ready(handler, call, sets_timeout=sets_timeout)
         if follower.rules is not self._version:
             self._compile(follower.rules)
-        rules = self._targets.get(call.method.path) or self._targets.get(call.method.service)
+        method = call.method
+        if method.path not in self._targets:
+            self._targets[method.path] = self._rules_of(method.service, method.name, follower.rules)
+        rules = self._targets[method.path]
         return handler(call if rules is None else self._attach(call, rules, sets_timeout=sets_timeout))
 
     async def _send_when_ready(self, handler: Handler, call: Call, *, sets_timeout: bool) -> Any:
@@ -141,13 +145,12 @@ class Subscription:
                 known = rules, Routing(service, rules, balancer)
             if not known[1].is_empty:
                 self._routings[service] = known
-        for target in tables:
-            service = target.partition("/")[0]
-            timeout = retries = None
-            for name in (service, target):
-                table = tables.get(name, _NO_RULES)
-                timeout = timeout if table.timeout_s is None else (table.timeout_s, name)
-                retries = retries if table.retries is None else (table.retries, name)
-            routing = self._routings[service][1] if service in self._routings else None
-            if timeout or retries or routing:
-                self._targets[target] = _MethodRules(timeout, retries, routing)
+
+    def _rules_of(self, service: str, method: str, version: Rules) -> _MethodRules | None:
+        timeout = retries = None
+        for name in reversed(selectors(service, method)):
+            table = version.services.get(name, _NO_RULES)
+            timeout = timeout if table.timeout_s is None else (table.timeout_s, name)
+            retries = retries if table.retries is None else (table.retries, name)
+        routing = self._routings[service][1] if service in self._routings else None
+        return _MethodRules(timeout, retries, routing) if timeout or retries or routing else None

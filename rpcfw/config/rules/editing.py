@@ -5,9 +5,12 @@ from __future__ import annotations
 import contextlib
 import copy
 import difflib
+import re
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
+from rpcfw._core.text.addresses import as_url
+from rpcfw._core.text.method_names import spellings
 from rpcfw.config.keys import select
 from rpcfw.config.rules.model import FORMAT, Rules, TargetRules, address_of
 from rpcfw.config.snapshot import Snapshot
@@ -48,6 +51,7 @@ async def set_rule(source: Source, target: str, kind: str, value: Any, key: str 
     _check_kind(kind, key, source)
     if value is None:
         raise ConfigError(source.name, kind, "the value is missing; use unset to remove a rule")
+    key = as_url(key) if key and kind != "route" else key
     services = {target: {kind: value if key is None else {key: value}}}
     _validated({"rpcfw": {"rules": {"services": services}}}, source)
 
@@ -56,7 +60,8 @@ async def set_rule(source: Source, target: str, kind: str, value: Any, key: str 
         document = copy.deepcopy(document)
         section = _table(document, _SECTION, source)
         section.setdefault("format", FORMAT)
-        table = _table(section, ("services", target) if key is None else ("services", target, kind), source)
+        stored = _stored_target(_table(section, ["services"], source), target)
+        table = _table(section, ("services", stored) if key is None else ("services", stored, kind), source)
         table[kind if key is None else _stored_key(table, kind, key)] = value
         _validated(document, source)
         return document
@@ -73,7 +78,8 @@ async def unset_rule(source: Source, target: str, kind: str, key: str | None = N
         changed = copy.deepcopy(document)
         section = _table(changed, _SECTION, source)
         _validated({"rpcfw": {"rules": {"format": section.get("format", FORMAT)}}}, source)
-        path = ["services", target] if key is None else ["services", target, kind]
+        stored = _stored_target(_table(section, ["services"], source), target)
+        path = ["services", stored] if key is None else ["services", stored, kind]
         table = _table(section, path, source)
         name = kind if key is None else _stored_key(table, kind, key)
         existed = name in table
@@ -102,12 +108,25 @@ def _check_kind(kind: str, key: str | None, source: Source) -> None:
         raise ConfigError(source.name, kind, f"this rule takes no name or address, got {key!r}")
 
 
+def _stored_target(targets: dict[str, Any], target: str) -> str:
+    """Return the existing key for the same method as `target`, because a method has several spellings."""
+
+    def others(name: str) -> set[str]:
+        found = re.fullmatch(r"/?((?:.*\.)?[A-Z]\w*)(?:/|\.(?=[a-z]))(\w+)", name)
+        return spellings(found[1], found[2]) if found else set()
+
+    same = (stored for stored in targets if stored in others(target) or target in others(stored))
+    return (
+        target if target in targets else next(same, target.removeprefix("/"))
+    )  # older readers reject the slash
+
+
 def _stored_key(keys: Iterable[str], kind: str, key: str) -> str:
     """Return the existing key for the same instance as `key`, because an address has several spellings."""
 
     def normalized(text: str) -> str:
         with contextlib.suppress(ValueError):
-            return text if kind == "route" else address_of(text)
+            return text if kind == "route" else address_of(as_url(text))
         return text
 
     return next((stored for stored in keys if normalized(stored) == normalized(key)), normalized(key))

@@ -13,7 +13,7 @@ from rpcfw._core.endpoint import Endpoint
 FORMAT = 1
 METHOD_RULES = ("timeout_s", "retries", "rate_limit")
 """The rules that can be set for a single method. All others apply to a whole service."""
-_TARGET = re.compile(r"\w[\w.-]*(/\w+)?")
+_TARGET = re.compile(r"\w[\w.-]*(/\w+)?|/\w[\w.-]*/\w+")
 
 
 def address_of(url: str) -> str:
@@ -119,6 +119,6 @@ class Rules(_Table):
     def _check_methods(self) -> Self:
         for target, rules in self.services.items():
             if "/" in target and (names := sorted(rules.model_fields_set.difference(METHOD_RULES))):
-                service = target.partition("/")[0]
+                service = target.split("/")[-2]
                 raise ValueError(f"{names[0]} cannot be set for the method {target}; set it for {service}")
         return self

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from rpcfw import balancer as balancers
 from rpcfw._core.call import Call, RuledCall
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.method_names import selectors
 from rpcfw.balancer import Balancer, Node
 from rpcfw.config.rules.model import Route, Selector, TargetRules
 from rpcfw.config.rules.weights import WeightRule
@@ -129,7 +130,7 @@ class Routing:
         """Return the filters for a call. A matching route takes precedence over a tag, and a tag over the canary."""
         metadata = call.metadata if self._routes or self._tag else {}
         for route, rule in self._routes:
-            is_method = not route.methods or call.method.name in route.methods
+            is_method = not route.methods or _is_named(call.method.service, call.method.name, route.methods)
             if is_method and all(
                 metadata.get(key) in (text, text.encode()) for key, text in route.metadata.items()
             ):
@@ -167,6 +168,11 @@ class Routing:
 
 def _conditions(route: Route) -> int:
     return len(route.metadata) + bool(route.methods)
+
+
+def _is_named(service: str, method: str, names: Sequence[str]) -> bool:
+    known = selectors(service, method)[:-1]
+    return method in names or any(name in known or f"{service}/{name}" in known for name in names)
 
 
 def _selects(selector: Selector, node: Node) -> bool:

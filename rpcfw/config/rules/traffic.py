@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, Awaitable
 from typing import Any
 
 from rpcfw._core.call import Call, Handler
+from rpcfw._core.text.method_names import selectors
 from rpcfw.config.config import Config, default_sources
 from rpcfw.config.rules.calls import Subscription
 from rpcfw.config.rules.follower import Follower
@@ -108,11 +109,13 @@ class _Limits:
     def __init__(self) -> None:
         self._version: Rules | None = None
         self._limiters: dict[str, tuple[RateLimitRule, RateLimit]] = {}
+        self._by_path: dict[str, RateLimit | None] = {}
 
     def of(self, call: Call, version: Rules) -> RateLimit | None:
         """Return the limiter of the call's method, or otherwise that of its service."""
         if version is not self._version:
             before, self._version, self._limiters = self._limiters, version, {}
+            self._by_path = {}
             for target, table in version.services.items():
                 if (rule := table.rate_limit) is None:
                     continue
@@ -121,5 +124,8 @@ class _Limits:
                     key = per_caller if rule.per_caller else None
                     known = rule, RateLimit(rule.rate_per_s, rule.burst, key=key)
                 self._limiters[target] = known
-        found = self._limiters.get(call.method.path) or self._limiters.get(call.method.service)
-        return None if found is None else found[1]
+        method = call.method
+        if method.path not in self._by_path:
+            found = map(self._limiters.get, selectors(method.service, method.name))
+            self._by_path[method.path] = next((each[1] for each in found if each), None)
+        return self._by_path[method.path]

@@ -10,6 +10,7 @@ from typing import Any
 
 import rpcfw
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
+from rpcfw._server.lifespan import sources_of
 from rpcfw.auth import Login, StaticTokens, hash_token, requires
 from rpcfw.auth.rules import AccessRule
 from rpcfw.middleware import AdaptiveLimit, ConcurrencyLimit, RateLimit, only_for
@@ -59,6 +60,7 @@ def serve(  # noqa: PLR0913  # independent options
     peers = [*peers]
     if join and peers:
         raise ValueError("join cannot be combined with peers; a new member learns its peers from the leader")
+    lifespans = sources_of(settings.pop("lifespan", None))
     machine = ServiceMachine(service)
     storage = FileStorage(data) if isinstance(data, str | os.PathLike) else data
     voters = () if join else peers or [address]
@@ -80,7 +82,7 @@ def serve(  # noqa: PLR0913  # independent options
         member.service,
         replica,
         admin,
-        lifespan=replica.running(),
+        lifespan=[*lifespans, replica.running()],
         middleware=middleware,
         **{"listen": address, **settings},
     )

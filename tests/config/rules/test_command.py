@@ -81,8 +81,9 @@ def test_show_accepts_the_same_spellings_as_a_client(path):
     assert "timeout_s" in rules("show", path).stdout
 
 
-def test_a_method_written_with_a_dot_causes_a_warning(path):
-    assert "write shop.Orders/place" in rules("set", path, "shop.Orders.place retries 1").stderr
+def test_a_service_rule_for_a_method_with_a_dot_causes_a_warning(path):
+    assert "set it for shop.Orders" in rules("set", path, "shop.Orders.place by_tag tag").stderr
+    assert not rules("set", path, "shop.Orders.place retries 1").stderr
     assert not rules("set", path, "shop.v1.Orders retries 1").stderr
 
 

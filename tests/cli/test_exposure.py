@@ -1,0 +1,66 @@
+"""The options of `rpcfw run` for public servers, and the example commands that it prints for them."""
+
+import pytest
+
+from rpcfw import serve, service
+from rpcfw._cli.output import CommandError
+from rpcfw._cli.serve.server_hint import hint_of
+from rpcfw.grpc import Grpc
+from rpcfw.http import get
+
+
+@service("shop.Orders")
+class Orders:
+    async def internal(self) -> None: ...
+
+    async def place(self, sku: str) -> None: ...
+
+    @get("/orders")
+    async def recent(self, limit: int = 10) -> None: ...
+
+
+@pytest.fixture
+def server_for(rpcfw, monkeypatch):
+    chosen = []
+    monkeypatch.setattr("rpcfw._cli.serve.run.run", chosen.append)
+
+    def create(flags, **options):
+        assert rpcfw("run", "app.py", *flags.split()).code == 0
+        server = serve(Orders(), **options)
+        chosen[0].protocols.apply(server, "app.py")
+        return server
+
+    return create
+
+
+@pytest.mark.parametrize(
+    ("flags", "endings"),
+    [
+        ("--http --grpc --expose shop.Orders.place", ["place", "Place"]),
+        ("--http --grpc --rest-only --trusted-proxy 127.0.0.0/8", ["orders", "Internal"]),
+        ("--cors-origin http://localhost:5173 --cors-credentials", ["internal"]),
+    ],
+)
+async def test_hints_suggest_a_served_route(server_for, flags, endings):
+    async with server_for(flags) as server:
+        assert [line.rpartition("/")[2] for line in hint_of(server).splitlines() if "curl" in line] == endings
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("--expose shop.Orders", "--expose requires --http or --grpc"),
+        ("--grpc --rest-only", "--rest-only requires --http$"),
+        ("--http --expose shop.Typo", "shop.Typo"),
+        ("--http --trusted-proxy nginx", "--trusted-proxy: .*nginx"),
+        ("--cors-origin * --cors-credentials", "--cors-credentials: "),
+    ],
+)
+def test_options_that_cannot_take_effect_are_rejected(server_for, flags, message):
+    with pytest.raises((CommandError, ValueError), match=message):
+        server_for(flags)
+
+
+def test_expose_does_not_leave_the_applications_own_protocol_open(server_for):
+    with pytest.raises(CommandError, match="already configures"):
+        server_for("--http --expose shop.Orders.place", protocols=[Grpc()])
