@@ -8,6 +8,7 @@ Example:
 
 from rpcfw._core.interface.http_mapping import STATUS_OF
 from rpcfw._imports import _keeper
+from rpcfw._protocols.http.context import File, Query, Request, current_request, set_response
 from rpcfw._protocols.http.encodings import Encoding
 from rpcfw._protocols.http.markers import Route, delete, get, patch, post, put
 from rpcfw._protocols.http.openapi import openapi
@@ -18,15 +19,20 @@ __all__ = [
     "STATUS_OF",
     "AsgiApp",
     "Encoding",
+    "File",
     "Http",
+    "Query",
+    "Request",
     "Route",
     "asgi",
+    "current_request",
     "delete",
     "get",
     "openapi",
     "patch",
     "post",
     "put",
+    "set_response",
 ]
 
 _keeper.keep(__name__)

@@ -24,14 +24,16 @@ from rpcfw._core.interface import CallKind, MethodSpec
 from rpcfw._core.metadata import (
     Metadata,
     MetadataChanges,
+    SuccessOnly,
     add_metadata,
+    merge_headers,
     pack_metadata,
     unpack_metadata,
 )
 from rpcfw._core.principal import NOBODY, Principal, acting_for, replicating
 from rpcfw._core.speedups import choice
 from rpcfw._core.speedups.carrier import list_current_task, make_carrier
-from rpcfw.errors import RpcError
+from rpcfw.errors import Code, RpcError
 
 Route = CallRoute  # for programs that import it from here
 MAX_TIMEOUT_S = 42_949.0
@@ -404,6 +406,30 @@ def set_reply_metadata(metadata: Metadata) -> None:
     assert call.server_context is not None
     pack_metadata(metadata)  # validate now, so that the traceback points at the caller
     call.server_context.set_reply_metadata(metadata)
+
+
+ResponseChange = tuple[int | None, Sequence[tuple[str, str]]]
+"""The status and headers from one call of `rpcfw.http.set_response`."""
+response_log: ContextVar[tuple[object, list[ResponseChange]]] = ContextVar("rpcfw_response_log")
+"""The `ServerContext` of a call that may be replayed, and the changes to its response."""
+
+
+def change_response(context: Any, status: int | None, headers: Sequence[tuple[str, str]]) -> None:
+    """Set the status and headers of a call's response, as far as the protocol of its context has them."""
+    if hasattr(context, "_set_response"):
+        context._set_response(status, headers)
+        return
+    earlier = getattr(context, "reply_metadata", None) or {}
+    joined: dict[str, str] = {}
+    for name, value in merge_headers(
+        [(name, earlier[name]) for name in dict(headers) if name in earlier], headers
+    ):
+        joined[name] = SuccessOnly(f"{joined[name]}, {value}" if name in joined else value)
+    try:
+        context.set_reply_metadata(joined)
+    except RpcError as error:
+        if error.code is not Code.FAILED_PRECONDITION:  # the protocol has no reply metadata
+            raise
 
 
 def check_timeout(timeout_s: float | None, what: str, *, may_have_passed: bool = False) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import types
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import msgpack
 
@@ -19,6 +19,18 @@ MetadataChanges = Mapping[str, str | bytes | None]
 
 
 NO_METADATA: Metadata = types.MappingProxyType({})
+
+
+class SuccessOnly(str):
+    """A value of reply metadata that is not sent with an error, because `rpcfw.http.set_response` has set it."""
+
+    __slots__ = ()
+
+
+def merge_headers(old: Sequence[tuple[str, str]], new: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:
+    """Return the headers of both lists. New ones replace old ones of the same name, except for cookies and Vary."""
+    replaced = {name for name, _ in new} - {"set-cookie", "vary"}
+    return [*(pair for pair in old if pair[0] not in replaced), *new]
 
 
 def pack_metadata(metadata: Metadata) -> bytes:

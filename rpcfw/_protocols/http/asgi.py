@@ -73,7 +73,7 @@ class AsgiExchange(Exchange):
         self._scope = scope
         self._messages: deque[Message] = deque()
         self._changed = Notifier()
-        self._finished = self._paused = False
+        self._finished = self._paused = self._is_abandoned = False
         self._failure: BaseException | None = None
 
     async def run(self, application: Application, receive: Receive, send: Send, limits: TimeLimits) -> None:
@@ -88,6 +88,11 @@ class AsgiExchange(Exchange):
                     self._changed.notify()
                 else:
                     await self._changed.next_change()
+            if (
+                self._is_abandoned
+            ):  # Starlette's middleware raises if an application returns without a response
+                await send({"type": "http.response.start", "status": 499, "headers": []})
+                await send({"type": "http.response.body", "body": b""})
         except OSError:  # since ASGI 2.4, `send` raises this if the client has disconnected
             return
         finally:
@@ -109,6 +114,7 @@ class AsgiExchange(Exchange):
                 async with asyncio.timeout_at(read_by):
                     message = await receive()
                 if message["type"] != "http.request":
+                    self._is_abandoned = not self.started
                     break
                 if read_by is None:
                     continue
@@ -144,14 +150,23 @@ class AsgiExchange(Exchange):
             listener.on_disconnect()
 
     @property
+    def scheme(self) -> str:
+        return str(self._scope.get("scheme", "http"))
+
+    @property
     def peer(self) -> str:
         client = self._scope.get("client")
         return f"{client[0]}:{client[1]}" if client else "a local peer"
 
     def respond(self, status: int, headers: Headers, body: bytes) -> None:
-        self.start(status, headers if status == 204 else [*headers, ("content-length", str(len(body)))])
+        self.start(
+            status, headers if status in (204, 304) else [*headers, ("content-length", str(len(body)))]
+        )
         self._send(
-            {"type": "http.response.body", "body": b"" if self.method == "HEAD" or status == 204 else body}
+            {
+                "type": "http.response.body",
+                "body": b"" if self.method == "HEAD" or status in (204, 304) else body,
+            }
         )
         self._finish()
 

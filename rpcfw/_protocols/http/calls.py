@@ -10,15 +10,24 @@ from collections.abc import Awaitable, Mapping, Sequence
 from typing import Any, Final
 
 from rpcfw._core.idempotency_keys import REPLICATED
-from rpcfw._core.metadata import Metadata
+from rpcfw._core.metadata import Metadata, SuccessOnly, merge_headers
 from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext
 from rpcfw._protocols.dispatcher.result_error import no_stream_error
 from rpcfw._protocols.http.codec import OperationCodec
-from rpcfw._protocols.http.encodings import BINARY, EVENT_STREAM, GzipReader, accepts_gzip, compress
+from rpcfw._protocols.http.encodings import (
+    BINARY,
+    EVENT_STREAM,
+    JSON,
+    GzipReader,
+    accepts_gzip,
+    compress,
+    negotiate,
+    parse_content_type,
+)
 from rpcfw._protocols.http.errors import EXECUTED, HttpError, UnsafeToRetry, error_response
 from rpcfw._protocols.http.exchange import Exchange, Headers
-from rpcfw._protocols.http.headers import headers_of
-from rpcfw._protocols.http.operations import is_bytes
+from rpcfw._protocols.http.headers import headers_of, with_defaults
+from rpcfw._protocols.http.operations import WITHOUT_BODY, Route, is_bytes
 from rpcfw._protocols.http.uploads import CheckedUpload, JsonLinesUpload, Upload
 from rpcfw.errors import Code, RpcError
 
@@ -30,7 +39,7 @@ _ITEMS_PER_TURN: Final = 64
 _KEEPALIVE_S: Final = 15.0
 """The interval between comments in an event stream, which stop proxies from closing an idle stream."""
 _RETRIED_CODES: Final = (Code.UNAVAILABLE, Code.ABORTED, Code.RESOURCE_EXHAUSTED)
-_STREAM_HEADERS: Final = {"cache-control": "no-cache", "x-accel-buffering": "no"}
+_STREAM_HEADERS: Final = (("cache-control", "no-cache"), ("x-accel-buffering", "no"))
 """These headers stop nginx and other proxies from buffering a stream."""
 
 
@@ -118,8 +127,10 @@ class HttpCall(ExchangeContext, eq=False):
     Attributes:
         path_values: The values of the path parameters.
         content_type: The media type and charset of the request body.
-        media_type: The media type of the response.
+        media_type: The negotiated media type of the response. It is `BINARY` for any raw body.
         is_gzip: Whether the request body is compressed.
+        status: The status that the handler has set, or 0.
+        length: The size that the handler has declared for a raw body.
     """
 
     codec: OperationCodec
@@ -130,7 +141,9 @@ class HttpCall(ExchangeContext, eq=False):
     timeout_s: float | None
     body: bytes | bytearray = b""
     upload: Upload | None = None
-    reply_headers: dict[str, str] | None = None
+    reply_headers: Headers = ()
+    status: int = 0
+    length: int | None = None
     keepalive: asyncio.Handle | None = None
     is_announced: bool = False
 
@@ -220,9 +233,44 @@ class HttpCall(ExchangeContext, eq=False):
 
     def set_reply_metadata(self, metadata: Metadata) -> None:
         """Add response headers. Once a stream has started, they are sent as trailers."""
-        merged = {**(self.reply_headers or {}), **dict(headers_of(metadata))}
-        size, limit = sum(map(len, (*merged, *merged.values()))), self.dispatcher.settings.max_metadata_bytes
-        if size > limit:
+        headers = [*headers_of(metadata)]
+        self._prefer_raw(dict(headers).get("content-type"))
+        if not (self.codec.method.spec.kind.streams_out or self.codec.operation.media_type):
+            headers = [pair for pair in headers if pair[0] != "content-type"]
+        self._add_headers(headers)
+
+    def _set_response(self, status: int | None, headers: Headers) -> None:
+        operation, spec, named = self.codec.operation, self.codec.method.spec, dict(headers)
+        if self.exchange.started and spec.kind.streams_out:
+            raise ValueError("the stream has already sent its headers; call set_response() at its start")
+        routes = [each for each in spec.markers if isinstance(each, Route)]
+        self._prefer_raw(content_type := named.get("content-type", ""))
+        skipped, media_type = ["content-length"], parse_content_type(content_type)[0]
+        if self.media_type == BINARY:
+            self.length = int(named["content-length"]) if "content-length" in named else self.length
+        elif media_type not in ("", self.media_type):
+            skipped.append("content-type")  # it describes another representation of the result
+            is_download = spec.kind.streams_out and is_bytes(spec.result)
+            if not (media_type == JSON or is_download or any(each.media_type for each in routes)):
+                raise ValueError(f"to respond with {content_type!r}, pass media_type= to the method's route")
+        encoded = (next(headers_of({name: value})) for name, value in headers if name not in skipped)
+        self._add_headers([(name, SuccessOnly(value)) for name, value in encoded])
+        if status and (operation.is_rest or not routes):
+            self.status = status
+
+    def _prefer_raw(self, content_type: str | None) -> None:
+        """Send a stream of bytes as it is, if the client accepts the content type that the handler has set."""
+        spec, accept = self.codec.method.spec, self.exchange.headers.get("accept", "")
+        if content_type and spec.kind.streams_out and is_bytes(spec.result) and not self.exchange.started:
+            is_accepted = negotiate(accept, (content_type.partition(";")[0].strip().lower(),))
+            self.media_type = BINARY if is_accepted else self.media_type
+
+    def _add_headers(self, headers: Headers) -> None:
+        merged, limit = (
+            merge_headers(self.reply_headers, headers),
+            self.dispatcher.settings.max_metadata_bytes,
+        )
+        if sum(len(name) + len(value) for name, value in merged) > limit:
             raise RpcError(
                 Code.RESOURCE_EXHAUSTED, f"the reply metadata exceeds the limit of {limit:,} bytes"
             )
@@ -239,48 +287,79 @@ class HttpCall(ExchangeContext, eq=False):
         body = self.prepared_reply and self.prepared_body(method, result)
         if not body:
             body = self.codec.encode(result, self.media_type)
+        operation = self.codec.operation
+        status = self.status or operation.status
+        if (
+            status > 204
+            or self.status
+            or self.reply_headers
+            or operation.media_type
+            or len(body) >= _MIN_GZIP_BYTES
+        ):
+            return self._send(body, is_none=result is None)
         if self.observation is not None:
             self.sent(len(body))
-        if len(body) >= _MIN_GZIP_BYTES:
-            return self._send_large(body)
-        self._send(body, (("content-type", self.media_type), ("vary", "Accept")))
+        self.exchange.respond(status, (("content-type", self.media_type), ("vary", "Accept")), body)
         return None
 
-    async def _send_large(self, body: bytes) -> None:
-        headers = [("content-type", self.media_type), ("vary", "Accept, Accept-Encoding")]
+    async def _send(self, body: bytes, *, is_none: bool) -> None:
+        """Send a result that is large or raw, or has its own status or headers."""
+        status, raw_type = self.status or self.codec.operation.status, self.codec.operation.media_type
+        headers, own = [("content-type", raw_type or self.media_type)], dict(self.reply_headers)
+        if status in WITHOUT_BODY or (is_none and 300 <= status <= 399):
+            body, headers = b"", []
+        elif self.length not in (None, len(body)):
+            raise self._wrong_length(len(body))
+        self.sent(len(body))
         if len(body) >= LARGE_BYTES:
             ExchangeContext.finish(self)  # the handler has returned, so the request no longer counts
             self.dispatcher.hold(self, len(body))
-        if accepts_gzip(self.exchange.headers.get("accept-encoding", "")):
-            body = compress(body) if len(body) < 4 * LARGE_BYTES else await asyncio.to_thread(compress, body)
-            headers.append(("content-encoding", "gzip"))
-        self._send(body, headers)
+        await self._until_received()
+        vary = [] if raw_type else ["Accept"]
+        # A strong validator, a range and a length all refer to the exact bytes (RFC 9110, 8.8.3.3).
+        is_exact = not own.get("etag", "W/").startswith("W/") or status == 206 or self.length is not None
+        if (len(body) >= _MIN_GZIP_BYTES or status == 304) and not is_exact:
+            vary.append("Accept-Encoding")
+            if body and accepts_gzip(self.exchange.headers.get("accept-encoding", "")):
+                body = (
+                    compress(body) if len(body) < 4 * LARGE_BYTES else await asyncio.to_thread(compress, body)
+                )
+                headers.append(("content-encoding", "gzip"))
+        headers += [("vary", ", ".join(vary))] if vary else []
+        self.exchange.respond(status, with_defaults(headers, self.reply_headers) if own else headers, body)
 
-    def _send(self, body: bytes, headers: Headers) -> None:
-        if self.reply_headers:
-            headers = [*{**dict(headers), **self.reply_headers, "content-type": self.media_type}.items()]
-        status = self.codec.operation.status
-        self.exchange.respond(status, headers, b"" if status == 205 else body)
+    def _wrong_length(self, size: int) -> ValueError:
+        return ValueError(f"Content-Length is {self.length}, but the method has produced {size} bytes")
 
     async def _send_stream(self, method: ServedMethod, result: Any) -> None:
         if not hasattr(result, "__aiter__"):
             raise no_stream_error(method.codec, method.written, result)
-        exchange, is_events, count = self.exchange, self.media_type == EVENT_STREAM, 0
-        if is_events:  # EventSource reports the stream as open once it has the headers
-            self.keepalive = asyncio.get_running_loop().call_soon(self._keep_alive)
+        exchange, is_events, loop = self.exchange, self.media_type == EVENT_STREAM, asyncio.get_running_loop()
+        count, size, last = 0, 0, b""
+        if is_events and is_bytes(method.spec.result):  # the handler may yet set a content type
+            self.keepalive = loop.call_later(_KEEPALIVE_S, self._keep_alive)
+        elif is_events:  # EventSource reports the stream as open once it has the headers
+            self.keepalive = loop.call_soon(self._keep_alive)
         try:
-            if is_events and exchange.method == "HEAD":  # the first event may never come
-                self._start_stream()
-                exchange.end()
+            if (is_events and exchange.method == "HEAD") or self.status in WITHOUT_BODY:
+                self._end_stream(b"")  # the first item may never come
                 return
             async for item in result:
                 if self.cancelled:  # the handler has suppressed its cancellation
                     raise asyncio.CancelledError
                 data = self._frame(item)
-                self._start_stream()
-                if exchange.method == "HEAD":
+                if exchange.method == "HEAD" or self.status in WITHOUT_BODY:
                     break
-                exchange.write(data)
+                size += len(data)
+                if self.length is None or size < self.length:
+                    self._start_stream()
+                    exchange.write(data)
+                elif (
+                    size == self.length
+                ):  # the response must not look complete before the method has succeeded
+                    last += data
+                else:
+                    raise self._wrong_length(size)
                 self.sent(len(data), 1)
                 await exchange.drain()
                 count += 1
@@ -289,8 +368,13 @@ class HttpCall(ExchangeContext, eq=False):
         finally:
             if (close := getattr(result, "aclose", None)) is not None:
                 await close()
-        self._start_stream()
-        self._end_stream(b"event: end\ndata: {}\n\n" if is_events else b"")
+        await self._until_received()
+        if self.length not in (None, size) and exchange.method != "HEAD" and self.status not in WITHOUT_BODY:
+            raise self._wrong_length(size)
+        self._end_stream(b"event: end\ndata: {}\n\n" if self.media_type == EVENT_STREAM else last)
+
+    async def _until_received(self) -> None:
+        """Wait until the rest of the request can no longer make the call invalid."""
 
     def announce_stream(self) -> None:
         """Send the response headers. An event stream sends them at once, so it gets a `started` event instead."""
@@ -300,24 +384,33 @@ class HttpCall(ExchangeContext, eq=False):
             self.exchange.write(b"event: started\ndata: {}\n\n")
 
     def _frame(self, item: Any) -> bytes:
-        if self.media_type != BINARY:
-            template = b"data: %b\n\n" if self.media_type == EVENT_STREAM else b'{"result":%b}\n'
-            return template % self.codec.encode(item)
-        if not isinstance(item, bytes | bytearray | memoryview):
-            self.codec.encode(item)  # raises an error that describes the item
-        return bytes(self.codec.write_chunk(item))
+        if self.media_type == BINARY:
+            return self.codec.encode_raw(item)
+        if self.media_type == EVENT_STREAM:
+            return self.codec.encode_event(item)
+        return b'{"result":%b}\n' % self.codec.encode(item)
 
     def _start_stream(self) -> None:
-        if not self.exchange.started:
-            headers = {"content-type": self.media_type, **_STREAM_HEADERS, **(self.reply_headers or {})}
-            self.reply_headers = None
-            self.exchange.start(self.codec.operation.status, [*headers.items()])
+        if self.exchange.started:
+            return
+        operation, own, self.reply_headers = self.codec.operation, self.reply_headers, ()
+        headers = [*_STREAM_HEADERS] if operation.media_type else [*_STREAM_HEADERS, ("vary", "Accept")]
+        if self.status in WITHOUT_BODY:
+            self.exchange.respond(self.status, with_defaults(headers, own), b"")
+            return
+        headers.append(("content-type", operation.media_type or self.media_type))
+        if self.length is not None:
+            headers.append(("content-length", str(self.length)))
+        self.exchange.start(self.status or operation.status, with_defaults(headers, own))
 
     def _end_stream(self, last: bytes) -> None:
+        self._start_stream()
         self.exchange.write(last)
-        self.exchange.end([*(self.reply_headers or {}).items()])
+        self.exchange.end(self.reply_headers)
 
     def _keep_alive(self) -> None:
+        if self.media_type != EVENT_STREAM or self.status in WITHOUT_BODY:
+            return
         self._start_stream()
         self.exchange.write(b":\n\n")
         self.keepalive = asyncio.get_running_loop().call_later(_KEEPALIVE_S, self._keep_alive)
@@ -326,11 +419,9 @@ class HttpCall(ExchangeContext, eq=False):
         """Send an error response. If a stream has already started, send the error as its last record."""
         status, headers, body = self._error_response(method, error)
         if not self.exchange.started:
-            own = {
-                name: value for name, value in (self.reply_headers or {}).items() if name[:8] != "content-"
-            }
-            own.pop(EXECUTED, None)
-            self.exchange.respond(status, [*{**dict(headers), **own}.items()], body)
+            kept = [pair for pair in self.reply_headers if type(pair[1]) is not SuccessOnly]
+            own = [pair for pair in kept if pair[0] != EXECUTED and not pair[0].startswith("content-")]
+            self.exchange.respond(status, with_defaults(headers, own), body)
         elif self.media_type == BINARY:
             self.exchange.abort()
         else:

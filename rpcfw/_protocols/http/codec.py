@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import codecs
 import contextlib
+import enum
 import functools
 import math
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final, Literal, get_origin
 from urllib.parse import parse_qsl
 
@@ -26,7 +27,9 @@ from rpcfw._core.interface import REQUIRED, Parameter
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.result_error import result_error
-from rpcfw._protocols.http.encodings import JSON, MSGPACK, Encoding, as_utf8, text_decoder
+from rpcfw._protocols.http.context import File
+from rpcfw._protocols.http.encodings import JSON, MSGPACK, Encoding, as_utf8, parse_content_type, text_decoder
+from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.fastapi_parameters import marker_of
 from rpcfw._protocols.http.misplaced import (
     as_text,
@@ -37,6 +40,7 @@ from rpcfw._protocols.http.misplaced import (
 )
 from rpcfw._protocols.http.operations import (
     Operation,
+    file_type,
     form_of,
     item_type,
     members_of,
@@ -48,6 +52,11 @@ from rpcfw._protocols.http.operations import (
 )
 from rpcfw.errors import Code, RpcError
 
+Parts = dict[str, list[File]]
+"""The parts of a form by name. A text field has no filename."""
+
+MAX_FORM_TEXT_BYTES: Final = 1024 * 1024
+"""The limit for all text fields of a form, which can need many times their size while they are decoded."""
 _PLAIN_JSON: Final = (JSON, "")
 _INTEGER: Final = re.compile(r"[+-]?[0-9]{1,30}")
 _NUMBER: Final = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?")
@@ -96,7 +105,7 @@ class OperationCodec:
         self._parameters = (*operation.in_body, *in_url)
         self._names = names = [parameter.name for parameter in self._parameters]
         read = {*fields, *(each.name for each in operation.in_query)}
-        self.stream = stream = spec.stream_parameter
+        self.stream = stream = operation.stream
         unread = (*operation.in_body, *operation.in_path, *filter(None, [stream]))
         self._not_in_query = {each.name: each for each in unread if each.name not in read}
         taken = {"access_token", *names, *fields}
@@ -107,8 +116,20 @@ class OperationCodec:
         self._decoder_at = functools.cache(
             lambda index: json_decoder(plan_of(self._parameters[index].type, reveal=True))
         )
-        given = () if operation.bind else spec.parameters
-        self._order = [names.index(parameter.name) for parameter in given if not parameter.is_stream]
+        given = () if operation.bind or operation.is_form else spec.parameters
+        declared = [operation.aliases.get(name, name) for name in names]
+        self._order = [declared.index(parameter.name) for parameter in given if not parameter.is_stream]
+        self._escaped = {
+            each.name: _identifier(each) for each in self._parameters if each.name != _identifier(each)
+        }
+        self._replaced = {name: alias for alias, name in operation.aliases.items() if name not in taken}
+        self._has_aliased_keys = not operation.is_whole_body and any(
+            each.name in operation.aliases for each in operation.in_body
+        )
+        self._form = OperationCodec(operation.form, method, encodings) if operation.form else None
+        self._query_types = {each.name: each.type for each in operation.in_query}
+        self._query_types |= {name: each.type for name, each in fields.items()}
+        self._is_text = members_of(spec.result) == [str]
         check_representable(spec.result)
         self._encode = json_encoder(spec.result)
         has_serializers = serializers_of(spec.result, is_json=False)
@@ -121,13 +142,20 @@ class OperationCodec:
         self._path_types = [parameter.type for parameter in in_url]
         self._is_plain_path = not operation.in_query and all(each in (int, str) for each in self._path_types)
         self._is_body_only = self._is_in_order and not in_url and self._misplaced_in_body is None
-        self._is_path_only = self._is_in_order and self._is_plain_path and not operation.in_body
+        self._is_path_only = (
+            self._is_in_order and self._is_plain_path and not (operation.in_body or operation.form)
+        )
         self.decode_item = None if stream is None else json_decoder(plan_of(stream.type, reveal=True))
 
     def arguments(
-        self, path_values: Sequence[str], query: str, body: bytes, content_type: tuple[str, str]
+        self,
+        path_values: Sequence[str],
+        query: str,
+        body: bytes,
+        content_type: tuple[str, str],
+        parts: Parts | None = None,
     ) -> tuple[Any, ...]:
-        """Return the arguments of a request, not including a client stream.
+        """Return the arguments of a request, not including a client stream. A form has `parts` and no `body`.
 
         Raises:
             RpcError: INVALID_ARGUMENT. The name of the invalid field is in ``details["field"]``.
@@ -144,7 +172,12 @@ class OperationCodec:
                 body = self._normalized(body, media_type, charset)
             if self._empty_is_omitted and object_members(body, media_type in MSGPACK) == {}:
                 body = b""
-            values = self._from_body(body, media_type) if body or self.operation.in_body else ()
+            if texts and self._replaced:
+                self._check_aliases(texts)
+            if parts is not None:
+                values = self._from_form(parts, path_values, texts or {})
+            else:
+                values = self._from_body(body, media_type) if body or self.operation.in_body else ()
             if self._decode_url is not None:
                 values += self._plain_path(path_values) or self._decode_url(
                     self._url_as_json(path_values, texts or {})
@@ -175,19 +208,81 @@ class OperationCodec:
         found = _FIELD.match(error.summary)
         field = ".".join(filter(None, found.groups())) if found else ""
         message = f"{self.method.path}: {where}{str(error).removeprefix('the value: ')}"
+        for name, identifier in self._escaped.items():
+            message, field = message.replace(identifier, name), field.replace(identifier, name)
         return RpcError(Code.INVALID_ARGUMENT, message, {"field": field} if field else None)
 
     def encode(self, value: Any, media_type: str = JSON) -> bytes:
         """Encode a result or a stream item. Raises RpcError INTERNAL if it does not match its declared type."""
         method = self.method
-        if media_type in MSGPACK:
-            packed = method.encoded(value)
-            return packed if isinstance(packed, bytes) else b"".join(packed)
+        if media_type != JSON:
+            if self.operation.media_type:
+                return self.encode_raw(value)
+            if media_type in MSGPACK:
+                packed = method.encoded(value)
+                return packed if isinstance(packed, bytes) else b"".join(packed)
         try:
             data = self._encode(value)
         except Exception as error:
             raise result_error(method.codec, method.written, error, value) from None
         return data if media_type == JSON else self._encodings[media_type].encode(msgspec.json.decode(data))
+
+    def encode_raw(self, value: Any) -> bytes:
+        """Return text or bytes as a part of a raw body. Raises RpcError INTERNAL if the value has the wrong type."""
+        if self._is_text:
+            return (msgspec.json.decode(self.encode(value)) or "").encode()
+        if not isinstance(value, bytes | bytearray | memoryview):
+            self.encode(value)  # raises an error that describes the value
+        return b"" if value is None else bytes(self.write_chunk(value))
+
+    def encode_event(self, item: Any) -> bytes:
+        """Return a stream item as a server-sent event. Raises ValueError if its ID or name cannot be sent."""
+        event = b"data: %b\n\n" % self.encode(item)
+        for line, source in self.operation.events:
+            if callable(source):
+                value = source(item)
+            else:
+                value = item.get(source) if isinstance(item, Mapping) else getattr(item, source)
+            text = str(value.value if isinstance(value, enum.Enum) else value)
+            if re.search("[\r\n\0]", text) or (line == "event" and text in ("started", "end", "error")):
+                raise ValueError(
+                    f"the {line} {text!r:.100} has a line break or NUL, or is a name that rpcfw sends"
+                )
+            event = event if value is None else f"{line}: {text}\n".encode() + event
+        return event
+
+    def reads_field(self, name: str) -> bool:
+        """Return whether a form field of this name affects the arguments or their validation."""
+        assert self._form is not None
+        known = self._form._query_types, self._query_types, self._not_in_query, self._replaced
+        return self._form._reads_extra or any(name in names for names in known)
+
+    def _from_form(
+        self, parts: Parts, path_values: Sequence[str], query: dict[str, list[str]]
+    ) -> tuple[Any, ...]:
+        form, texts, size = self._form, dict[str, list[Any]](), 0
+        assert form is not None
+        self._check_aliases(parts)
+        in_path = {each.name: [text] for each, text in zip(self.operation.in_path, path_values, strict=True)}
+        for name, given in parts.items():
+            if not (self.reads_field(name) or name in form._query_fields):
+                continue
+            declared = form._query_types.get(name, str)
+            size += 0 if file_type(declared) else sum(len(each.data) for each in given)
+            if size > MAX_FORM_TEXT_BYTES:
+                raise form_text_too_large()
+            if values := _form_values(name, given, declared):
+                texts[name] = values
+                is_in_url = (name in in_path or name in self._query_types) and name not in form._query_types
+                if is_in_url and values != in_path.get(name, query.get(name)):
+                    raise MessageError(f"{name}: pass this parameter in the URL")
+        return form._decode_url(form._url_as_json((), texts)) if form._decode_url else ()
+
+    def _check_aliases(self, given: Collection[str]) -> None:
+        """Raise MessageError if a request has the Python name of a parameter in place of its alias."""
+        for name, alias in self._replaced.items():
+            if name in given and alias not in given:
+                raise MessageError(f"{name}: pass this parameter as {alias!r}")
 
     def _check_query(self, texts: dict[str, list[str]], values: tuple[Any, ...], *, has_body: bool) -> None:
         """Raise MessageError if the query string has an argument that belongs in the path or the body."""
@@ -221,6 +316,8 @@ class OperationCodec:
 
     def _normalized(self, body: bytes, media_type: str, charset: str) -> bytes:
         """Convert a body to JSON in UTF-8, unless it is msgpack."""
+        if not media_type:
+            raise HttpError(415, f"missing Content-Type header; send the header 'Content-Type: {JSON}'")
         if media_type == JSON:
             return as_utf8(body, text_decoder(body, charset)).removeprefix(codecs.BOM_UTF8)
         try:
@@ -230,9 +327,11 @@ class OperationCodec:
 
     def _from_body(self, body: bytes, media_type: str) -> tuple[Any, ...]:
         operation = self.operation
+        if self._has_aliased_keys:
+            body = self._with_identifiers(body, media_type in MSGPACK)
         if body and media_type in MSGPACK:
             if operation.is_whole_body:
-                body = b"\x81" + msgspec.msgpack.encode(operation.in_body[0].name) + body
+                body = b"\x81" + msgspec.msgpack.encode(_identifier(operation.in_body[0])) + body
             try:
                 return tuple(self._body_plan.decode(body))
             except Exception as error:
@@ -242,7 +341,7 @@ class OperationCodec:
                 return (self._decode_whole(body),)
             except MessageError:  # decode it again below, so that the error names the parameter
                 pass
-            body = encode_json({operation.in_body[0].name: _checked_json(body, "the request body")})
+            body = encode_json({_identifier(operation.in_body[0]): _checked_json(body, "the request body")})
         elif operation.in_query and not operation.in_body and body not in (b"", b"{}"):
             example = f"?{operation.in_query[0].name}=..."
             raise MessageError(
@@ -250,6 +349,20 @@ class OperationCodec:
             )
         values: tuple[Any, ...] = self._decode_body(body or b"{}")
         return values
+
+    def _with_identifiers(self, body: bytes, is_msgpack: bool) -> bytes:
+        """Return an object with the keys that the decoder expects. Unknown keys are skipped without using memory."""
+        module: Any = msgspec.msgpack if is_msgpack else msgspec.json
+        names = (*self._names, *self._replaced)
+        try:
+            values = msgspec.structs.astuple(module.decode(body, type=_raw_struct(names)))
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            if body:
+                raise MessageError(f"the request body is not a valid object ({error})") from None
+            return body
+        found = {name: value for name, value in zip(names, values, strict=True) if value is not None}
+        self._check_aliases(found)
+        return bytes(module.encode({self._escaped.get(name, name): value for name, value in found.items()}))
 
     def _plain_path(self, texts: Sequence[str]) -> tuple[Any, ...]:
         """Convert path parameters that are unconstrained strings or small integers. Otherwise, return nothing."""
@@ -264,6 +377,10 @@ class OperationCodec:
 
     def _url_as_json(self, path_values: Sequence[str], texts: dict[str, list[str]]) -> bytes:
         for name, owner in self._query_fields.items():
+            if name in texts and self.operation.is_form:
+                raise MessageError(
+                    f"{name}: this is a field of {owner!r}; pass {owner!r} as JSON in one form field"
+                )
             if name in texts:
                 raise MessageError(
                     f"{name}: this is a field of {owner!r}, not a query parameter; "
@@ -299,6 +416,33 @@ class OperationCodec:
         return {model.name: [encode_json(fields).decode()]} if fields or model.default is REQUIRED else {}
 
 
+def form_text_too_large() -> HttpError:
+    """Return the error for a form whose text exceeds `MAX_FORM_TEXT_BYTES`."""
+    return HttpError(413, f"the text of the form exceeds {MAX_FORM_TEXT_BYTES:,} bytes; send it as a file")
+
+
+@functools.cache
+def _raw_struct(keys: tuple[str, ...]) -> type:
+    fields = [(f"f{n}", msgspec.Raw, msgspec.field(default=None, name=key)) for n, key in enumerate(keys)]
+    return msgspec.defstruct("Body", fields)
+
+
+def _form_values(name: str, parts: list[File], declared: Any) -> list[Any]:
+    """Return the files, bytes or texts of a form field. As in FastAPI, an input that was left empty has none."""
+    kind = file_type(declared)
+    if kind or (len(parts) == 1 and not item_type(declared)):
+        parts = [each for each in parts if each.data or each.filename]
+    if kind is File and not all(each.filename for each in parts):
+        raise MessageError(f"{name}: expected a file with a filename; send the form as multipart/form-data")
+    if kind:
+        return [each if kind is File else each.data for each in parts]
+    try:
+        charsets = ((each.data, parse_content_type(each.content_type)[1]) for each in parts)
+        return [as_utf8(data, text_decoder(b"", charset)).decode() for data, charset in charsets]
+    except UnicodeDecodeError:
+        raise MessageError(f"{name}: the text is not valid UTF-8") from None
+
+
 def _set_fields(value: Any) -> Any:
     return value.model_dump(exclude_unset=True) if hasattr(value, "model_dump") else value
 
@@ -320,13 +464,15 @@ def _plan_of(parameters: Sequence[Parameter]) -> ArgumentsPlan:
 
 
 def _identifier(parameter: Parameter) -> str:
-    """Return a parameter's name without dots, which the name of a nested field has."""
-    return parameter.name.replace(".", "__")
+    """Return a name for a parameter that is valid in a Struct, which ``page-size`` and ``book.name`` are not."""
+    name = parameter.name
+    return name if name.isidentifier() and not name.startswith("__") else f"x{name.encode().hex()}_"
 
 
 def _field_owners(parameters: Sequence[Parameter], taken: set[str]) -> dict[str, str]:
     """Return the name of the parameter that each message field belongs to, except for the names in `taken`."""
-    return {name: each.name for each in parameters for name in message_fields(each.type) if name not in taken}
+    messages = [each for each in parameters if not file_type(each.type)]
+    return {name: each.name for each in messages for name in message_fields(each.type) if name not in taken}
 
 
 def _checked_json(data: bytes, name: str) -> msgspec.Raw:
@@ -344,11 +490,15 @@ def _text_reader(parameter: Parameter, is_field: bool = False, is_raw: bool = Fa
     is_list = form == "list" and not validates_input(parameter.type)
     convert = _converter(item_type(parameter.type) if is_list else parameter.type, is_raw)
     is_binary = members_of(parameter.type) == [bytes]
-    is_marked = is_field or marker_of(parameter)[0] == "Query"
+    is_marked = is_field or marker_of(parameter)[0] in ("Query", "Form")
     items = [_converter(each, is_raw) for each in repeated_items(parameter.type) if is_marked]
     choices = [value for member in members_of(parameter.type) for value in choices_of(member)]
 
-    def read(texts: list[str]) -> Any:
+    def read(texts: list[Any]) -> Any:
+        if not isinstance(texts[0], str) and (
+            len(texts) == 1 or item_type(parameter.type)
+        ):  # files of a form
+            return texts if item_type(parameter.type) else texts[0]
         if items and (len(texts) > 1 or not texts[0].startswith(("[", "{", '"'))) and texts != ["null"]:
             single = convert(texts[0])
             if len(texts) == 1 and (not isinstance(single, str) or single in choices):

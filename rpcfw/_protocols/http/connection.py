@@ -92,6 +92,10 @@ class Http1Exchange(Exchange):
         self.path, _, self.query = target.partition("?")
 
     @property
+    def scheme(self) -> str:
+        return "https" if self._connection.is_tls else "http"
+
+    @property
     def peer(self) -> str:
         return self._connection.peer
 
@@ -112,15 +116,19 @@ class Http1Exchange(Exchange):
                 self.keep_alive = (
                     self.keep_alive and length is None and "transfer-encoding" not in self.headers
                 )
-        head = self._head(status, headers, "" if status == 204 else f"content-length: {len(body)}\r\n")
-        self._connection.write(head, b"" if self.method == "HEAD" or status == 204 else body)
+        is_empty = status in (204, 304)
+        head = self._head(status, headers, "" if is_empty else f"content-length: {len(body)}\r\n")
+        self._connection.write(head, b"" if self.method == "HEAD" or is_empty else body)
         self._connection.finish(self)
 
     def start(self, status: int, headers: Headers) -> None:
         if not self.finished:
             self.resume_body()
             self.is_streaming = True
-            self.keep_alive = self.keep_alive and self.is_chunked
+            if any(name == "content-length" for name, _ in headers):
+                self.is_chunked = False
+            elif not self.is_chunked:
+                self.keep_alive = False
             framing = "transfer-encoding: chunked\r\n" if self.is_chunked else ""
             self._connection.write(self._head(status, headers, framing))
 
@@ -197,7 +205,7 @@ class Http1Connection(asyncio.BufferedProtocol):
 
     def __init__(self, settings: HttpSettings) -> None:
         self.settings = settings
-        self.peer = ""
+        self.peer, self.is_tls = "", False
         self.certificate: Mapping[str, Any] = {}
         self.is_ending = not settings.keep_alive
         self._loop = asyncio.get_running_loop()
@@ -221,6 +229,7 @@ class Http1Connection(asyncio.BufferedProtocol):
     def connection_made(self, transport: Any) -> None:
         self._link = transport
         self.peer = peer_name(transport)
+        self.is_tls = transport.get_extra_info("ssl_object") is not None
         self.certificate = transport.get_extra_info("peercert") or {}
         transport.set_write_buffer_limits(high=_WRITE_HIGH_BYTES)
         settings, sock = self.settings, transport.get_extra_info("socket")

@@ -30,6 +30,7 @@ _FILES: Final = {
     "/docs/swagger-ui-bundle.js": ("swagger-ui-bundle.js", "text/javascript"),
     "/docs/swagger-ui.css": ("swagger-ui.css", "text/css"),
 }
+DOCS_PATHS: Final = frozenset(["/openapi.json", "/docs/", *_FILES])
 _POLICY: Final = (
     "default-src 'self'; img-src 'self' data: blob:; style-src 'self' 'unsafe-inline'; frame-ancestors 'none'"
 )
@@ -52,7 +53,7 @@ class Docs:
         Raises:
             HttpError: The request does not use GET or HEAD.
         """
-        if exchange.path not in ("/openapi.json", "/docs/", *_FILES):
+        if exchange.path not in DOCS_PATHS:
             return False
         if exchange.method not in ("GET", "HEAD"):
             raise HttpError(

@@ -82,7 +82,7 @@ def accepts_gzip(header: str) -> bool:
 
 def _qualities(header: str) -> dict[str, float]:
     qualities = {}
-    for entry in header.lower().replace(" ", "").split(","):
+    for entry in "".join(header.lower().split()).split(","):
         name, *parameters = entry.split(";")
         try:
             quality = next((float(part[2:]) for part in parameters if part.startswith("q=")), 1.0)

@@ -71,6 +71,11 @@ class Exchange(abc.ABC):
         """The client's address."""
 
     @property
+    def scheme(self) -> str:
+        """The scheme of the connection: ``http`` or ``https``."""
+        return "http"
+
+    @property
     def certificate(self) -> Mapping[str, Any]:
         """The client's verified certificate, or an empty mapping."""
         return {}
@@ -86,7 +91,7 @@ class Exchange(abc.ABC):
 
     @abc.abstractmethod
     def start(self, status: int, headers: Headers) -> None:
-        """Send the headers of a response whose length is not known."""
+        """Send the headers of a streamed response. If they have a content-length, the caller must keep to it."""
 
     @abc.abstractmethod
     def write(self, data: bytes) -> None:

@@ -1,4 +1,4 @@
-"""Reads FastAPI's `Query`, `Path` and `Body` markers, and rejects the declarations that are not supported.
+"""Reads the markers and aliases of parameters, and rejects FastAPI's declarations that are not supported.
 
 FastAPI's classes are recognized by name, so FastAPI is never imported.
 """
@@ -15,40 +15,47 @@ from rpcfw._core.codec.structure import is_union
 from rpcfw._core.hints import aliased, is_alias
 from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter
 from rpcfw._core.interface.kinds import without_annotations
+from rpcfw._protocols.http.context import Query
 from rpcfw.errors import InterfaceError
 
 _FIXES: Final = {
     "Header": "remove the parameter, and read the header from rpcfw.current_call().metadata",
-    "Cookie": "remove the parameter, and read rpcfw.current_call().metadata['cookie']",
-    "Form": "remove Form(), and send the value as JSON",
-    "File": "declare the parameter as AsyncIterator[bytes], and send the file as the request body",
+    "Cookie": "remove the parameter, and read rpcfw.http.current_request().cookies",
+    **dict.fromkeys(("Form", "File"), "add a route with a body, such as @rpcfw.http.post(...)"),
 }
 
 
-def check_parameters(method: MethodSpec, *, is_rest: bool) -> None:
-    """Raise InterfaceError if a parameter uses `Header` or similar, or has an alias in a REST route."""
+def check_parameters(method: MethodSpec, *, has_body: bool) -> None:
+    """Raise InterfaceError if a parameter uses `Header` or `Cookie`, or uses `Form` although no route has a body."""
+    unsupported = ("Header", "Cookie") if has_body else _FIXES
     for parameter in method.parameters:
         where = f"{method.path}: parameter {parameter.name!r}"
         for item in _metadata_of(parameter.type):
+            if item is Query:
+                raise InterfaceError(f"{where} is marked with the class Query; write Query()")
             for cls in type(item).__mro__:
-                if cls.__module__ == "fastapi.params" and cls.__name__ in _FIXES:
+                if cls.__module__ == "fastapi.params" and cls.__name__ in unsupported:
                     raise InterfaceError(
-                        f"{where} uses FastAPI's {cls.__name__}(), which is not supported, so the caller would "
+                        f"{where} uses FastAPI's {cls.__name__}(), which is not supported here, so the caller would "
                         f"pass it as an ordinary argument; {_FIXES[cls.__name__]}"
                     )
-            alias = getattr(item, "validation_alias", None) or getattr(item, "alias", None)
-            if is_rest and alias not in (None, parameter.name):
-                raise InterfaceError(
-                    f"{where} has the alias {alias!r}, which is not supported; "
-                    "remove the alias, and rename the parameter if necessary"
-                )
+
+
+def alias_of(parameter: Parameter) -> Any:
+    """Return the last alias in the annotation of a parameter, or else its name."""
+    for item in reversed([*_metadata_of(parameter.type)]):
+        if alias := getattr(item, "validation_alias", None) or getattr(item, "alias", None):
+            return alias
+    return parameter.name
 
 
 def marker_of(parameter: Parameter) -> tuple[str, Any]:
-    """Return "Query", "Path" or "Body" and the last such marker of a parameter, or "" and None if it has none."""
+    """Return "Query", "Path", "Body" or "Form" and the last such marker of a parameter, or else "" and None."""
     for item in reversed([*_metadata_of(parameter.type)]):
+        if isinstance(item, Query):
+            return "Query", item
         for cls in type(item).__mro__:
-            if cls.__module__ == "fastapi.params" and cls.__name__ in ("Query", "Path", "Body"):
+            if cls.__module__ == "fastapi.params" and cls.__name__ in ("Query", "Path", "Body", "Form"):
                 return cls.__name__, item
     return "", None
 
@@ -56,7 +63,12 @@ def marker_of(parameter: Parameter) -> tuple[str, Any]:
 def with_default(parameter: Parameter) -> Parameter:
     """Return a parameter with the default of its marker, unless the signature has one."""
     _, marker = marker_of(parameter)
-    if marker is None or marker.is_required() or parameter.default is not REQUIRED:
+    if (
+        marker is None
+        or isinstance(marker, Query)
+        or marker.is_required()
+        or parameter.default is not REQUIRED
+    ):
         return parameter
     factory = marker.default_factory
     return dataclasses.replace(

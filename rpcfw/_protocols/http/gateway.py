@@ -11,7 +11,7 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher.host import Host
 from rpcfw._protocols.http.calls import ExchangeContext, HttpCall, body_too_large
 from rpcfw._protocols.http.codec import OperationCodec
-from rpcfw._protocols.http.docs import Docs
+from rpcfw._protocols.http.docs import DOCS_PATHS, Docs
 from rpcfw._protocols.http.encodings import (
     BINARY,
     EVENT_STREAM,
@@ -25,6 +25,7 @@ from rpcfw._protocols.http.encodings import (
 )
 from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.exchange import Exchange
+from rpcfw._protocols.http.forms import FormCall, multipart_module
 from rpcfw._protocols.http.headers import TIMEOUT, metadata_of, timeout_of
 from rpcfw._protocols.http.operations import Operation, Router, is_bytes, operations_of
 from rpcfw.errors import Code, RpcError
@@ -56,6 +57,8 @@ class Gateway:
         self._codecs: dict[Operation, OperationCodec | str] = {}
         for method in host.dispatcher.methods.values():
             for operation in operations_of(method.spec):
+                if operation.form:
+                    multipart_module(method.path)
                 try:
                     self._codecs[operation] = OperationCodec(operation, method, by_type)
                 except TypeError as error:
@@ -74,6 +77,8 @@ class Gateway:
             operation, values = self._router.find(exchange.method, exchange.path)
             if exchange.raw_path:
                 operation, values = self._with_encoded_slashes(exchange, operation, values)
+            if values and exchange.path in DOCS_PATHS and self._docs and exchange.method in ("GET", "HEAD"):
+                operation = None  # a literal path takes precedence over a parameter
             if operation is not None:
                 call = self._call(exchange, operation, values, metadata)
             elif self._docs is not None and self._docs.serve(exchange, metadata):
@@ -110,22 +115,26 @@ class Gateway:
         """Check the headers of a request and return its call. Raises RpcError."""
         headers = exchange.headers
         length = int(headers["content-length"]) if "content-length" in headers else 0
+        has_body, may_be_empty = length > 0, False
+        if "transfer-encoding" in headers:
+            may_be_empty = "content-type" not in headers and operation.stream is None
+            has_body = not may_be_empty
         codec, content_type, media_type, is_gzip = self._formats(
             operation,
             headers.get("content-type", ""),
             headers.get("content-encoding", "identity"),
             headers.get("accept", ""),
-            length > 0 or "transfer-encoding" in headers,
+            has_body,
         )
         if length > self._limits.max_message_bytes and not operation.method.kind.streams_in:
             raise body_too_large(self._limits.max_message_bytes)
-        return HttpCall(
+        return (HttpCall if operation.form is None else FormCall)(
             exchange,
             self._dispatcher,
             metadata,
             codec,
             values,
-            content_type,
+            ("", "") if may_be_empty else content_type,
             media_type,
             is_gzip,
             timeout_of(headers[TIMEOUT]) if TIMEOUT in headers else operation.method.timeout_s,
@@ -139,8 +148,13 @@ class Gateway:
         if isinstance(codec, str):
             raise RpcError(Code.UNIMPLEMENTED, codec)
         media_type, charset = parse_content_type(content_type)
-        if stream is None:
-            supported: Sequence[str] = self._media_types
+        coding = coding or "identity"
+        if operation.form:
+            supported: Sequence[str] = FORMS[::-1]
+            if coding.lower() != "identity":
+                raise HttpError(415, "a form cannot be compressed", [("accept-encoding", "identity")])
+        elif stream is None:
+            supported = self._media_types
         elif is_bytes(stream.type):
             supported = (BINARY,) if media_type in FORMS else (media_type,)
         else:
@@ -162,10 +176,12 @@ class Gateway:
     def _response_type(self, accept: str, operation: Operation, request_type: str) -> str:
         """Return the media type of the response. Raises HttpError if the client accepts none of the options."""
         spec, offers = operation.method, self._media_types
+        if operation.media_type:
+            return BINARY
         if spec.kind.streams_out:
-            if is_bytes(spec.result):  # the method can set any content type
+            if is_bytes(spec.result) and not operation.events:  # the method can set any content type
                 return negotiate(accept, (BINARY, *_STREAM_TYPES)) or BINARY
-            offers = _STREAM_TYPES
+            offers = (EVENT_STREAM, *NDJSON) if operation.events else _STREAM_TYPES
         elif request_type != JSON and request_type in offers:
             offers = (request_type, *offers)
         chosen = negotiate(accept, offers)

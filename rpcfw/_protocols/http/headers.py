@@ -13,8 +13,9 @@ import msgspec
 
 from rpcfw._core.call import MAX_TIMEOUT_S
 from rpcfw._core.idempotency_keys import KEY, KeyedMetadata
-from rpcfw._core.metadata import Metadata
+from rpcfw._core.metadata import Metadata, merge_headers
 from rpcfw._protocols.http.errors import HttpError
+from rpcfw._protocols.http.exchange import Headers
 from rpcfw.errors import Code, RpcError
 from rpcfw.limiter import PRIORITY
 
@@ -48,7 +49,9 @@ _SPECIAL: Final = _FRAMING | {
     TIMEOUT,
 }
 """The request headers that are not copied to the metadata as they are."""
-_FRAMING_FIX: Final = "the server controls this header and sends downloads in chunks, so use another name"
+_FRAMING_FIX: Final = (
+    "the server controls this header, and sends downloads in chunks unless set_response() sets their length"
+)
 _NAME: Final = re.compile(r"[0-9a-z!#$%&'*+.^_`|~-]+")
 _PRINTABLE: Final = string.punctuation + " "
 _pack = msgspec.msgpack.Encoder().encode
@@ -110,3 +113,11 @@ def headers_of(metadata: Metadata) -> Iterator[tuple[str, str]]:
             yield f"{name.removesuffix('-bin')}-bin", base64.b64encode(data).decode()
         else:
             yield name, quote(value, _PRINTABLE, errors="replace").strip()
+
+
+def with_defaults(defaults: Headers, own: Headers) -> Headers:
+    """Return the server's headers and a handler's, with one Vary header that has the names from both."""
+    merged = merge_headers(defaults, own)
+    names = [part.strip() for name, value in merged if name == "vary" for part in value.split(",")]
+    vary = ", ".join({name.lower(): name for name in names if name}.values())
+    return [*(pair for pair in merged if pair[0] != "vary"), ("vary", vary)] if vary else merged

@@ -2,18 +2,31 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+from typing import Any, TypedDict, Unpack
+
 from rpcfw._protocols.http.operations import VARIABLE, HttpRule, Route
 
 __all__ = ["VARIABLE", "HttpRule", "Route", "delete", "get", "patch", "post", "put"]
 
 
-def get(path: str, *, status: int = 200) -> Route:
+class ResponseOptions(TypedDict, total=False):
+    """The options of a route that describe its response. See `Route` for their meaning."""
+
+    other_statuses: Sequence[int]
+    media_type: str
+    event_id: str | Callable[[Any], object]
+    event_name: str | Callable[[Any], object]
+
+
+def get(path: str, *, status: int = 200, **options: Unpack[ResponseOptions]) -> Route:
     """Serve a method at a path for GET and HEAD requests. The method must not modify any data.
 
     Args:
         path: The path. ``{name}`` passes one path segment to the parameter `name`, and ``{name:path}`` also matches
             slashes. All other parameters are read from the query string.
         status: The status of a successful response.
+        **options: `other_statuses`, `media_type`, `event_id` and `event_name`, as described for `Route`.
 
     Example:
         ```python
@@ -21,10 +34,17 @@ def get(path: str, *, status: int = 200) -> Route:
         async def get(self, order_id: int) -> Order: ...
         ```
     """
-    return Route("GET", path, status, "")
+    return Route("GET", path, status, "", **options)
 
 
-def post(path: str, *, status: int = 200, body: str | None = None) -> Route:
+def post(
+    path: str,
+    *,
+    status: int = 200,
+    body: str | None = None,
+    form: bool = False,
+    **options: Unpack[ResponseOptions],
+) -> Route:
     """Serve a method at a path for POST requests.
 
     By default, parameters are assigned as in FastAPI. Simple values come from the query string. A single message, list
@@ -35,20 +55,44 @@ def post(path: str, *, status: int = 200, body: str | None = None) -> Route:
         status: The status of a successful response, such as 201.
         body: The name of the parameter that the body holds, or ``"*"`` to read all parameters that are not in the path
             from an object in the body.
+        form: Whether the body is an HTML form, with a field for each parameter that is not in the path or marked with
+            `Query`.
+        **options: `other_statuses`, `media_type`, `event_id` and `event_name`, as described for `Route`.
     """
-    return Route("POST", path, status, body)
+    return Route("POST", path, status, body, form, **options)
 
 
-def put(path: str, *, status: int = 200, body: str | None = None) -> Route:
+def put(
+    path: str,
+    *,
+    status: int = 200,
+    body: str | None = None,
+    form: bool = False,
+    **options: Unpack[ResponseOptions],
+) -> Route:
     """Serve a method at a path for PUT requests. See `post` for the arguments."""
-    return Route("PUT", path, status, body)
+    return Route("PUT", path, status, body, form, **options)
 
 
-def patch(path: str, *, status: int = 200, body: str | None = None) -> Route:
+def patch(
+    path: str,
+    *,
+    status: int = 200,
+    body: str | None = None,
+    form: bool = False,
+    **options: Unpack[ResponseOptions],
+) -> Route:
     """Serve a method at a path for PATCH requests. See `post` for the arguments."""
-    return Route("PATCH", path, status, body)
+    return Route("PATCH", path, status, body, form, **options)
 
 
-def delete(path: str, *, status: int = 200, body: str | None = None) -> Route:
+def delete(
+    path: str,
+    *,
+    status: int = 200,
+    body: str | None = None,
+    form: bool = False,
+    **options: Unpack[ResponseOptions],
+) -> Route:
     """Serve a method at a path for DELETE requests. See `post` for the arguments."""
-    return Route("DELETE", path, status, body)
+    return Route("DELETE", path, status, body, form, **options)

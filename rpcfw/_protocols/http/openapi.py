@@ -10,22 +10,25 @@ from typing import Any, Final
 from rpcfw._core.codec import plan_of
 from rpcfw._core.codec.json_reader import json_decoder
 from rpcfw._core.codec.json_writer import check_representable, json_encoder
-from rpcfw._core.codec.structure import fields_of
+from rpcfw._core.codec.structure import bare, fields_of
 from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter, ServiceSpec, implemented_spec, specs_of
 from rpcfw._core.interface.http_mapping import PARAMETER, status_of_declared
 from rpcfw._core.interface.implementation import implemented_class_spec
 from rpcfw._core.method_codec import codec_of
-from rpcfw._protocols.http.encodings import BINARY, EVENT_STREAM, JSON, NDJSON
+from rpcfw._protocols.http.encodings import BINARY, EVENT_STREAM, FORMS, JSON, NDJSON
 from rpcfw._protocols.http.fastapi_parameters import marker_of
 from rpcfw._protocols.http.json_schema import Json, Schemas, any_of, description_of, object_of, unique_name
 from rpcfw._protocols.http.operations import (
+    WITHOUT_BODY,
     Operation,
     Router,
+    file_type,
     form_of,
     is_bytes,
+    item_type,
     members_of,
-    message_shapes,
     operations_of,
+    query_fields,
     query_model,
 )
 from rpcfw.auth import ClientCertificates
@@ -131,9 +134,8 @@ def _operation(operation: Operation, path: str, schemas: Schemas) -> Json:
     summary, _, description = method.doc.partition("\n\n")
     in_path = zip(operation.in_path, PARAMETER.findall(path), strict=True)
     in_query = [each for each in operation.in_query if getattr(marker_of(each)[1], "include_in_schema", True)]
-    if in_query and (model := query_model(operation)):
-        fields = message_shapes(model.type)[0].fields
-        in_query = [Parameter((*each.aliases, each.name)[0], each.type, each.default) for each in fields]
+    if in_query and query_model(operation):
+        in_query = [*query_fields(operation)]
     parts = {
         "tags": [method.service],
         "summary": " ".join(summary.split()),
@@ -143,7 +145,7 @@ def _operation(operation: Operation, path: str, schemas: Schemas) -> Json:
             *(_parameter(parameter, parameter.name, "query", schemas) for parameter in in_query),
         ],
         "requestBody": _request_body(operation, schemas),
-        "responses": {str(operation.status): _result(operation, schemas), **_errors(method, schemas)},
+        "responses": _responses(operation, schemas),
     }
     return {key: value for key, value in parts.items() if value}
 
@@ -172,7 +174,25 @@ def _without_null(schema: Json) -> Json:
     return any_of(members) | rest if members else schema
 
 
+def _form_body(fields: Sequence[Parameter], schemas: Schemas) -> Json:
+    properties, encoding = dict[str, Json](), dict[str, Json]()
+    for each in fields:
+        if file_type(each.type):
+            properties[each.name] = (
+                {"type": "array", "items": _RAW["schema"]} if item_type(each.type) else _RAW["schema"]
+            )
+        else:
+            properties[each.name] = _without_null(schemas.field(each.type, each.default, "validation"))
+            encoding |= {each.name: {"contentType": JSON}} if form_of(each.type) == "json" else {}
+    required = [each.name for each in fields if each.default is REQUIRED]
+    content = {"schema": object_of(properties, required)} | ({"encoding": encoding} if encoding else {})
+    media_type = FORMS[1] if any(file_type(each.type) for each in fields) else FORMS[0]
+    return {"required": bool(required), "content": {media_type: content}}
+
+
 def _request_body(operation: Operation, schemas: Schemas) -> Json:
+    if operation.form:
+        return _form_body([*query_fields(operation.form), *filter(None, [operation.stream])], schemas)
     if (stream := operation.method.stream_parameter) is not None:
         if is_bytes(stream.type):
             return {"content": {BINARY: _RAW}}
@@ -186,19 +206,42 @@ def _request_body(operation: Operation, schemas: Schemas) -> Json:
     return {"required": bool(required), "content": {JSON: {"schema": schema}}}
 
 
-def _result(operation: Operation, schemas: Schemas) -> Json:
-    method = operation.method
-    if operation.status in (204, 205):
+def _responses(operation: Operation, schemas: Schemas) -> Json:
+    statuses = (int(operation.status), *operation.other_statuses)
+    responses = {str(status): _result(operation, status, schemas) for status in statuses}
+    errors = _errors(operation.method, schemas)
+    for status, response in responses.items():
+        if error := errors.pop(status, None) or errors.get(
+            f"{status[0]}XX"
+        ):  # an error can have this status too
+            bodies = [
+                each["content"][JSON]["schema"] for each in (response, error) if JSON in each["content"]
+            ]
+            response["content"][JSON] = {"schema": any_of(bodies)}
+        elif status[0] == "3" and status != "304":
+            response["headers"] = {"Location": {"schema": {"type": "string"}}}
+    return responses | errors
+
+
+def _result(operation: Operation, status: int, schemas: Schemas) -> Json:
+    method, results = operation.method, members_of(operation.method.result)
+    if status in WITHOUT_BODY or (
+        300 <= status <= 399 and bare(method.result) not in results
+    ):  # it can be None
         return {"description": "The call succeeded."}
-    if method.kind.streams_out and is_bytes(method.result):
+    if media_type := operation.media_type.partition(";")[0].strip():
+        content = {"schema": {"type": "string"}} if results == [str] else _RAW
+        return {"description": "The result.", "content": {media_type: content}}
+    if method.kind.streams_out and is_bytes(method.result) and not operation.events:
         return {"description": "A stream of bytes.", "content": {BINARY: _RAW, "*/*": _RAW}}
     result = schemas.of(method.result, "serialization")
     if not method.kind.streams_out:
         return {"description": "The result.", "content": {JSON: {"schema": result}}}
     line = any_of([object_of({"result": result}), object_of({"error": _any_error(method.raises, schemas)})])
+    formats: list[tuple[str, Json]] = [(NDJSON[0], {"schema": line}), (EVENT_STREAM, {})]
     return {
         "description": "A stream with one item per line or event. The last event is named end or error.",
-        "content": {NDJSON[0]: {"schema": line}, EVENT_STREAM: {}},
+        "content": dict(reversed(formats) if operation.events else formats),
     }
 
 

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import functools
 import re
 import warnings
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, Literal, get_args, get_origin
 from urllib.parse import unquote
 
@@ -22,8 +23,10 @@ from rpcfw._core.hints.shape import Field, Shape, sort_of
 from rpcfw._core.interface import Marker, MethodSpec, Parameter, Schema
 from rpcfw._core.interface.http_mapping import PARAMETER, path_pattern, path_shape, precedence
 from rpcfw._core.method_codec import codec_of
+from rpcfw._protocols.http.context import File, Query
+from rpcfw._protocols.http.encodings import parse_content_type
 from rpcfw._protocols.http.errors import HttpError
-from rpcfw._protocols.http.fastapi_parameters import check_parameters, marker_of, with_default
+from rpcfw._protocols.http.fastapi_parameters import alias_of, check_parameters, marker_of, with_default
 from rpcfw.errors import InterfaceError
 
 Form = Literal["value", "list", "json"]
@@ -31,6 +34,7 @@ Form = Literal["value", "list", "json"]
 
 VARIABLE: Final = re.compile(r"\{([\w.]+)(?:=([^{}?#%\s]+))?\}|\*\*?")
 """Matches a variable or an unnamed wildcard in the path template of an `HttpRule`."""
+WITHOUT_BODY: Final = (204, 205, 304)
 _MAX_QUERY_DEPTH: Final = 3
 """The maximum number of parts in the name of a query parameter, such as ``filter.author.name``."""
 
@@ -44,12 +48,22 @@ class Route(Marker):
         status: The status of a successful response.
         body: The parameter that the request body holds, ``"*"`` for an object with all parameters that are not in the
             path, ``""`` for no body, or None to decide by the parameter types.
+        form: Whether the body is an HTML form.
+        other_statuses: The statuses that the method can pass to `set_response`, for the OpenAPI document.
+        media_type: The type of the response, such as ``text/csv``. The method's `str` or `bytes` are the raw body.
+        event_id: The field of a stream's items that is the ID of their server-sent events, or a function of the item.
+        event_name: The field that is the name of those events, or a function of the item.
     """
 
     verb: str
     path: str
     status: int = 200
     body: str | None = None
+    form: bool = False
+    other_statuses: Sequence[int] = ()
+    media_type: str = ""
+    event_id: str | Callable[[Any], object] = ""
+    event_name: str | Callable[[Any], object] = ""
 
     def __post_init__(self) -> None:
         where = f"@rpcfw.http.{self.verb.lower()}"
@@ -60,10 +74,20 @@ class Route(Marker):
                 f"invalid path in {where}({self.path!r}); it must start with '/', must not have a query string, "
                 "and can contain parameters of the form {name} or {name:path}"
             )
-        if not isinstance(self.status, int) or not 200 <= self.status <= 299:
+        where, others = f"{where}({self.path!r})", self.other_statuses
+        if not isinstance(self.status, int) or not 200 <= self.status <= 399:
+            raise InterfaceError(f"{where}: status must be from 200 to 399, got {self.status!r}")
+        if not isinstance(others, Sequence) or not all(each in range(200, 600) for each in others):
             raise InterfaceError(
-                f"{where}({self.path!r}): status must be from 200 to 299, got {self.status!r}"
+                f"{where}: other_statuses must list statuses from 200 to 599, got {others!r}"
             )
+        object.__setattr__(self, "other_statuses", tuple(map(int, others)))
+        if not re.fullmatch(r"([\w.+-]+/[\w.+-]+( *;[ -~]*[!-~])?)?", str(self.media_type), re.ASCII):
+            raise InterfaceError(
+                f"{where}: expected a media_type such as 'text/csv', got {self.media_type!r}"
+            )
+        if self.media_type.startswith("text/") and not parse_content_type(self.media_type)[1]:
+            object.__setattr__(self, "media_type", f"{self.media_type}; charset=utf-8")
 
     def __repr__(self) -> str:
         return f"@rpcfw.http.{self.verb.lower()}({self.path!r})"
@@ -80,10 +104,16 @@ class Route(Marker):
             sources = {each.name: f"path parameter {n}" for n, each in enumerate(route.in_path, 1)}
             query = "a query parameter per field" if query_model(route) else "the query string"
             sources |= {each.name: query for each in route.in_query}
+            if route.form:
+                body = "a form field per field" if query_model(route.form) else "a form field"
+                sources |= {route.stream.name: body} if route.stream else {}
             sources |= {each.name: body for each in route.in_body}
-            routes.append(
-                {"verb": route.verb, "path": route.path, "status": int(route.status), "sources": sources}
-            )
+            for alias in route.aliases.keys() & sources.keys():
+                if sources[alias] in ("the query string", "a key of the body", "a form field"):
+                    sources[alias] += f" as {alias!r}"
+            sources = {route.aliases.get(name, name): source for name, source in sources.items()}
+            entry = {"verb": route.verb, "path": route.path, "status": int(route.status), "sources": sources}
+            routes.append(entry | ({"media_type": route.media_type} if route.media_type else {}))
         return {"routes": routes}
 
 
@@ -117,6 +147,11 @@ class Operation:
         embedded: The object that would be the whole body if there were no `Body` markers.
         bind: If the parameters are fields of a request message, a function that builds the message from their values:
             those in the body, then in the path, then in the query string.
+        stream: The client stream.
+        aliases: The Python name for each alias. The parameters of an operation have the names that requests use.
+        form: If the body is a form, an operation that has its fields as query parameters, since both are read alike.
+        is_form: Whether this is the `form` of another operation.
+        events: The ``id`` and ``event`` lines of server-sent events, each with the field or function for its value.
     """
 
     method: MethodSpec
@@ -130,38 +165,58 @@ class Operation:
     is_rest: bool = False
     embedded: Parameter | None = None
     bind: Callable[[tuple[Any, ...]], Any] | None = None
+    stream: Parameter | None = None
+    aliases: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    form: Operation | None = None
+    is_form: bool = False
+    other_statuses: Sequence[int] = ()
+    media_type: str = ""
+    events: Sequence[tuple[str, Any]] = ()
 
 
 def operations_of(method: MethodSpec) -> Iterator[Operation]:
     """Yield the REST operations of a method, and then ``POST /Service/method``. Raises InterfaceError if invalid."""
-    check_parameters(method, is_rest=any(isinstance(marker, Route) for marker in method.markers))
+    check_parameters(
+        method, has_body=any(isinstance(each, Route) and each.body != "" for each in method.markers)
+    )
     for marker in method.markers:
         if isinstance(marker, HttpRule):
             yield _rule_operation(method, marker)
         elif isinstance(marker, Route):
-            yield _rest_operation(method, marker)
+            yield _with_response(_with_aliases(_rest_operation(method, marker), marker), marker)
     given = tuple(with_default(parameter) for parameter in method.parameters if not parameter.is_stream)
     in_query, in_body = (given, ()) if method.kind.streams_in else ((), given)
-    yield Operation(method, "POST", f"/{method.path}", in_query=in_query, in_body=in_body)
+    yield Operation(
+        method, "POST", f"/{method.path}", in_query=in_query, in_body=in_body, stream=method.stream_parameter
+    )
+
+
+def _invalid(method: MethodSpec, route: Route, problem: str) -> InterfaceError:
+    return InterfaceError(f"{method.path}: invalid route {route!r}: {problem}")
 
 
 def _rest_operation(method: MethodSpec, route: Route) -> Operation:
-    def invalid(problem: str) -> InterfaceError:
-        return InterfaceError(f"{method.path}: invalid route {route!r}: {problem}")
-
+    invalid = functools.partial(_invalid, method, route)
     rest = {each.name: with_default(each) for each in method.parameters if not each.is_stream}
     marked = {name: marker_of(parameter)[0] for name, parameter in rest.items()}
     available, in_path = ", ".join(rest) or "none", []
-    for name, _ in PARAMETER.findall(route.path):
+    for written, _ in PARAMETER.findall(route.path):
+        name = next((name for name, each in rest.items() if alias_of(each) == written), written)
         if name not in rest:
             raise invalid(f"{{{name}}} is not a parameter, or appears twice; the parameters are: {available}")
         if form_of(rest[name].type) != "value":
             raise invalid(f"{name!r} must be a single value such as str or int to be used in the path")
         in_path.append(rest.pop(name))
-    if route.status in (204, 205) and (method.kind.streams_out or bare(method.result) is not type(None)):
-        raise invalid(f"a response with status {route.status} has no body, so the method must return None")
     names: list[str] = []
-    if (stream := method.stream_parameter) is not None:
+    stream = method.stream_parameter
+    is_form = route.form or any(marker_of(each)[0] == "Form" for each in method.parameters)
+    if is_form:
+        if route.body is not None or (stream and not is_bytes(stream.type)):
+            raise invalid("a form cannot be combined with get(), body= or a stream of anything but bytes")
+        for name, parameter in rest.items():
+            if marked[name] != "Query" and (route.form or marked[name] or form_of(parameter.type) != "value"):
+                names.append(name)
+    elif stream is not None:
         if route.body not in (None, stream.name):
             raise invalid(
                 f"the request body is needed for the stream {stream.name!r}; use post() without body="
@@ -179,12 +234,12 @@ def _rest_operation(method: MethodSpec, route: Route) -> Operation:
         )
     in_body = tuple(rest.pop(name) for name in names)
     embeds = any(getattr(marker_of(each)[1], "embed", False) for each in in_body)
-    is_whole = len(in_body) == 1 and (route.body != "*" if route.body else not embeds)
+    is_whole = len(in_body) == 1 and not is_form and (route.body != "*" if route.body else not embeds)
     if is_whole and embeds:
         problem = f"parameter {route.body!r} is marked with Body(embed=True), but is the whole body"
         warnings.warn(f"{method.path}: {problem}; remove body= or embed=", stacklevel=1)
     parts = tuple(in_path), tuple(rest.values()), in_body
-    for place, part in zip(("Path", "Query", "Body"), parts, strict=True):
+    for place, part in zip(("Path", "Query", "Form" if is_form else "Body"), parts, strict=True):
         for name in (each.name for each in part if marked[each.name] not in ("", place)):
             warnings.warn(
                 f"{method.path}: parameter {name!r} is marked with {marked[name]}(), but {route!r} reads it from "
@@ -193,7 +248,82 @@ def _rest_operation(method: MethodSpec, route: Route) -> Operation:
             )
     compound = [each for each in in_body if form_of(each.type) != "value" and route.body != "*"]
     embedded = compound[0] if len(compound) == 1 and not (is_whole or item_type(compound[0].type)) else None
-    return Operation(method, route.verb, route.path, route.status, *parts, is_whole, True, embedded)
+    form = Operation(method, route.verb, route.path, in_query=in_body, is_form=True) if is_form else None
+    return Operation(
+        method,
+        route.verb,
+        route.path,
+        route.status,
+        *parts,
+        is_whole,
+        True,
+        embedded,
+        stream=stream,
+        form=form,
+    )
+
+
+def _with_aliases(operation: Operation, route: Route) -> Operation:
+    """Return an operation whose parameters are named by their aliases."""
+    method, names = operation.method, dict[str, str]()
+    for each in method.parameters:
+        if not isinstance(alias := alias_of(each), str) or names.setdefault(alias, each.name) != each.name:
+            raise _invalid(
+                method, route, f"{each.name!r} needs one name that no other parameter has, got {alias!r}"
+            )
+    for owner in filter(None, (operation, operation.form)):
+        model = query_model(owner)
+        for each in query_fields(owner) if model else ():
+            if isinstance(marker := marker_of(each)[1], Query) and marker.alias:
+                fix = "use pydantic.Field(alias=...) in a model, or msgspec.field(name=...) in a Struct"
+                raise _invalid(method, route, f"Query cannot rename the field {each.name!r}; {fix}")
+            if (
+                model
+                and owner.is_form
+                and file_type(each.type)
+                and message_shapes(model.type)[0].sort == "model"
+            ):
+                raise _invalid(
+                    method, route, f"the file {each.name!r} is in a pydantic model; make it a parameter"
+                )
+
+    def renamed(parameter: Any) -> Any:
+        return parameter and dataclasses.replace(parameter, name=alias_of(parameter))
+
+    in_body = tuple(map(renamed, operation.in_body))
+    aliases = {alias: name for alias, name in names.items() if alias != name}
+    return dataclasses.replace(
+        operation,
+        in_path=tuple(map(renamed, operation.in_path)),
+        in_query=tuple(map(renamed, operation.in_query)),
+        in_body=in_body,
+        embedded=renamed(operation.embedded),
+        stream=renamed(operation.stream),
+        aliases=aliases,
+        form=operation.form and dataclasses.replace(operation.form, in_query=in_body),
+    )
+
+
+def _with_response(operation: Operation, route: Route) -> Operation:
+    """Return an operation with the options of its route that describe the response."""
+    method, results = operation.method, members_of(operation.method.result)
+    invalid = functools.partial(_invalid, method, route)
+    if route.status in WITHOUT_BODY and (method.kind.streams_out or results):
+        raise invalid(f"a response with status {route.status} has no body, so the method must return None")
+    if route.media_type and not (results == [str] or all(map(is_bytes, results))):
+        raise invalid("with media_type=, the method must return str, bytes or a stream of either")
+    if results == [str] and parse_content_type(route.media_type)[1] not in ("", "utf-8"):
+        raise invalid("text is sent as UTF-8; return bytes to use another charset")
+    events = [each for each in (("id", route.event_id), ("event", route.event_name)) if each[1]]
+    if events and (route.media_type or not method.kind.streams_out):
+        raise invalid("event_id= and event_name= require a method that returns a stream, and no media_type=")
+    fields = [[each.attribute for each in shape.fields] for shape in message_shapes(method.result)]
+    for _, source in events:
+        if not callable(source) and not (fields and all(source in each for each in fields)):
+            raise invalid(f"the items have no field {source!r}; pass the name of a field, or a function")
+    return dataclasses.replace(
+        operation, other_statuses=route.other_statuses, media_type=route.media_type, events=events
+    )
 
 
 def _rule_operation(method: MethodSpec, rule: HttpRule) -> Operation:
@@ -329,9 +459,25 @@ def validates_input(declared: Any, field: str = "") -> bool:
 
 def query_model(operation: Operation) -> Parameter | None:
     """Return the message whose fields are the query string: as in FastAPI, a lone parameter marked with `Query`."""
-    if len(operation.in_query) != 1 or marker_of(only := operation.in_query[0])[0] != "Query":
+    if len(operation.in_query) != 1:
         return None
-    return only if form_of(only.type) == "json" and len(message_shapes(only.type)) == 1 else None
+    only = operation.in_query[0]
+    is_flat = not file_type(only.type) if operation.is_form else marker_of(only)[0] == "Query"
+    return only if is_flat and form_of(only.type) == "json" and len(message_shapes(only.type)) == 1 else None
+
+
+def query_fields(operation: Operation) -> Sequence[Parameter]:
+    """Return the query parameters as callers see them, with a query model replaced by its fields."""
+    if (model := query_model(operation)) is None:
+        return operation.in_query
+    fields = message_shapes(model.type)[0].fields
+    return [Parameter((*each.aliases, each.name)[0], each.type, each.default) for each in fields]
+
+
+def file_type(declared: Any) -> Any:
+    """Return `File` or the binary type if a type is an optional file or a list of files, or else None."""
+    members = members_of(item_type(declared) or declared)
+    return members[0] if len(members) == 1 and (members[0] is File or is_bytes(members[0])) else None
 
 
 def form_of(declared: Any) -> Form:

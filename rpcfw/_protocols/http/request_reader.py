@@ -120,8 +120,9 @@ class RequestReader(Generic[T]):
             raise HttpError(400, "the URL is not valid UTF-8; percent-encode it") from None
         self._target.clear()
         if target[0] != "/" and "://" in target:  # the absolute form, which proxies use
-            headers["host"], _, rest = target.partition("://")[2].partition("/")
-            target = f"/{rest}"
+            address, mark, query = target.partition("://")[2].partition("?")
+            headers["host"], _, path = address.partition("/")
+            target = f"/{path}{mark}{query}"
         self._is_upgrade = parser.should_upgrade()
         self.exchange = self._events.on_request(
             parser.get_method().decode(), target, headers, version == "1.1", parser.should_keep_alive()

@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from rpcfw._core.call import Call, Handler
+from rpcfw._core.call import Call, Handler, ResponseChange, change_response, response_log
 from rpcfw._core.codec.pydantic_types import holds_references
 from rpcfw._core.idempotency_keys import (
     CHOSEN,
@@ -60,15 +60,18 @@ logger = get_logger("rpcfw")
 
 _DRIFT = 0.05
 """Maximum relative clock drift between two hosts."""
+_State = tuple[Call, asyncio.Future[None], list[ResponseChange]]
+"""The parts of a `_Run` that its task uses. The run itself would form a cycle with the task's exception."""
 
 
 class IdempotencyCache:
     """Server middleware that runs a call at most once per idempotency key.
 
-    The result or error is stored and returned for any retry with the same key. Reply metadata is not stored. If a retry
-    arrives while the first attempt is still running, the retry waits for its outcome. If the connection is lost, the
-    handler keeps running until the call's deadline so that the client can retry. The handler is cancelled once no
-    caller is waiting. Streaming calls and calls without a key are not affected.
+    The result or error is stored and returned for any retry with the same key. So are the status and headers from
+    `rpcfw.http.set_response`, but other reply metadata is not stored. If a retry arrives while the first attempt is
+    still running, the retry waits for its outcome. If the connection is lost, the handler keeps running until the
+    call's deadline so that the client can retry. The handler is cancelled once no caller is waiting. Streaming calls
+    and calls without a key are not affected.
 
     Keys are scoped to the method and, with authentication, to the user. Reusing a key with different arguments fails
     with `INVALID_ARGUMENT`. Arguments must therefore decode deterministically, so avoid random default values.
@@ -159,14 +162,16 @@ class IdempotencyCache:
                 if run.reserved.done():
                     raise reused_key(call)
             if run is None:
-                reserved = asyncio.get_running_loop().create_future()
-                running = self._run(handler, call, (key, digest), since, reserved)
-                run = self._running[key] = _Run(running, call, digest, reserved)
+                running = functools.partial(self._run, handler, (key, digest), since)
+                run = self._running[key] = _Run(running, call, digest)
                 run.task.add_done_callback(lambda _: self._running.pop(key, None))
             try:
                 await run.wait(call)
                 if run.task.cancelled():
                     raise unknown_outcome(call.method, "the handler was cancelled while running")
+                if run.response and not (call is run.call and run.reserved.done()):  # this is a replay
+                    for change in run.response:
+                        change_response(context_of(call) or call.server_context, *change)
                 if not run.is_shared:
                     return run.task.result()
                 if (error := run.task.exception()) is not None:
@@ -199,14 +204,10 @@ class IdempotencyCache:
         return call.deadline - span_s * (1 + _DRIFT) - MARGIN_S
 
     async def _run(
-        self,
-        handler: Handler,
-        call: Call,
-        identity: tuple[bytes, bytes],
-        since: float | None,
-        reserved: asyncio.Future[None],
+        self, handler: Handler, identity: tuple[bytes, bytes], since: float | None, state: _State
     ) -> Any:
         """Return the stored outcome if there is one. Otherwise, run the handler and store its outcome."""
+        call, reserved, response = state
         method, (key, digest) = call.method, identity
         known = await self._store.begin(key, method, since)
         if known is not None:
@@ -215,10 +216,12 @@ class IdempotencyCache:
             if known.error is not None:
                 raise copy_error(known.error)
             try:
+                response += msgspec.msgpack.decode(known.response) if known.response else ()
                 return decode_copy(method.result, known.result)
             except Exception as problem:
                 raise unreadable(method, problem) from problem
         reserved.set_result(None)
+        response_log.set((context_of(call), response))
         found: Found = []
         early: list[Any] = [call, ..., b""]
         before_exit.set(functools.partial(_encode_before_exit, early))
@@ -249,7 +252,8 @@ class IdempotencyCache:
             _, encoded, encoding = early
             early[:] = None, ..., b""  # work that the handler has started still refers to this list
         try:
-            outcome = Outcome(encoding if encoded is result else encode_copy(method.result, result))
+            encoding = encoding if encoded is result else encode_copy(method.result, result)
+            outcome = Outcome(encoding, response=msgspec.msgpack.encode(response) if response else b"")
         except Exception as problem:  # the server reports this error to the first caller itself
             code, why = Code.INTERNAL, f"failed to serialize the result: {problem}"
             if holds_references(method.result):
@@ -282,12 +286,16 @@ class IdempotencyCache:
 class _Run:
     """A running handler task, shared by all requests that have the same idempotency key."""
 
-    __slots__ = ("call", "digest", "is_shared", "is_storing", "reserved", "task", "waiting")
+    __slots__ = ("call", "digest", "is_shared", "is_storing", "reserved", "response", "task", "waiting")
 
-    def __init__(self, run: Any, call: Call, digest: bytes, reserved: asyncio.Future[None]) -> None:
-        self.call, self.reserved, self.is_shared = call, reserved, False
+    def __init__(self, run: Any, call: Call, digest: bytes) -> None:
+        loop = asyncio.get_running_loop()
+        self.call, self.reserved, self.is_shared = call, loop.create_future(), False
+        self.response: list[ResponseChange] = []
         self.digest, self.is_storing = digest, False
-        self.task: asyncio.Task[Any] = asyncio.get_running_loop().create_task(run, name=call.method.path)
+        self.task: asyncio.Task[Any] = loop.create_task(
+            run((call, self.reserved, self.response)), name=call.method.path
+        )
         self.task.add_done_callback(_retrieve_exception)
         self.waiting: list[Call] = []
 

@@ -70,6 +70,8 @@ write(not format and keep_ms, 'released:' .. token, 1)
 def encode_outcome(method: MethodSpec, outcome: Outcome) -> bytes:
     """Encode an outcome as a MessagePack map. An error that cannot be serialized loses its details or type."""
     fields: dict[str, Any] = {"digest": outcome.digest, "result": outcome.result}
+    if outcome.response:
+        fields["response"] = outcome.response
     error = outcome.error
     try:
         if isinstance(error, RpcError):
@@ -104,4 +106,4 @@ def decode_outcome(method: MethodSpec, data: bytes) -> Outcome:
     elif "declared" in fields:
         name, values = fields["declared"]
         error = codec_of(method, stored=True).errors[name].decode(values)
-    return Outcome(fields["result"], error, fields["digest"])
+    return Outcome(fields["result"], error, fields["digest"], fields.get("response", b""))

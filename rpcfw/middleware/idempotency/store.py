@@ -137,7 +137,7 @@ class MemoryIdempotencyStore:
         begun_at, is_repeat = self._running.pop(key, (now, False))
         self._running_repeats -= is_repeat
         outcomes = self._ended_repeats if is_repeat else self._ended
-        size = _ENTRY_BYTES + len(outcome.result)
+        size = _ENTRY_BYTES + len(outcome.result) + len(outcome.response)
         if size > (outcomes.max_bytes - outcomes.bytes if is_repeat else outcomes.max_bytes):
             why = f"the call ran, but its result of {len(outcome.result):,} bytes was too large to store"
             outcome = msgspec.structs.replace(unknown(method, why), digest=outcome.digest)

@@ -114,10 +114,10 @@ def _status_bytes(name):
         return next(int(line.split()[1]) * 1024 for line in status if line.startswith(name))
 
 
-async def main(spare_bytes):
+async def main(spare_bytes, *others):
     resource.setrlimit(resource.RLIMIT_NOFILE, (2048, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
     limits = rpcfw.Limits(handshake_timeout_s=2, stall_s=2, block_threshold_s=None, max_memory_bytes=64 << 20)
-    async with rpcfw.serve(Service(), limits=limits, protocols=[Http()]) as server:
+    async with rpcfw.serve(Service(), *others, limits=limits, protocols=[Http()]) as server:
         if sys.platform == "linux":  # macOS does not enforce this limit
             resource.setrlimit(resource.RLIMIT_AS, (_status_bytes("VmSize") + spare_bytes,) * 2)
         print(server.endpoint, flush=True)

@@ -56,7 +56,7 @@ async def test_a_disconnect_after_a_large_upload_cancels_the_handler():
         Service(),
     )
     app = rpcfw.http.asgi(service, limits=limits())
-    assert await statuses_of(app, "/T/upload?waits=1", lambda: asyncio.sleep(1, messages.pop())) == []
+    assert await statuses_of(app, "/T/upload?waits=1", lambda: asyncio.sleep(1, messages.pop())) == [499]
     assert service.cancelled.is_set()
 
 

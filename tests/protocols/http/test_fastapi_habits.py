@@ -35,9 +35,9 @@ async def test_fastapi_parameter_sources_are_rejected_at_startup(name):
 
 
 @pytest.mark.parametrize("field", [pydantic.Field, fastapi.Query])
-async def test_an_alias_is_rejected_in_a_rest_route(field):
-    with pytest.raises(InterfaceError, match="'user' has the alias 'userId'"):
-        http.openapi(service_with(Annotated[int, field(alias="userId")]))
+async def test_a_rest_route_reads_an_alias_or_else_the_name(field):
+    async with serving(service_with(Annotated[int, field(alias="userId")])) as site:
+        assert (await site.ask("GET /items?userId=2")).json() == 2
     async with serving(service_with(Annotated[int, field(ge=1)])) as site:
         assert (await site.ask("GET /items?user=2")).json() == 2
 

@@ -11,6 +11,7 @@ from subprocess import PIPE
 import pytest
 
 import rpcfw
+from tests.protocols.http.form_service import END, MULTIPART, part
 from tests.protocols.http.raw import Connection, Site, request
 from tests.protocols.http.service import Service
 
@@ -46,10 +47,15 @@ async def call_repeatedly(endpoint, done):
 
 
 @pytest.fixture
-async def site():
+async def site(request):
     files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(files[0], 2048), files[1]))
-    command = sys.executable, "-m", "tests.protocols.http.service", str(SPARE_BYTES)
+    command = (
+        sys.executable,
+        "-m",
+        f"tests.protocols.http.{getattr(request, 'param', 'service')}",
+        str(SPARE_BYTES),
+    )
     process = await asyncio.create_subprocess_exec(
         *command, cwd=Path(__file__).parents[3], stdout=PIPE, stderr=PIPE
     )
@@ -88,3 +94,34 @@ async def test_hostile_clients_are_cut_off_while_healthy_callers_continue(site):
     assert statuses == [408, 408, 431, 413, 400, 400]
     assert answers <= 40
     assert (await site.ask("/T/peak_bytes")).json() - before < SPARE_BYTES
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("site", ["form_service"], indirect=True)
+async def test_forms_use_bounded_memory(site):
+    padded = b'--b\r\ncontent-disposition:%bform-data; name="a"\r\n\r\n\r\n' % (b" " * 4000)
+    for body, status in [
+        (part("file", bytes(15 << 20), "a"), 200),
+        (part("file", b"\r\n--bx" * 2_000_000, "a"), 200),
+        (part("title", bytes(15 << 20)), 413),
+        (part("a", b"") * 200_000, 413),
+        (padded * 999, 413),
+        (b"\r\n" * 5_000_000, 413),
+        (b"--b\r\na: " + b"x" * 10_000_000, 400),
+    ]:
+        assert await status_of(site, request("/small", body + END, MULTIPART)) == status
+    encoded = {"content-type": "application/x-www-form-urlencoded"}
+    for body in (b"title=" + b"%41" * 5_000_000, b"a&" * 400_000):
+        assert await status_of(site, request("/small", body, encoded)) == 413
+    assert await status_of(site, request("/large", part("a", bytes(20 << 20), "a"), MULTIPART)) == 413
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("site", ["form_service"], indirect=True)
+async def test_curl_uploads_a_file_that_is_larger_than_the_servers_memory(site, tmp_path):
+    with (path := tmp_path / "é.png").open("wb") as file:
+        file.truncate(2 * SPARE_BYTES)
+    url = site.server.endpoint.replace("tcp", "http") + "/large"
+    options = "-sS", "--noproxy", "*", "-F", "title=a", "-F", f"file=@{path}"
+    curl = await asyncio.create_subprocess_exec("curl", *options, url, stdout=PIPE)
+    assert (await curl.communicate())[0].decode() == f'"a é.png image/png {2 * SPARE_BYTES}"'

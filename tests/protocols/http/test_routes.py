@@ -106,7 +106,7 @@ async def test_statuses_204_and_205_have_no_body():
         (lambda: http.get("orders"), "must start with '/'"),
         (lambda: http.get("/orders?a=1"), "query string"),
         (lambda: http.get, "requires a path"),
-        (lambda: http.get("/a", status=404), "from 200 to 299"),
+        (lambda: http.get("/a", status=404), "from 200 to 399"),
         (lambda: http.get("/{other}"), "not a parameter"),
         (lambda: http.get("/{order}"), "single value"),
         (lambda: http.post("/a", body="other"), "body='other'"),

@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
+import time
 from collections.abc import Callable, Mapping
+from email.utils import formatdate
 from typing import Any, Final
 
 from rpcfw._core.limits import ConnectionLimits
@@ -32,7 +34,9 @@ def encode_headers(headers: Headers) -> list[tuple[bytes, bytes]]:
 
 
 @functools.lru_cache(maxsize=32)
-def _response_headers(status: int, headers: Headers) -> RawHeaders:
+def _response_headers(status: int, headers: Headers, unix_time: int | None) -> RawHeaders:
+    if unix_time is not None:
+        headers = [*headers, ("date", formatdate(unix_time, usegmt=True))]
     return [(b":status", b"%d" % status), *encode_headers(headers), (b"x-content-type-options", b"nosniff")]
 
 
@@ -63,6 +67,10 @@ class Http2Exchange(Exchange):
             headers["host"] = headers.pop(":authority")
 
     @property
+    def scheme(self) -> str:
+        return "https" if self._connection.is_tls else "http"
+
+    @property
     def peer(self) -> str:
         return self._connection.peer
 
@@ -86,15 +94,24 @@ class Http2Exchange(Exchange):
             else:
                 self.is_streaming = True
 
+    def _head(self, status: int, headers: Headers) -> RawHeaders:
+        # gRPC clients would show a Date header as metadata, and simulations must repeat exactly.
+        is_undated = "grpc" in self.headers.get("content-type", "") or hasattr(
+            self._connection.loop, "start_task"
+        )
+        return _response_headers(
+            status, (*headers, *self.extra_headers), None if is_undated else int(time.time())
+        )
+
     def respond(self, status: int, headers: Headers, body: bytes) -> None:
-        head = _response_headers(status, (*headers, *self.extra_headers))
-        if status != 204:
+        head = self._head(status, headers)
+        if status not in (204, 304):
             head = [*head, (b"content-length", b"%d" % len(body))]
-        self.send(head, b"" if self.method == "HEAD" or status == 204 else body, ())
+        self.send(head, b"" if self.method == "HEAD" or status in (204, 304) else body, ())
 
     def start(self, status: int, headers: Headers) -> None:
         self.resume_body()
-        self.send(_response_headers(status, (*headers, *self.extra_headers)), b"", None)
+        self.send(self._head(status, headers), b"", None)
 
     def write(self, data: bytes) -> None:
         if self.method != "HEAD":
@@ -182,7 +199,7 @@ class Http2Connection(Http2Link):
     ) -> None:
         super().__init__(limits, settings.connections.buffer, is_client=False)
         self.settings, self.fail_request = settings, fail_request
-        self.peer = ""
+        self.peer, self.is_tls = "", False
         self.certificate: Mapping[str, Any] = {}
         self._decode_headers = HeaderDecoder().decode
         self._opened_at = self._active_at = self.loop.time()
@@ -198,6 +215,7 @@ class Http2Connection(Http2Link):
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
         self.peer = peer_name(transport)
+        self.is_tls = transport.get_extra_info("ssl_object") is not None
         self.certificate = transport.get_extra_info("peercert") or {}
         if not self.settings.connections.add(self) or self.settings.free_connections() < 0:
             self.abort()

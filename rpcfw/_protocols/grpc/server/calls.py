@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Iterable, Iterator
 from typing import Any, Final
 
 from rpcfw._core.codec import MessageError
-from rpcfw._core.metadata import Metadata
+from rpcfw._core.metadata import Metadata, SuccessOnly, merge_headers
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.result_error import no_stream_error, result_error
 from rpcfw._protocols.grpc.http2.server import Http2Exchange
@@ -197,6 +197,11 @@ class GrpcCall(ExchangeContext, eq=False):
             [*(pair for pair in self.trailers if pair[0] not in names), *added]
         )
 
+    def _set_response(self, status: int | None, headers: Headers) -> None:
+        added = self._checked(pair for pair in headers if pair[0] not in ("content-type", "content-length"))
+        marked = [(name, SuccessOnly(value)) for name, value in added]
+        self.trailers = self._within_limit(merge_headers(self.trailers, marked))
+
     def add_trailers(self, pairs: Pairs) -> None:
         """Add trailers to the response. A name can be repeated."""
         self.trailers = self._within_limit([*self.trailers, *self._checked(pairs)])
@@ -292,7 +297,8 @@ class GrpcCall(ExchangeContext, eq=False):
     def _send_error(self, method: ServedMethod | None, error: Exception) -> None:
         """End the response with an error status."""
         refused = isinstance(error, RpcError) and error.executed is False
-        trailers = [*self.trailers, (EXECUTED, "false")] if refused else self.trailers
+        kept = [pair for pair in self.trailers if type(pair[1]) is not SuccessOnly]
+        trailers = [*kept, (EXECUTED, "false")] if refused else kept
         self.dialect.end(self.exchange, status_of(error, method, self.codec), trailers)
         if self.cancelled and isinstance(self.exchange, Http2Exchange):
             self.exchange.is_streaming = (

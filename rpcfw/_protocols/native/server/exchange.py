@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 from rpcfw._core.codec import Encoded, MessageError, size_of
 from rpcfw._core.interface import MethodSpec
-from rpcfw._core.metadata import Metadata, pack_metadata
+from rpcfw._core.metadata import Metadata, SuccessOnly, pack_metadata
 from rpcfw._core.method_codec import MethodCodec, codec_of
 from rpcfw._core.references import UNSENDABLE_REFERENCE, current_scope
 from rpcfw._core.snapshot import Found
@@ -268,7 +268,11 @@ class ServerExchange(ServerContext, eq=False):
             return
         flags, limit = END | ERROR | (REFUSED if refused else 0), writer.limits.max_message_bytes
         if self.reply_metadata and len(body) <= limit:
-            flags, body = flags | METADATA, _metadata_head(self.reply_metadata) + body
+            kept = {
+                name: value for name, value in self.reply_metadata.items() if type(value) is not SuccessOnly
+            }
+            if kept:
+                flags, body = flags | METADATA, _metadata_head(kept) + body
         if len(body) > limit:
             flags &= ~METADATA
             message = (

@@ -1,0 +1,142 @@
+"""The HTTP request and response as a handler sees them, and the types for declaring its parameters."""
+
+from __future__ import annotations
+
+import dataclasses
+import email.message
+import http.cookies
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any
+from urllib.parse import parse_qs, quote
+
+from rpcfw._core.call import change_response, current_call, response_log
+from rpcfw._core.results import context_of
+from rpcfw._protocols.http.exchange import Exchange
+from rpcfw._protocols.http.headers import headers_of
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Query:
+    """Marks a parameter that REST routes read from the query string.
+
+    A list is a repeated name. If a message is the only query parameter, each of its fields is one.
+
+    Attributes:
+        alias: The name in the URL. Other protocols use the name of the parameter.
+
+    Example:
+        ```python
+        async def find(self, tags: Annotated[list[str], Query(alias="tag")]) -> list[Order]: ...
+        ```
+    """
+
+    alias: str | None = None
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class File:
+    """An uploaded file. The caller chooses its name and type, so do not trust them."""
+
+    filename: str
+    content_type: str
+    data: bytes = dataclasses.field(repr=False)
+
+
+@dataclasses.dataclass(frozen=True, slots=True, repr=False)  # most fields can hold credentials
+class Request:
+    """The HTTP request of a call, as returned by `current_request`.
+
+    Attributes:
+        method: The HTTP method, such as ``GET``.
+        scheme: ``http`` or ``https``.
+        url: The full URL. Its host comes from the caller's Host header.
+        headers: The headers by lowercase name. Repeated headers are joined with commas.
+        cookies: The cookies by name.
+        query: The values of each name in the query string.
+        content_type: The type of the body or of a form's streamed file, or an empty string.
+        content_length: The size of that body or file, or None if it is not known in advance.
+        filename: The name that the caller has given to that body or file, or an empty string.
+    """
+
+    method: str
+    scheme: str
+    url: str
+    headers: Mapping[str, str]
+    cookies: Mapping[str, str]
+    query: Mapping[str, list[str]]
+    content_type: str
+    content_length: int | None
+    filename: str
+
+
+def current_request() -> Request | None:
+    """Return the HTTP request of the current call, or None if its protocol is not based on HTTP.
+
+    Raises:
+        LookupError: Called outside a handler.
+    """
+    context = context_of(current_call())
+    if not isinstance(exchange := getattr(context, "exchange", None), Exchange):
+        return None
+    headers, scheme = exchange.headers, exchange.forwarded_scheme or exchange.scheme
+    root = f"{scheme}://{quote(headers.get('host', 'localhost'), ':[]')}{quote(exchange.root_path)}"
+    url = root + (exchange.raw_path or exchange.path) + (exchange.query and f"?{exchange.query}")
+    pairs = (each.partition("=") for each in headers.get("cookie", "").split(";") if "=" in each)
+    unquote = http.cookies.SimpleCookie().value_decode
+    cookies = {name.strip(): unquote(value.strip())[0] for name, _, value in pairs}
+    upload: tuple[str, int | None, str] = "", None, ""  # the body of a gRPC request is not the upload
+    if file := getattr(context, "file", None):
+        upload = file.content_type, None, file.filename
+    elif hasattr(context, "is_gzip"):
+        parsed = email.message.Message()
+        parsed["content-disposition"] = headers.get("content-disposition", "")
+        length = (
+            int(headers["content-length"]) if "content-length" in headers and not context.is_gzip else None
+        )
+        upload = headers.get("content-type", ""), length, parsed.get_filename("")
+    query = parse_qs(exchange.query, keep_blank_values=True)
+    return Request(exchange.method, scheme, url, {**headers}, cookies, query, *upload)
+
+
+def set_response(
+    status: int | None = None, headers: Mapping[str, str | int] | Iterable[tuple[str, str | int]] = ()
+) -> None:
+    """Set the status and headers of the response to the current call. If the call fails, neither is sent.
+
+    Other protocols ignore the status, and send the headers as reply metadata.
+
+    Args:
+        status: A status from 200 to 599. With 204, 205 or 304, the result is not sent.
+        headers: A mapping, or pairs in which a name can be repeated. They replace earlier headers of the same names,
+            except for ``Set-Cookie`` and ``Vary``.
+
+    Raises:
+        LookupError: Called outside a handler.
+        ValueError: The status or a value is invalid, or a stream has already sent its headers.
+        RpcError: A name is invalid, or the headers are too large.
+
+    Example:
+        ```python
+        rpcfw.http.set_response(303, {"Location": f"/orders/{order.id}"})
+        ```
+    """
+    if status is not None and not (isinstance(status, int) and 200 <= status <= 599):
+        raise ValueError(f"status must be from 200 to 599, got {status!r}")
+    given: Any = headers
+    pairs = []
+    for name, value in given.items() if isinstance(given, Mapping) else given:
+        if not (isinstance(value, str) or type(value) is int):
+            raise ValueError(f"the header {name!r} must be a str or an int, got {value!r}")
+        pairs.append(
+            (name.lower(), "".join(value) if isinstance(value, str) else str(value))
+        )  # not an enum's name
+        if name.lower() != "content-length":
+            next(headers_of({name.lower(): ""}))  # checks the name on every protocol
+        elif not re.fullmatch("[0-9]{1,19}", str(value)):
+            raise ValueError(f"Content-Length must be a number of bytes, got {value!r}")
+    call, status = current_call(), status and int(status)
+    context = context_of(call) or call.server_context
+    change_response(context, status, pairs)
+    if (log := response_log.get(None)) and log[0] is context:
+        log[1].append((status, pairs))

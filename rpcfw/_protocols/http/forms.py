@@ -1,0 +1,246 @@
+"""Reads multipart and URL-encoded forms as they arrive. One file can be passed on as the method's stream."""
+
+# pyright: reportGeneralTypeIssues=false
+# Pyright puts the base's keyword-only fields before those of FormCall, but msgspec puts them last.
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable
+from typing import Any, Final
+from urllib.parse import parse_qsl
+
+import msgspec
+
+from rpcfw._protocols.dispatcher import ServedMethod
+from rpcfw._protocols.http.calls import LARGE_BYTES, HttpCall, body_too_large
+from rpcfw._protocols.http.codec import MAX_FORM_TEXT_BYTES, OperationCodec, Parts, form_text_too_large
+from rpcfw._protocols.http.context import File
+from rpcfw._protocols.http.encodings import FORMS
+from rpcfw._protocols.http.errors import HttpError, fail_request
+from rpcfw.errors import InterfaceError, RpcError
+
+_MAX_PARTS: Final = 1000
+_MAX_FRAMING_BYTES: Final = 256 * 1024
+"""The limit for the boundaries and headers of all parts, some of which are parsed byte by byte."""
+_SILENT: Final = logging.Logger("multipart", logging.CRITICAL)  # noqa: LOG001  # must not inherit any handlers
+
+
+def multipart_module(where: str = "") -> Any:
+    """Import python-multipart. Raises InterfaceError if it is not installed."""
+    try:
+        from python_multipart import multipart
+    except ImportError:
+        raise InterfaceError(
+            f"{where}: forms require python-multipart; run: pip install 'rpcfw[http]'"
+        ) from None
+    return multipart
+
+
+class MultipartReader:
+    """Parses a multipart body. python-multipart calls the methods whose names start with ``on_``.
+
+    Attributes:
+        parts: The complete parts, up to the streamed file.
+        size: The number of bytes that have been kept in memory.
+        file: The name and type of the streamed file, once it has begun.
+        is_complete: Whether the closing boundary has arrived.
+    """
+
+    def __init__(self, content_type: str, codec: OperationCodec) -> None:
+        self.parts: Parts = {}
+        self.file: File | None = None
+        self.size = self._count = self._framing = 0
+        self.is_complete = self._is_streaming = False
+        self._codec, self._module = codec, multipart_module()
+        self._headers: dict[bytes, bytes] = {}
+        self._header = self._value = b""
+        self._part = "", "", ""
+        self._data = bytearray()
+        self._streamed: list[bytes] = []
+        if not (boundary := self._module.parse_options_header(content_type)[1].get(b"boundary")):
+            raise ValueError("the Content-Type header has no boundary; let your HTTP client set that header")
+        callbacks = {name: getattr(self, name) for name in vars(MultipartReader) if name.startswith("on_")}
+        self._parser: Any = self._module.MultipartParser(boundary, callbacks)
+        self._parser.logger = _SILENT  # it would log a warning for each invalid request
+
+    def feed(self, data: bytes) -> bytes:
+        """Parse more of the body, and return its data for the streamed file. Raises ValueError or HttpError."""
+        for start in range(0, len(data), LARGE_BYTES):
+            self._framing += len(piece := data[start : start + LARGE_BYTES])
+            self._parser.write(piece)
+            if self._framing > _MAX_FRAMING_BYTES:
+                raise HttpError(
+                    413, f"the form has more than {_MAX_FRAMING_BYTES:,} bytes outside of its values"
+                )
+        streamed, self._streamed = self._streamed, []
+        return b"".join(streamed)
+
+    def close(self) -> None:
+        """Release the data, and the parser, which refers to this object."""
+        self._parser, self.parts, self._data, self._streamed = None, {}, bytearray(), []
+
+    def on_header_field(self, data: bytes, start: int, end: int) -> None:
+        self._header += data[start:end]
+
+    def on_header_value(self, data: bytes, start: int, end: int) -> None:
+        self._value += data[start:end]
+
+    def on_header_end(self) -> None:
+        self._headers[self._header.lower()] = self._value.strip()
+        self._header = self._value = b""
+
+    def on_headers_finished(self) -> None:
+        headers, self._headers, self._count = self._headers, {}, self._count + 1
+        if self._count > _MAX_PARTS:
+            raise _too_many_fields()
+        options = self._module.parse_options_header(headers.get(b"content-disposition"))[1]
+        if b"name" not in options:
+            raise ValueError("a part has no Content-Disposition header with a name")
+        if headers.get(b"content-transfer-encoding", b"").lower() not in (b"", b"binary", b"8bit", b"7bit"):
+            raise ValueError("Content-Transfer-Encoding is not supported; send the raw bytes")
+        name, filename = options[b"name"].decode(), options.get(b"filename", b"").decode()
+        self._part = name, filename, headers.get(b"content-type", b"").decode()
+        if self.file is None:
+            self.size += sum(map(len, self._part))
+        elif self._codec.reads_field(name):
+            raise _field_error(
+                name, "this field follows the streamed file; send one file, after the other fields"
+            )
+        stream = self._codec.stream
+        self._is_streaming = bool(stream and name == stream.name and filename)
+        if self._is_streaming:
+            self.file = File(*self._part[1:], b"")
+
+    def on_part_data(self, data: bytes, start: int, end: int) -> None:
+        self._framing -= end - start
+        if self._is_streaming:
+            self._streamed.append(data[start:end])
+        elif self.file is None:
+            self._data += data[start:end]
+            self.size += end - start
+
+    def on_part_end(self) -> None:
+        if self.file is None:
+            self.parts.setdefault(self._part[0], []).append(File(*self._part[1:], bytes(self._data)))
+            self._data.clear()
+
+    def on_end(self) -> None:
+        self.is_complete = True
+
+
+class FormCall(HttpCall, eq=False):
+    """A call whose request is a form. The handler starts at the end of the form, or where its streamed file begins."""
+
+    reader: MultipartReader | None = None
+    file: File | None = None
+    received: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
+
+    def begin(self) -> None:
+        """Start receiving the form."""
+        self.exchange.listener = self
+        self.exchange.resume_body()
+
+    def on_body(self, data: bytes) -> None:
+        """Parse the next part of the form."""
+        try:
+            if self.content_type[0] == FORMS[1]:
+                self._feed(data)
+            elif self.content_type[0] != FORMS[0]:
+                raise HttpError(415, f"this route reads a form; send it as {FORMS[1]}")
+            elif len(self.body) + len(data) > MAX_FORM_TEXT_BYTES:
+                raise form_text_too_large()
+            else:
+                self._append(data)
+        except RpcError as error:
+            self._stop(error.with_traceback(None))
+        except ValueError as error:
+            self._stop(HttpError(400, f"invalid multipart body: {error}"))
+
+    def _feed(self, data: bytes) -> None:
+        reader = self.reader = self.reader or MultipartReader(
+            self.exchange.headers["content-type"], self.codec
+        )
+        streamed, limit = reader.feed(data), self.dispatcher.settings.max_message_bytes
+        if self.file is None:
+            if reader.size > limit:
+                raise body_too_large(limit)
+            if reader.size >= LARGE_BYTES:
+                self.dispatcher.hold(self, reader.size - self.held)
+            self.file, self.request_bytes = reader.file, reader.size
+            if self.file is not None:
+                HttpCall.begin(self)
+        if streamed and self.upload is not None:
+            self.upload.feed(streamed)
+
+    def on_body_end(self) -> None:
+        """Start the handler, or end its stream."""
+        if self.reader is not None and not self.reader.is_complete:
+            self._stop(HttpError(400, "invalid multipart body: it ends before its closing boundary"))
+        elif self.upload is not None:
+            self.received.set()
+            self.upload.feed_end()
+        elif self.codec.stream is not None:
+            self._stop(_field_error(self.codec.stream.name, "the form has no file with this name"))
+        else:
+            self.request_bytes += len(self.body)
+            self._dispatch()
+
+    def _stop(self, error: Any) -> None:
+        if self.file is None:
+            self.reject(self.codec.method, error)
+        elif self.task is not False:  # otherwise the dispatcher is already rejecting the call
+            fail_request(self.exchange, error)
+        else:
+            self.exchange.listener = None
+
+    def _read(self, method: ServedMethod) -> tuple[Any, ...]:
+        parts: Parts = {}
+        if self.reader is not None:
+            parts, self.reader.parts = self.reader.parts, {}
+        elif self.body.count(b"&") >= _MAX_PARTS:
+            raise _too_many_fields()
+        text, self.body = self.body.decode("latin-1"), b""
+        for name, value in parse_qsl(text, keep_blank_values=True, encoding="latin-1"):
+            part = File("", self.exchange.headers["content-type"], value.encode("latin-1"))
+            parts.setdefault(name.encode("latin-1").decode(), []).append(part)
+        try:
+            values = self.codec.arguments(
+                self.path_values, self.exchange.query, b"", self.content_type, parts
+            )
+        except RpcError as error:
+            if self.file is not None and "missing required" in error.message:
+                error.message += "; form fields must come before the file"
+            raise
+        return values if self.upload is None else method.codec.with_stream(values, self.upload)
+
+    def reply(self, method: ServedMethod, result: Any, /) -> Awaitable[None] | None:
+        """Send the result, but only once it is certain that no field follows the streamed file."""
+        if self.upload is None or self.received.is_set() or method.spec.kind.streams_out:
+            return HttpCall.reply(self, method, result)
+        body = self.prepared_body(method, result) or self.codec.encode(result, self.media_type)
+        return self._send(body, is_none=result is None)
+
+    async def _until_received(self) -> None:
+        if self.upload is not None and self.exchange.listener is self and not self.received.is_set():
+            if self.cancelled:  # the handler has suppressed its cancellation
+                raise asyncio.CancelledError
+            await self.upload.aclose()
+            await self.received.wait()
+
+    def finish(self) -> None:
+        """Release the form."""
+        HttpCall.finish(self)
+        if self.reader is not None:
+            self.reader.close()
+
+
+def _too_many_fields() -> HttpError:
+    return HttpError(413, f"the form has more than {_MAX_PARTS:,} fields")
+
+
+def _field_error(name: str, problem: str) -> HttpError:
+    error = HttpError(400, f"{name:.100}: {problem}")
+    error.details = {"field": name}
+    return error
