@@ -18,6 +18,7 @@ from rpcfw._core.idempotency_keys import AGE, KEY, MEMORY, REDIRECTS, REPLICATED
 from rpcfw._core.interface import CallKind, MethodSpec
 from rpcfw._core.metadata import pack_metadata
 from rpcfw._core.runtime.backoff import Backoff
+from rpcfw._core.text.method_names import selectors
 from rpcfw.errors import Code, Origin, Redirect, RpcError
 from rpcfw.limiter.budget import RetryBudget
 from rpcfw.middleware.repeated_streams import RepeatableSource
@@ -60,8 +61,8 @@ class RetryRules:
         """Return the maximum number of attempts for a method."""
         if not self.per_method:
             return self.attempts
-        of_service = self.per_method.get(method.service, self.attempts)
-        return self.per_method.get(f"{method.service}.{method.name}", of_service)
+        names = selectors(method.service, method.name)
+        return next((self.per_method[name] for name in names if name in self.per_method), self.attempts)
 
     def backoff_s(self, attempt: int) -> float:
         """Return a random backoff delay to apply after the given attempt."""

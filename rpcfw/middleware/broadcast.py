@@ -15,6 +15,7 @@ from rpcfw._core.call import Call, Handler
 from rpcfw._core.call_route import CallRoute, Outcomes
 from rpcfw._core.checks.arguments import check_text
 from rpcfw._core.interface import CallKind
+from rpcfw._core.text.method_names import selectors
 from rpcfw.errors import Code, Origin, RpcError
 
 _MAX_LISTED_FAILURES = 5
@@ -44,7 +45,7 @@ class Broadcast:
             check_text(name, "methods", 'Broadcast("shop.Cache.clear")')
         if result not in ("first", "all"):
             raise ValueError(f'result must be "first" or "all", got {result!r}')
-        self._methods = frozenset(name.replace("/", ".") for name in methods)
+        self._methods = frozenset(methods)
         self._all = result == "all"
 
     def __call__(self, handler: Handler) -> Handler:
@@ -73,8 +74,7 @@ class Broadcast:
         return broadcast
 
     def _is_selected(self, service: str, method: str) -> bool:
-        methods = self._methods
-        return not methods or service in methods or f"{service}.{method}" in methods
+        return not (self._methods and self._methods.isdisjoint(selectors(service, method)))
 
 
 def _combine(call: Call, outcomes: Outcomes, *, as_dict: bool) -> Any:

@@ -94,7 +94,7 @@ class Retry:
                     f"{name} must be at least 1 (the first attempt is included in the count), got {number}"
                 )
         self.budget = budget or RetryBudget()
-        named = {name.replace("/", "."): number for name, number in (per_method or {}).items()}
+        named = dict(per_method or {})
         self._rules = RetryRules(attempts, named, self.budget, first_wait_s, max_wait_s, rng or new_rng())
 
     def __call__(self, handler: Handler) -> Handler:

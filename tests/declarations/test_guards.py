@@ -255,11 +255,16 @@ class Bank:
 
 
 async def test_guards_run_on_a_reference():
-    async with rpcfw.serve(Bank()) as server, rpcfw.connect(server.endpoint) as client:
+    server = rpcfw.serve(Bank(), middleware=[IdempotencyCache()])
+    async with server, rpcfw.connect(server.endpoint) as client:
         account = await client.stub(Bank).open()
         assert await account.add(1) == 1
         with denied():
             await account.add(-1)
+        keyed = account.with_options(metadata={KEY: "a"})
+        assert await keyed.add(1) == await keyed.add(1) == 1
+        with revoked(), denied():
+            await keyed.add(1)
 
 
 async def test_guards_run_before_a_command_is_replicated(tmp_path):

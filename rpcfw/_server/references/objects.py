@@ -36,11 +36,12 @@ from rpcfw._protocols.calls.stub import Stub
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.native.server.exchange import MethodTable
 from rpcfw._protocols.native.wire.handshake import Hello, MethodEntry
+from rpcfw._server.dependencies import guard_handler
 from rpcfw._server.executors import Executors
 from rpcfw._server.offload import with_keywords
 from rpcfw._server.references.cleanup import Cleanup
 from rpcfw._server.references.proxies import forward_loss
-from rpcfw._server.served_methods import memory_of
+from rpcfw._server.served_methods import guarding_replays, memory_of
 from rpcfw._server.skeleton import handler_of, handlers_of
 from rpcfw.errors import Code, InterfaceError, ReferenceLost, RpcError
 
@@ -313,12 +314,13 @@ class ExportedObjects:
                     len(entries), method.fingerprint, method.places
                 )
                 middleware = (self._keep_during, *self._middleware) if method.oneway else self._middleware
-                entries.append(ServedMethod(codec_of(method), handler, middleware))
+                own = guarding_replays(middleware, method, functools.partial(call, is_replay=True))
+                entries.append(ServedMethod(codec_of(method), handler, own))
         kind.methods = MethodTable(entries, Hello(self._limits, services, memory_of(self._middleware)))
         self._kinds[interface, specs] = kind
         return kind
 
-    async def _call(self, kind: Kind, call: Call) -> Any:
+    async def _call(self, kind: Kind, call: Call, *, is_replay: bool = False) -> Any:
         """Run a method of the object that a call refers to, and keep that object in use until the call has ended."""
         method, packed = call.method, call.metadata_bytes
         found = current_exports.get().get(_cached_id(packed) if len(packed) == _ID_BYTES else _id_in(packed))
@@ -327,6 +329,8 @@ class ExportedObjects:
         exported = found[0]
         exported.uses += 1
         try:
+            if is_replay:
+                return await guard_handler(exported.target, method, self._executors)(call)
             handler = exported.handlers.get(method) or await self._handler(exported, method)
             result = await handler(call)
             if not method.kind.streams_out or not hasattr(result, "__aiter__"):
