@@ -14,7 +14,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help demo shop documents test test-slow test-integration test-long test-stalled test-all-pythons pythons servers check docs build clean
+.PHONY: help demo shop documents conduit test test-slow test-integration test-long test-stalled test-all-pythons pythons servers check docs build clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -25,6 +25,8 @@ shop: env-shop ## a shop with three services and a web application (ARGS=--stay 
 	@$(BIN)/python -m examples.shop $(ARGS)
 documents: env-documents ## a document store with SQLAlchemy and a model (ARGS='--database URL' selects PostgreSQL)
 	@$(BIN)/python -m examples.documents $(ARGS)
+conduit: env-conduit ## serve the RealWorld API over REST, gRPC and the native protocol (ARGS go to `rpcfw run`)
+	@$(BIN)/rpcfw run examples.conduit.server:create $(ARGS)
 
 test: env-test ## the fast tests, in TESTERS=2 processes (ARGS='-k breaker' selects tests)
 	@$(PYTEST) $(ARGS)

@@ -81,10 +81,12 @@ nav:
       - recipes/sentry.md
       - recipes/structlog.md
       - recipes/web-frameworks.md
+      - recipes/migrating-from-fastapi.md
       - recipes/migrating-from-grpcio.md
       - recipes/dubbo.md
       - examples/grpc/README.md
       - examples/chat/README.md
+      - examples/conduit/README.md
       - examples/documents/README.md
   - Cluster:
       - cluster/service-discovery.md

@@ -1,14 +1,15 @@
 """Check for the programs that integration tests or benchmarks start: ``programs.py tests|benchmark``.
 
-As root on Debian, the script installs the missing system programs. Otherwise it names them and fails. Packages from npm
-and conda-forge, and gRPC's interop tests, do not need root. They are installed in `TOOLS`, where tests/tools.py
-finds them.
+As root on Debian, the script installs the missing system programs. Otherwise it names them and fails. Packages from
+npm, PyPI and conda-forge, and gRPC's interop tests, do not need root. They are installed in `TOOLS`, where
+tests/tools.py finds them.
 """
 
 from __future__ import annotations
 
 import os
 import platform
+import shlex
 import shutil
 import subprocess
 import sys
@@ -51,6 +52,8 @@ NPM_PACKAGES = [
 """The npm packages that the tests use, as ``name@version``."""
 CONDA_PACKAGES = ["grpcurl=1.9.3", "kubernetes-server=1.34"]
 """The programs from conda-forge that the tests use, as ``name=version``."""
+PYPI_PACKAGES = ["openapi-python-client==0.29.1"]
+"""The Python programs whose requirements conflict with those of rpcfw."""
 GRPC_VERSION = "1.51.1"
 """The version of Debian's source package `grpc`, which contains gRPC's interop tests."""
 GRPC_FILES = ["src/proto/grpc/testing", "src/python/grpcio_tests/tests/interop"]
@@ -92,7 +95,7 @@ def install_tools(folder: Path, command: list[str], packages: list[str]) -> None
         sys.exit(f"Install {command[0]}, which is required to install {wanted}")
     print(f"Installing {wanted} ...", flush=True)
     shutil.rmtree(folder, ignore_errors=True)
-    subprocess.run([*command, "--prefix", folder, *packages], stdin=subprocess.DEVNULL, check=True)
+    subprocess.run([*command, folder, *packages], stdin=subprocess.DEVNULL, check=True)
     stamp.write_text(wanted)
 
 
@@ -142,10 +145,12 @@ def main(group: str) -> None:
     if missing:
         apt_install(" ".join(missing).split())
     if group == "tests":
-        npm = "npm install --save-exact --ignore-scripts --no-audit --no-fund --loglevel error"
+        npm = "npm install --save-exact --ignore-scripts --no-audit --no-fund --loglevel error --prefix"
         install_tools(TOOLS / "npm", npm.split(), NPM_PACKAGES)
-        conda = "micromamba create --yes --quiet --channel conda-forge"
+        conda = "micromamba create --yes --quiet --channel conda-forge --prefix"
         install_tools(TOOLS / "conda", conda.split(), CONDA_PACKAGES)
+        pip = f'{shlex.quote(sys.executable)} -m venv "$0" && "$0/bin/pip" install --quiet "$@"'
+        install_tools(TOOLS / "pypi", ["sh", "-c", pip], PYPI_PACKAGES)
         install_grpc_interop(TOOLS / "grpc")
 
 

@@ -10,7 +10,9 @@ _KEPT_PACKAGES = sys.stdlib_module_names | {"rpcfw", "msgpack", "msgspec", "orjs
 _KEPT_PREFIXES = ("google.protobuf", "google._upb")
 # These modules must be reloaded together with the libraries that they share with the application.
 _RELOADED_PREFIXES = (
-    "rpcfw._protocols.http.pydantic_schema",
+    "rpcfw._protocols.http.schemas.pydantic_schema",
+    "rpcfw._protocols.http.invalid_fields",
+    "rpcfw.auth.jwks",
     "rpcfw.auth.jwt_tokens",
     "rpcfw.auth.keys",
     "rpcfw.config",

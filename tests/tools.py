@@ -13,6 +13,12 @@ GRPC_SOURCE = TOOLS / "grpc"
 
 def program(name):
     """Return the path of a program, or fail the test if it is not installed."""
-    folders = [NODE_MODULES / ".bin", TOOLS / "conda/bin", os.environ["PATH"], "/usr/sbin"]
+    folders = [
+        NODE_MODULES / ".bin",
+        TOOLS / "conda/bin",
+        os.environ["PATH"],
+        "/usr/sbin",
+        TOOLS / "pypi/bin",
+    ]
     found = shutil.which(name, path=os.pathsep.join(map(str, folders)))
     return found or pytest.fail(f"{name} is not installed; run `make servers`")

@@ -38,6 +38,7 @@ class Step(Marker, middleware="transactions.serve(...)"):
     external: bool = False
     timeout_s: float = 0.0
     formerly: tuple[str, ...] = ()
+    _is_internal = True  # exposing a service over HTTP or gRPC does not expose its steps
 
     @property
     def _is_for_stubs(self) -> bool:

@@ -98,7 +98,11 @@ def differences(old: Any, new: Any, path: str = "") -> Iterator[str]:
 async def test_the_openapi_document_keeps_its_operations_and_schemas(release: Path) -> None:
     async with web.serve(release) as server:
         document = await web.fetch_openapi(server.endpoint.port)
-    assert [*differences(read(release, "openapi.json"), document)] == []
+    released = read(release, "openapi.json")
+    for name, schema in released["components"]["schemas"].items():
+        if name.endswith(("-Input", "-Output")):  # corrected, because their shared title broke generators
+            schema["title"] = name
+    assert [*differences(released, document)] == []
 
 
 # ------------------------------------------------------------------------------------------------ gRPC

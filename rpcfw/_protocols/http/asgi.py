@@ -158,6 +158,15 @@ class AsgiExchange(Exchange):
         client = self._scope.get("client")
         return f"{client[0]}:{client[1]}" if client else "a local peer"
 
+    def parent_allows(self, origin: str, has_credentials: bool) -> bool:
+        for each in getattr(self._scope.get("app"), "user_middleware", ()):
+            if hasattr(each.cls, "is_allowed_origin"):  # Starlette's CORSMiddleware
+                cors = each.cls(None, *each.args, **each.kwargs)
+                return bool(cors.is_allowed_origin(origin)) and not (
+                    cors.allow_all_origins and has_credentials
+                )
+        return False
+
     def respond(self, status: int, headers: Headers, body: bytes) -> None:
         self.start(
             status, headers if status in (204, 304) else [*headers, ("content-length", str(len(body)))]
@@ -172,7 +181,7 @@ class AsgiExchange(Exchange):
 
     def start(self, status: int, headers: Headers) -> None:
         self.started = True
-        every = (*headers, *self.extra_headers, ("x-content-type-options", "nosniff"))
+        every = (*self.with_extra(headers), ("x-content-type-options", "nosniff"))
         encoded = [(name.encode(), value.encode()) for name, value in every]
         self._send({"type": "http.response.start", "status": status, "headers": encoded})
 

@@ -104,7 +104,8 @@ class ExchangeContext(ServerContext, eq=False):
         self.fail(method, RpcError(code, message), refused=True)
 
     def _error_response(self, method: ServedMethod | None, error: Exception) -> tuple[int, Headers, bytes]:
-        return error_response(error, None if method is None else method.codec, dev=self.dispatcher.dev)
+        default = error_response(error, None if method is None else method.codec, dev=self.dispatcher.dev)
+        return self.exchange.format_error(default, error)
 
     async def until_sent(self) -> None:
         """Wait until a large response has been sent. If the call is cancelled first, close the connection."""
@@ -164,7 +165,7 @@ class HttpCall(ExchangeContext, eq=False):
                 else CheckedUpload(*source, codec=self.codec, declared=stream.type)
             )
         else:
-            self.upload = JsonLinesUpload(*source, codec=self.codec, charset=self.content_type[1])
+            self.upload = JsonLinesUpload(*source, codec=self.codec, content_type=self.content_type)
         self._dispatch()
 
     # The request

@@ -9,6 +9,7 @@ import functools
 import math
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
+from types import GenericAlias
 from typing import Any, Final, Literal, get_origin
 from urllib.parse import parse_qsl
 
@@ -20,6 +21,7 @@ from rpcfw._core.codec.instances import instance_maker
 from rpcfw._core.codec.json_reader import json_decoder
 from rpcfw._core.codec.json_writer import check_representable, encode_json, json_encoder
 from rpcfw._core.codec.limits.json_limits import check_json
+from rpcfw._core.codec.problems import MessageTooLarge
 from rpcfw._core.codec.pydantic_types import serializers_of
 from rpcfw._core.codec.serializers import serializer_of
 from rpcfw._core.codec.walker import same
@@ -29,7 +31,7 @@ from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.result_error import result_error
 from rpcfw._protocols.http.context import File
 from rpcfw._protocols.http.encodings import JSON, MSGPACK, Encoding, as_utf8, parse_content_type, text_decoder
-from rpcfw._protocols.http.errors import HttpError
+from rpcfw._protocols.http.errors import HttpError, InvalidRequest
 from rpcfw._protocols.http.fastapi_parameters import marker_of
 from rpcfw._protocols.http.misplaced import (
     as_text,
@@ -40,6 +42,7 @@ from rpcfw._protocols.http.misplaced import (
 )
 from rpcfw._protocols.http.operations import (
     Operation,
+    accepts_array,
     file_type,
     form_of,
     item_type,
@@ -146,6 +149,8 @@ class OperationCodec:
             self._is_in_order and self._is_plain_path and not (operation.in_body or operation.form)
         )
         self.decode_item = None if stream is None else json_decoder(plan_of(stream.type, reveal=True))
+        array = GenericAlias(list, stream.type) if stream and accepts_array(stream) else None
+        self.decode_array = None if array is None else json_decoder(plan_of(array, reveal=True))
 
     def arguments(
         self,
@@ -189,7 +194,14 @@ class OperationCodec:
                     if name in self._not_in_query or name not in (texts or ()):
                         self._check_repeated(name, data, values, media_type)
         except MessageError as error:
-            raise self.invalid(error) from None
+            given = parts if parts is not None else None if content_type[0] in MSGPACK else body
+            request = (
+                self.operation,
+                path_values,
+                query,
+                None if isinstance(error, MessageTooLarge) else given,
+            )
+            raise _with_fields(self.invalid(error), *request) from None
         if self._is_in_order:
             return values
         bind = self.operation.bind
@@ -414,6 +426,15 @@ class OperationCodec:
                 given, empty = (self._decoder_at(-1)(encode_json(each)) for each in (fields, {}))
                 fields = {} if _set_fields(given) == _set_fields(empty) else fields
         return {model.name: [encode_json(fields).decode()]} if fields or model.default is REQUIRED else {}
+
+
+def _with_fields(error: RpcError, *request: Any) -> InvalidRequest:
+    def fields() -> list[Any]:
+        from rpcfw._protocols.http.invalid_fields import invalid_fields
+
+        return invalid_fields(error, *request)
+
+    return InvalidRequest(error, fields)
 
 
 def form_text_too_large() -> HttpError:

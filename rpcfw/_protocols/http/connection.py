@@ -177,7 +177,11 @@ class Http1Exchange(Exchange):
         elif not self.is_chunked:
             framing += "connection: keep-alive\r\n"
         unix_time = None if self._connection.is_simulated else int(time.time())
-        return _head_lines(status, (*headers, *self.extra_headers), unix_time) + framing.encode() + b"\r\n"
+        return (
+            _head_lines(status, self.with_extra(headers) if self.extra_headers else tuple(headers), unix_time)
+            + framing.encode()
+            + b"\r\n"
+        )
 
 
 def _lines(headers: Headers) -> str:

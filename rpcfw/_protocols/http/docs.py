@@ -22,7 +22,6 @@ from rpcfw._protocols.http.calls import LARGE_BYTES, ExchangeContext
 from rpcfw._protocols.http.errors import JSON_HEADERS, HttpError, send_error
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.headers import headers_of
-from rpcfw._protocols.http.openapi import document_of
 
 _FILES: Final = {
     "/docs": ("docs.html", "text/html"),
@@ -40,9 +39,9 @@ _POLICY: Final = (
 class Docs:
     """Serves the API documentation of a server."""
 
-    def __init__(self, host: Host, title: str | None) -> None:
+    def __init__(self, host: Host, build: Callable[[], object]) -> None:
         self._host = host
-        self._title = title
+        self._build = build
         self._encoded = b""
         self._building = asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -74,8 +73,7 @@ class Docs:
         """Return the encoded document. The first call builds it in a thread, because that can take a second."""
         async with self._building:
             if not self._encoded:
-                given = self._host.specs, self._title, self._host.middleware
-                self._encoded = encode_json(await asyncio.to_thread(document_of, *given))
+                self._encoded = encode_json(await asyncio.to_thread(self._build))
         return self._encoded
 
 

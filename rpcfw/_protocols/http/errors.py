@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -41,6 +42,14 @@ class HttpError(RpcError):
         super().__init__(_CODE_OF.get(status, Code.INVALID_ARGUMENT), message, executed=False)
         self.status = status
         self.headers = headers
+
+
+class InvalidRequest(HttpError):
+    """A request with invalid arguments. `fields` returns an entry for each, which only an error hook needs."""
+
+    def __init__(self, error: RpcError, fields: Callable[[], Sequence[Any]]) -> None:
+        super().__init__(400, error.message)
+        self.details, self.fields = error.details, fields
 
 
 class UnsafeToRetry(HttpError):
@@ -89,7 +98,7 @@ def error_response(
 
 def send_error(exchange: Exchange, error: RpcError) -> None:
     """Respond to a request with an error."""
-    exchange.respond(*error_response(error))
+    exchange.respond(*exchange.format_error(error_response(error), error))
 
 
 def fail_request(exchange: Exchange, error: HttpError) -> None:

@@ -6,6 +6,7 @@ import abc
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
+from rpcfw._core.interface import MethodSpec
 from rpcfw.errors import RpcError
 
 _CACHED_HEADERS: Final = 48
@@ -13,6 +14,7 @@ _CACHED_HEADER_BYTES: Final = 256
 
 Headers = Sequence[tuple[str, str]]
 """Response headers. Names are lowercase, and values contain no control characters."""
+Response = tuple[int, Headers, bytes]
 
 
 class RequestListener(Protocol):
@@ -49,13 +51,18 @@ class Exchange(abc.ABC):
         raw_path: If a parent application has decoded slashes in `path`, the path in which they are still encoded.
         forwarded_peer: The address of the client, if a trusted proxy has reported it.
         forwarded_scheme: The scheme that the client used, if a trusted proxy has reported it.
+        has_credentials: Whether CORS allows credentials, in which case a browser only shows the headers that are named.
+        error_format: Applies the error hook.
+        spec: The method that the request was routed to.
     """
 
     # Class-level defaults make an exchange cheaper to create.
     listener: RequestListener | None = None
     extra_headers: Headers = ()
     started = False
-    is_upload = False
+    is_upload = has_credentials = False
+    error_format: Callable[[Response, Exception, MethodSpec | None], Response] | None = None
+    spec: MethodSpec | None = None
     root_path = raw_path = ""
     forwarded_peer = forwarded_scheme = ""
 
@@ -84,6 +91,22 @@ class Exchange(abc.ABC):
     def is_loopback(self) -> bool:
         """Whether the request arrived on a listener that is bound to a loopback address and does not use TLS."""
         return False
+
+    def parent_allows(self, origin: str, has_credentials: bool) -> bool:
+        """Return whether the CORS settings of a parent application allow an origin."""
+        return False
+
+    def format_error(self, default: Response, error: Exception) -> Response:
+        """Return the response for an error, after the error hook has run."""
+        return default if self.error_format is None else self.error_format(default, error, self.spec)
+
+    def with_extra(self, headers: Headers) -> tuple[tuple[str, str], ...]:
+        """Return the headers of a response, followed by `extra_headers`."""
+        every = (*headers, *self.extra_headers)
+        if self.has_credentials:
+            names = dict.fromkeys(name for name, _ in every if not name.startswith("access-control-"))
+            every += (("access-control-expose-headers", ", ".join(names)),)
+        return every
 
     @abc.abstractmethod
     def respond(self, status: int, headers: Headers, body: bytes) -> None:

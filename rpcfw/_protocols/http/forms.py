@@ -18,12 +18,13 @@ from rpcfw._protocols.http.calls import LARGE_BYTES, HttpCall, body_too_large
 from rpcfw._protocols.http.codec import MAX_FORM_TEXT_BYTES, OperationCodec, Parts, form_text_too_large
 from rpcfw._protocols.http.context import File
 from rpcfw._protocols.http.encodings import FORMS
-from rpcfw._protocols.http.errors import HttpError, fail_request
-from rpcfw.errors import InterfaceError, RpcError
+from rpcfw._protocols.http.errors import HttpError, InvalidRequest, fail_request
+from rpcfw.errors import Code, InterfaceError, RpcError
 
 _MAX_PARTS: Final = 1000
 _MAX_FRAMING_BYTES: Final = 256 * 1024
 """The limit for the boundaries and headers of all parts, some of which are parsed byte by byte."""
+_MISSING: Final = {"type": "missing", "msg": "Field required", "input": None}
 _SILENT: Final = logging.Logger("multipart", logging.CRITICAL)  # noqa: LOG001  # must not inherit any handlers
 
 
@@ -182,7 +183,7 @@ class FormCall(HttpCall, eq=False):
             self.received.set()
             self.upload.feed_end()
         elif self.codec.stream is not None:
-            self._stop(_field_error(self.codec.stream.name, "the form has no file with this name"))
+            self._stop(_field_error(self.codec.stream.name, "the form has no file with this name", _MISSING))
         else:
             self.request_bytes += len(self.body)
             self._dispatch()
@@ -240,7 +241,7 @@ def _too_many_fields() -> HttpError:
     return HttpError(413, f"the form has more than {_MAX_PARTS:,} fields")
 
 
-def _field_error(name: str, problem: str) -> HttpError:
-    error = HttpError(400, f"{name:.100}: {problem}")
-    error.details = {"field": name}
-    return error
+def _field_error(name: str, problem: str, entry: dict[str, Any] | None = None) -> HttpError:
+    error = RpcError(Code.INVALID_ARGUMENT, f"{name:.100}: {problem}", {"field": name})
+    field = {"type": "value_error", "loc": ["body", name], "msg": problem, **(entry or {})}
+    return InvalidRequest(error, lambda: [field])

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 from urllib.parse import parse_qs
 
+from rpcfw._core.interface import MethodSpec
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher.host import Host
 from rpcfw._protocols.http.calls import ExchangeContext, HttpCall, body_too_large
@@ -27,7 +28,7 @@ from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.forms import FormCall, multipart_module
 from rpcfw._protocols.http.headers import TIMEOUT, metadata_of, timeout_of
-from rpcfw._protocols.http.operations import Operation, Router, is_bytes, operations_of
+from rpcfw._protocols.http.operations import Operation, Router, is_bytes
 from rpcfw.errors import Code, RpcError
 
 logger = get_logger("rpcfw")
@@ -42,12 +43,19 @@ class Gateway:
         host: The server.
         encodings: The encodings to support in addition to JSON and msgpack.
         docs: Serves the OpenAPI document and its viewer, or None to disable them.
+        select: Returns the operations to serve for a method.
 
     Raises:
         InterfaceError: A REST route is invalid, or two methods have the same route.
     """
 
-    def __init__(self, host: Host, encodings: Sequence[Encoding], docs: Docs | None) -> None:
+    def __init__(
+        self,
+        host: Host,
+        encodings: Sequence[Encoding],
+        docs: Docs | None,
+        select: Callable[[MethodSpec], Iterable[Operation]],
+    ) -> None:
         self._dispatcher = host.dispatcher
         self._limits = host.dispatcher.settings
         self._docs = docs
@@ -56,16 +64,18 @@ class Gateway:
         self._media_types = (JSON, *MSGPACK, *by_type)
         self._codecs: dict[Operation, OperationCodec | str] = {}
         for method in host.dispatcher.methods.values():
-            for operation in operations_of(method.spec):
+            for operation in select(method.spec):
                 if operation.form:
                     multipart_module(method.path)
                 try:
                     self._codecs[operation] = OperationCodec(operation, method, by_type)
                 except TypeError as error:
                     self._codecs[operation] = f"{method.path} is not available over HTTP: {error}"
-                    if not operation.is_rest:  # each method has one such operation
-                        logger.warning("%s", self._codecs[operation])
+        for reason in dict.fromkeys(each for each in self._codecs.values() if isinstance(each, str)):
+            logger.warning("%s", reason)
         self._router = Router(self._codecs)
+        is_rest = all(operation.is_rest for operation in self._codecs)
+        self._hint = "" if is_rest else "; call a method with POST /Service/method"
 
     def __call__(self, exchange: Exchange) -> None:
         """Start the call for a request, or reject the request."""
@@ -80,13 +90,14 @@ class Gateway:
             if values and exchange.path in DOCS_PATHS and self._docs and exchange.method in ("GET", "HEAD"):
                 operation = None  # a literal path takes precedence over a parameter
             if operation is not None:
+                exchange.spec = operation.method
                 call = self._call(exchange, operation, values, metadata)
             elif self._docs is not None and self._docs.serve(exchange, metadata):
                 return
             else:
                 others = self._router.at(exchange.path) or self._router.at(exchange.raw_path)
                 operation = others[0] if others else None
-                raise _no_route(exchange, others)
+                raise _no_route(exchange, others, self._hint)
         except RpcError as error:
             method = (
                 exchange.path[:200] if operation is None else self._dispatcher.methods[operation.method.path]
@@ -190,10 +201,10 @@ class Gateway:
         return chosen
 
 
-def _no_route(exchange: Exchange, others: Sequence[Operation]) -> HttpError:
+def _no_route(exchange: Exchange, others: Sequence[Operation], hint: str) -> HttpError:
     """Return a 405 error if `others` has operations for other verbs at the requested path, or else a 404 error."""
     if not others:
-        return HttpError(404, f"no route for {exchange.path!r:.200}; call a method with POST /Service/method")
+        return HttpError(404, f"no route for {exchange.path!r:.200}{hint}")
     verbs = {operation.verb for operation in others}
     allowed = ", ".join(sorted(verbs | {"HEAD"} if "GET" in verbs else verbs))
     return HttpError(

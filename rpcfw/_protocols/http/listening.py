@@ -9,10 +9,15 @@ import ipaddress
 from collections.abc import Sequence
 
 from rpcfw._core.endpoint import Endpoint, plain_url
+from rpcfw._core.interface import MethodSpec, ServiceSpec
+from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher import Dispatcher
 from rpcfw._protocols.dispatcher.host import BuiltinProtocol, Host
 from rpcfw._protocols.http.connection import Http1Connection, HttpSettings
 from rpcfw._protocols.http.exchange import Exchange
+from rpcfw._protocols.http.policies.exposure import exposed_specs
+from rpcfw._protocols.http.policies.proxies import TrustedProxies
+from rpcfw.health import HEALTH
 from rpcfw.transport import Listener
 
 _TRANSPORTS: tuple[str, ...] = ("tcp", "tls")
@@ -27,7 +32,19 @@ class HttpProtocol(BuiltinProtocol):
 
     schemes = ("http", "https")
 
-    def __init__(self, listen: str | Endpoint | None) -> None:
+    def __init__(
+        self,
+        listen: str | Endpoint | None,
+        expose: Sequence[str | type] | None,
+        trusted_proxies: Sequence[str],
+    ) -> None:
+        if isinstance(expose, str | type):
+            raise TypeError(
+                f"expose must be a list; use expose=[{getattr(expose, '__name__', repr(expose))}]"
+            )
+        self._expose = None if expose is None else tuple(expose)
+        self._proxies = TrustedProxies(trusted_proxies) if trusted_proxies else None
+        self._specs: Sequence[ServiceSpec] = ()
         self.listen = None if listen is None else _parse_address(listen, self.schemes)
         self._host: Host
         self._listener: Listener | None = None
@@ -45,6 +62,23 @@ class HttpProtocol(BuiltinProtocol):
     def attach(self, host: Host) -> None:
         """Store the resources of the server that uses this protocol."""
         self._host, self._listener, self._settings = host, None, {}
+        self._specs = exposed_specs(host.specs, self._expose)
+        for other in self._on_same_ports():
+            if (self._expose is None) != (other._expose is None):
+                raise ValueError(
+                    "Http and Grpc share a port, so callers could use one to reach the methods that the other hides; "
+                    "pass expose= to both, or give one its own address"
+                )
+            self._proxies, other._proxies = self._proxies or other._proxies, other._proxies or self._proxies
+
+    def _on_same_ports(self) -> list[HttpProtocol]:
+        others = self._host.protocols if self.listen is None else ()
+        return [other for other in others if isinstance(other, HttpProtocol) and other.listen is None]
+
+    def exposes(self, method: MethodSpec) -> bool:
+        """Return whether this protocol serves a method of its server."""
+        is_listed = any(spec.name == method.service and method.name in spec.methods for spec in self._specs)
+        return is_listed or self._expose is None or method.service == HEALTH
 
     @abc.abstractmethod
     def handle(self, exchange: Exchange) -> None:
@@ -81,6 +115,18 @@ class HttpProtocol(BuiltinProtocol):
             self._listener = await transport.listen(
                 self.with_alpn(endpoint), lambda: self.accept_own(endpoint)
             )
+        elif self._expose is not None and self is self._on_same_ports()[0]:
+            for shared in self._host.endpoints():
+                if shared.scheme in _TRANSPORTS and not _is_loopback(shared.host):
+                    get_logger("rpcfw").warning(
+                        "native clients can call all methods at %s, including those that are not exposed; "
+                        "give HTTP and gRPC their own addresses, or publish this one only through a proxy",
+                        shared.address,
+                    )
+
+    def _is_request(self, first: bytes) -> bool:
+        """Return whether the first bytes on one of the server's ports start a request for this protocol."""
+        return self.listen is None and (first[:3].isalpha() or first[:2] == b"\r\n")  # RFC 9112, 2.2
 
     def accept_own(self, endpoint: Endpoint) -> asyncio.BufferedProtocol:
         """Return the asyncio protocol for a new connection to the protocol's own endpoint."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import re
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from rpcfw._core.codec import plan_of
 from rpcfw._core.codec.json_reader import json_decoder
@@ -16,12 +16,13 @@ from rpcfw._core.interface.http_mapping import PARAMETER, status_of_declared
 from rpcfw._core.interface.implementation import implemented_class_spec
 from rpcfw._core.method_codec import codec_of
 from rpcfw._protocols.http.encodings import BINARY, EVENT_STREAM, FORMS, JSON, NDJSON
+from rpcfw._protocols.http.error_format import ErrorFormat
 from rpcfw._protocols.http.fastapi_parameters import marker_of
-from rpcfw._protocols.http.json_schema import Json, Schemas, any_of, description_of, object_of, unique_name
 from rpcfw._protocols.http.operations import (
     WITHOUT_BODY,
     Operation,
     Router,
+    accepts_array,
     file_type,
     form_of,
     is_bytes,
@@ -31,16 +32,29 @@ from rpcfw._protocols.http.operations import (
     query_fields,
     query_model,
 )
+from rpcfw._protocols.http.schemas.json_schema import (
+    Json,
+    Schemas,
+    any_of,
+    description_of,
+    object_of,
+    unique_name,
+)
 from rpcfw.auth import ClientCertificates
 from rpcfw.auth.login import Login
 from rpcfw.auth.rules import AccessRule
 from rpcfw.errors import Code, RpcError, error_info
 
+if TYPE_CHECKING:
+    from rpcfw._protocols.http.protocol import Http
+
 _SCHEMES: Final = {"bearer": {"type": "http", "scheme": "bearer"}, "mutualTLS": {"type": "mutualTLS"}}
 _RAW: Final = {"schema": {"type": "string", "format": "binary"}}
 
 
-def openapi(*interfaces: Any, title: str | None = None, middleware: Sequence[Any] = ()) -> dict[str, Any]:
+def openapi(
+    *interfaces: Any, title: str | None = None, middleware: Sequence[Any] = (), http: Http | None = None
+) -> dict[str, Any]:
     """Return the OpenAPI 3.1 document for some services, without starting a server.
 
     Args:
@@ -48,6 +62,7 @@ def openapi(*interfaces: Any, title: str | None = None, middleware: Sequence[Any
         title: The title of the document. Defaults to the names of the services.
         middleware: The server's middleware. Its `Login` determines the security schemes. Without one, the document
             specifies bearer tokens if any method is marked with ``@public`` or ``@requires``.
+        http: The server's HTTP settings, which determine the exposed routes and the error responses.
 
     Raises:
         InterfaceError: An argument is not a service, or a route is invalid.
@@ -64,15 +79,26 @@ def openapi(*interfaces: Any, title: str | None = None, middleware: Sequence[Any
         for given in interfaces
         for spec in specs_of(given)
     }
-    return document_of(list(specs.values()), title, middleware)
+    if http is not None:
+        return http._document([*specs.values()], middleware, title)
+    return document_of([*specs.values()], title, middleware, None, False)
 
 
-def document_of(specs: Sequence[ServiceSpec], title: str | None, middleware: Sequence[Any]) -> Json:
+def document_of(
+    specs: Sequence[ServiceSpec],
+    title: str | None,
+    middleware: Sequence[Any],
+    errors: ErrorFormat | None,
+    rest_only: bool,
+) -> Json:
     """Return the OpenAPI document for the services of a server. Raises InterfaceError if a route is invalid."""
     methods = [method for spec in specs for method in spec.methods.values()]
     operations = [
         operation for method in filter(_is_available, methods) for operation in operations_of(method)
     ]
+    if rest_only:
+        operations = [each for each in operations if each.is_rest]
+        specs = [spec for spec in specs if any(each.method.service == spec.name for each in operations)]
     Router(operations)  # rejects conflicting routes
     logins = [layer for layer in middleware if isinstance(layer, Login)]
     schemes = {
@@ -89,7 +115,10 @@ def document_of(specs: Sequence[ServiceSpec], title: str | None, middleware: Seq
         )
         if verb not in paths.setdefault(path, {}):
             name = re.sub(r"\W", "_", method.path) + (f"_{verb}" if operation.is_rest else "")
-            described = {"operationId": unique_name(name, taken), **_operation(operation, path, schemas)}
+            described = {
+                "operationId": unique_name(name, taken),
+                **_operation(operation, path, schemas, errors),
+            }
             paths[path][verb] = described | (
                 {"security": []} if schemes and _is_public(method, logins) else {}
             )
@@ -129,7 +158,7 @@ def _is_public(method: MethodSpec, logins: Sequence[Login]) -> bool:
     return bool(rules) and all(rule.is_public for rule in rules)
 
 
-def _operation(operation: Operation, path: str, schemas: Schemas) -> Json:
+def _operation(operation: Operation, path: str, schemas: Schemas, hook: ErrorFormat | None) -> Json:
     method = operation.method
     summary, _, description = method.doc.partition("\n\n")
     in_path = zip(operation.in_path, PARAMETER.findall(path), strict=True)
@@ -145,7 +174,7 @@ def _operation(operation: Operation, path: str, schemas: Schemas) -> Json:
             *(_parameter(parameter, parameter.name, "query", schemas) for parameter in in_query),
         ],
         "requestBody": _request_body(operation, schemas),
-        "responses": _responses(operation, schemas),
+        "responses": _responses(operation, schemas, hook),
     }
     return {key: value for key, value in parts.items() if value}
 
@@ -197,6 +226,8 @@ def _request_body(operation: Operation, schemas: Schemas) -> Json:
         if is_bytes(stream.type):
             return {"content": {BINARY: _RAW}}
         content = {NDJSON[0]: {"schema": schemas.of(stream.type, "validation")}}
+        if accepts_array(stream):  # most generators do not support newline-delimited JSON
+            content[JSON] = {"schema": {"type": "array", "items": content[NDJSON[0]]["schema"]}}
         return {"description": "A stream with one item per line.", "content": content}
     if not operation.in_body:
         return {}
@@ -206,10 +237,10 @@ def _request_body(operation: Operation, schemas: Schemas) -> Json:
     return {"required": bool(required), "content": {JSON: {"schema": schema}}}
 
 
-def _responses(operation: Operation, schemas: Schemas) -> Json:
+def _responses(operation: Operation, schemas: Schemas, hook: ErrorFormat | None) -> Json:
     statuses = (int(operation.status), *operation.other_statuses)
-    responses = {str(status): _result(operation, status, schemas) for status in statuses}
-    errors = _errors(operation.method, schemas)
+    responses = {str(status): _result(operation, status, schemas, hook) for status in statuses}
+    errors = _errors(operation.method, schemas, hook)
     for status, response in responses.items():
         if error := errors.pop(status, None) or errors.get(
             f"{status[0]}XX"
@@ -223,7 +254,7 @@ def _responses(operation: Operation, schemas: Schemas) -> Json:
     return responses | errors
 
 
-def _result(operation: Operation, status: int, schemas: Schemas) -> Json:
+def _result(operation: Operation, status: int, schemas: Schemas, hook: ErrorFormat | None) -> Json:
     method, results = operation.method, members_of(operation.method.result)
     if status in WITHOUT_BODY or (
         300 <= status <= 399 and bare(method.result) not in results
@@ -237,30 +268,46 @@ def _result(operation: Operation, status: int, schemas: Schemas) -> Json:
     result = schemas.of(method.result, "serialization")
     if not method.kind.streams_out:
         return {"description": "The result.", "content": {JSON: {"schema": result}}}
-    line = any_of([object_of({"result": result}), object_of({"error": _any_error(method.raises, schemas)})])
-    formats: list[tuple[str, Json]] = [(NDJSON[0], {"schema": line}), (EVENT_STREAM, {})]
+    line = any_of(
+        [object_of({"result": result}), object_of({"error": _any_error(method.raises, schemas, hook)})]
+    )
+    formats: list[tuple[str, Json]] = [
+        (NDJSON[0], {"schema": line}),
+        (EVENT_STREAM, {"schema": {"type": "string"}}),
+    ]
     return {
         "description": "A stream with one item per line or event. The last event is named end or error.",
         "content": dict(reversed(formats) if operation.events else formats),
     }
 
 
-def _errors(method: MethodSpec, schemas: Schemas) -> Json:
+def _errors(method: MethodSpec, schemas: Schemas, hook: ErrorFormat | None) -> Json:
     """Return the error responses of a method. An undeclared error can have the same status as a declared one."""
     by_status: dict[str, list[type[Exception]]] = {"4XX": [], "5XX": []}
     for error in method.raises:
         by_status.setdefault(str(status_of_declared(error)), []).append(error)
+    for status in filter(None, hook.bodies) if hook else ():
+        by_status.setdefault(str(status), [])
     return {
         status: {
             "description": ", ".join(error_info(error).reason for error in errors) or "The call failed.",
-            "content": {JSON: {"schema": _any_error(errors, schemas)}},
+            "content": {JSON: {"schema": _any_error(errors, schemas, hook, status)}},
         }
         for status, errors in sorted(by_status.items())
     }
 
 
-def _any_error(declared: Sequence[type[Exception]], schemas: Schemas) -> Json:
-    return any_of(_error(error, schemas) for error in (*declared, RpcError))
+def _any_error(
+    declared: Sequence[type[Exception]], schemas: Schemas, hook: ErrorFormat | None, status: str = ""
+) -> Json:
+    """Return the schema of the errors that can have a status, or of all errors."""
+    by_status = hook.bodies.items() if hook else ()
+    bodies = [
+        body for at, every in by_status if not status or at is None or str(at) == status for body in every
+    ]
+    defaults = (*declared, RpcError) if hook is None or hook.keeps_default or not bodies else ()
+    own = [schemas.of(body, "serialization") for body in bodies]
+    return any_of([*own, *(_error(error, schemas) for error in defaults)])
 
 
 def _error(error: type[Exception], schemas: Schemas) -> Json:

@@ -505,6 +505,12 @@ def item_type(declared: Any) -> Any:
     return arguments[0] if arguments and (origin in LISTS or arguments[-1] is Ellipsis) else None
 
 
+def accepts_array(stream: Parameter) -> bool:
+    """Return whether a JSON array can hold a whole client stream, because it cannot be a single item."""
+    is_simple = all(_is_single(each) or message_shapes(each) for each in members_of(stream.type))
+    return is_simple and not validates_input(stream.type)
+
+
 def is_bytes(declared: Any) -> bool:
     """Return whether a type is binary data."""
     return bare(declared) in (bytes, bytearray, memoryview)

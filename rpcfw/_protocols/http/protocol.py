@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import Sequence
+from typing import Any
 
 from rpcfw._core.checks.arguments import check_objects
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.interface import MethodSpec, ServiceSpec
 from rpcfw._protocols.dispatcher.host import Host
-from rpcfw._protocols.http.browsers import BrowserPolicy
 from rpcfw._protocols.http.docs import Docs
 from rpcfw._protocols.http.encodings import Encoding
+from rpcfw._protocols.http.error_format import ErrorFormat, ErrorHook
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.gateway import Gateway
 from rpcfw._protocols.http.listening import HttpProtocol
+from rpcfw._protocols.http.openapi import document_of
+from rpcfw._protocols.http.operations import Operation, operations_of
+from rpcfw._protocols.http.policies.browsers import BrowserPolicy
+from rpcfw._protocols.http.policies.exposure import exposed_specs
 
 
 class Http(HttpProtocol):
@@ -24,13 +31,18 @@ class Http(HttpProtocol):
     Args:
         listen: A separate address for HTTP, such as ``"127.0.0.1:8080"`` or any endpoint URL. By default, HTTP shares
             the server's own ports and TLS settings.
-        cors_origins: The origins that may call the server from a browser, such as ``"https://shop.example"``, or
-            ``"*"`` for all.
+        cors_origins: The origins that may call the server from a browser, such as ``"https://shop.example"``,
+            ``"https://*.shop.example"`` or ``"http://localhost:*"``, or ``"*"`` for all.
+        cors_credentials: Whether those origins may send cookies.
         allowed_hosts: The names to accept in the Host header, in addition to ``localhost`` and IP addresses. If this is
             empty, only listeners on a loopback address check the header.
         encodings: Body formats to support in addition to JSON and msgpack.
         docs: Whether to serve ``/openapi.json`` and ``/docs``.
         title: The title of the OpenAPI document. Defaults to the names of the services.
+        expose: The services and methods to serve, as classes or names such as ``"shop.Orders/get"``. Defaults to all.
+        errors: A function that returns the status and body for a `Failure`, or None to keep the default response.
+        rest_only: Whether to serve only REST routes, without ``POST /Service/method``.
+        trusted_proxies: The addresses or networks whose ``X-Forwarded-For`` and ``X-Forwarded-Proto`` headers apply.
 
     Raises:
         ValueError: `listen`, an origin or a host is invalid.
@@ -41,7 +53,7 @@ class Http(HttpProtocol):
         ```
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  # independent options
         self,
         listen: str | Endpoint | None = None,
         *,
@@ -50,11 +62,17 @@ class Http(HttpProtocol):
         encodings: Sequence[Encoding] = (),
         docs: bool = True,
         title: str | None = None,
+        errors: ErrorHook | None = None,
+        rest_only: bool = False,
+        cors_credentials: bool = False,
+        expose: Sequence[str | type] | None = None,
+        trusted_proxies: Sequence[str] = (),
     ) -> None:
-        super().__init__(listen)
+        super().__init__(listen, expose, trusted_proxies)
+        self.rest_only, self._errors = rest_only, None if errors is None else ErrorFormat(errors)
         for attribute in ("encode", "decode"):
             check_objects(encodings, "encodings", attribute, "Cbor()")
-        self.policy = BrowserPolicy(cors_origins, allowed_hosts)
+        self.policy = BrowserPolicy(cors_origins, allowed_hosts, cors_credentials)
         self._encodings = tuple(encodings)
         self.has_docs, self._title = docs, title
         self._gateway: Gateway
@@ -62,13 +80,28 @@ class Http(HttpProtocol):
     def attach(self, host: Host) -> None:
         """Build the routes for a server's methods. Raises InterfaceError if a route is invalid."""
         super().attach(host)
-        self._gateway = Gateway(host, self._encodings, Docs(host, self._title) if self.has_docs else None)
+        docs = Docs(host, functools.partial(self._document, host.specs, host.middleware))
+        self._gateway = Gateway(host, self._encodings, docs if self.has_docs else None, self._operations)
+
+    def _operations(self, method: MethodSpec) -> list[Operation]:
+        operations = operations_of(method) if self.exposes(method) else ()
+        return [each for each in operations if each.is_rest or not self.rest_only]
+
+    def _document(
+        self, specs: Sequence[ServiceSpec], middleware: Sequence[Any], title: str | None = None
+    ) -> dict[str, Any]:
+        specs = exposed_specs(specs, self._expose)
+        return document_of(specs, title or self._title, middleware, self._errors, self.rest_only)
 
     def accept(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol | None:
         """Return an HTTP/1.1 connection if HTTP shares the server's ports and `first` starts a request."""
-        return self.http1(endpoint) if self.listen is None and first[:3].isalpha() else None
+        return self.http1(endpoint) if self._is_request(first) else None
 
     def handle(self, exchange: Exchange) -> None:
         """Handle an HTTP request."""
+        if self._proxies is not None:
+            self._proxies.apply(exchange)
+        if self._errors is not None:
+            exchange.error_format = self._errors
         if self.policy.allows(exchange):
             self._gateway(exchange)

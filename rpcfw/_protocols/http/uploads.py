@@ -15,7 +15,7 @@ from rpcfw._core.custom_types.classes import unwrapped
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._protocols.dispatcher import Dispatcher, ServerContext
 from rpcfw._protocols.http.codec import OperationCodec
-from rpcfw._protocols.http.encodings import GzipReader, as_utf8, text_decoder
+from rpcfw._protocols.http.encodings import JSON, GzipReader, as_utf8, text_decoder
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw.errors import Code, RpcError
 
@@ -149,12 +149,14 @@ class CheckedUpload(Upload):
 
 
 class JsonLinesUpload(Upload):
-    """An async iterator over the JSON values in a request body, one per line. Blank lines are skipped."""
+    """An async iterator over the JSON values in a request body, either one per line or in one array."""
 
-    def __init__(self, *arguments: Any, codec: OperationCodec, charset: str) -> None:
+    def __init__(self, *arguments: Any, codec: OperationCodec, content_type: tuple[str, str]) -> None:
         super().__init__(*arguments)
         self._codec = codec
-        self._charset = charset
+        media_type, self._charset = content_type
+        self._decode_array = codec.decode_array if media_type == JSON else None
+        self._is_array = False
         self._first: bytes | None = b""
         self._decoder: codecs.IncrementalDecoder | None = None
         self._line = bytearray()
@@ -167,7 +169,15 @@ class JsonLinesUpload(Upload):
                 return
             self._first, self._decoder = None, text_decoder(data, self._charset)
             data = data.removeprefix(codecs.BOM_UTF8)
-        *lines, rest = (as_utf8(data, self._decoder, final=final) + b"\n" * final).split(b"\n")
+        data = as_utf8(data, self._decoder, final=final)
+        if self._decode_array and not self._is_array and (start := data.lstrip()[:1]):
+            self._is_array = start == b"["
+            self._decode_array = self._decode_array if self._is_array else None
+        if self._is_array:
+            self._extend(data)
+            yield from self._decode(bytes(self._line), self._decode_array, "") if final else ()
+            return
+        *lines, rest = (data + b"\n" * final).split(b"\n")
         for line in lines:
             if self._line:
                 self._extend(line)
@@ -175,7 +185,7 @@ class JsonLinesUpload(Upload):
             self._number += 1
             self._check_size(len(line))
             if line and not line.isspace():
-                yield self._decode(line)
+                yield self._decode(line, self._codec.decode_item, f"line {self._number}: ")
         self._extend(rest)
 
     def _extend(self, data: bytes) -> None:
@@ -192,10 +202,9 @@ class JsonLinesUpload(Upload):
                 {"outcome": "unknown"} if self._count > 1 else None,  # earlier items may have taken effect
             )
 
-    def _decode(self, line: bytes) -> Any:
-        assert self._codec.decode_item is not None
-        self._record(len(line))
+    def _decode(self, data: bytes, decode: Any, where: str) -> Any:
+        self._record(len(data))
         try:
-            return self._codec.decode_item(line)
+            return decode(data)
         except MessageError as error:
-            raise self._codec.invalid(error, f"line {self._number}: ") from None
+            raise self._codec.invalid(error, where) from None

@@ -17,8 +17,9 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSe
 
 from rpcfw._core.interface import MethodSpec, ServiceSpec
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
+from rpcfw._core.text.method_names import pascal_case
 from rpcfw._core.text.module_files import LOCK_SUFFIX, lock_path
-from rpcfw._protocols.protobuf.layout import Layout, pascal_case
+from rpcfw._protocols.protobuf.layout import Layout
 from rpcfw._protocols.protobuf.lock import Lock
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw.errors import InterfaceError

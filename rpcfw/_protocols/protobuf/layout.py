@@ -13,6 +13,7 @@ from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto
 
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.method_codec import codec_of
+from rpcfw._core.text.method_names import pascal_case
 from rpcfw._protocols.protobuf import model_fields
 from rpcfw._protocols.protobuf.forms import Form, Forms, Member
 from rpcfw._protocols.protobuf.lock import Lock
@@ -29,11 +30,6 @@ _WELL_KNOWN: Final = {
     "null": ("Empty", "empty"),
 }
 _IDENTIFIER: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-
-
-def pascal_case(name: str) -> str:
-    """Convert a name such as ``get_order`` or ``Page[Order]`` to ``GetOrder`` or ``PageOrder``."""
-    return "".join(word[0].upper() + word[1:] for word in re.findall(r"[A-Za-z0-9]+", name))
 
 
 def snake_case(name: str) -> str:

@@ -18,7 +18,7 @@ from rpcfw import Code, InterfaceError, RpcError
 from rpcfw._core.codec import MessageError, plan_of
 from rpcfw._core.codec.json_reader import json_decoder
 from rpcfw._core.codec.json_writer import json_encoder
-from rpcfw._protocols.http.json_schema import Schemas
+from rpcfw._protocols.http.schemas.json_schema import Schemas
 from rpcfw.middleware.idempotency.digest import digest_of
 from tests.core.codec.custom_samples import (
     Blob,

@@ -100,7 +100,9 @@ class Http2Exchange(Exchange):
             self._connection.loop, "start_task"
         )
         return _response_headers(
-            status, (*headers, *self.extra_headers), None if is_undated else int(time.time())
+            status,
+            self.with_extra(headers) if self.extra_headers else tuple(headers),
+            None if is_undated else int(time.time()),
         )
 
     def respond(self, status: int, headers: Headers, body: bytes) -> None:

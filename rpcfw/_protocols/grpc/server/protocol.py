@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.method_names import pascal_case
 from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod
 from rpcfw._protocols.dispatcher.host import Host, ProtocolDetector
 from rpcfw._protocols.grpc.http2.server import Http2Connection, Http2Exchange
@@ -15,15 +16,14 @@ from rpcfw._protocols.grpc.server.calls import GrpcCall
 from rpcfw._protocols.grpc.server.dialects import Dialect, dialect_of
 from rpcfw._protocols.grpc.server.standard import Route, standard_routes
 from rpcfw._protocols.grpc.status import status_of
-from rpcfw._protocols.http.browsers import BrowserPolicy
 from rpcfw._protocols.http.errors import EXECUTED, HttpError, fail_request, send_error
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.headers import metadata_of
 from rpcfw._protocols.http.listening import HttpProtocol
+from rpcfw._protocols.http.policies.browsers import BrowserPolicy
 from rpcfw._protocols.http.protocol import Http
 from rpcfw._protocols.protobuf import model_fields
 from rpcfw._protocols.protobuf.descriptors import missing_locks
-from rpcfw._protocols.protobuf.layout import pascal_case
 from rpcfw._protocols.protobuf.method import proto_method, unavailable
 from rpcfw.errors import Code, RpcError
 
@@ -44,6 +44,9 @@ class Grpc(HttpProtocol):
         gzip: Whether to compress messages of 1 KiB or more for all clients that accept gzip. By default, a response is
             compressed only if its request was.
         reflection: Whether to provide gRPC server reflection.
+        cors_credentials: Whether the origins in `cors_origins` may send cookies.
+        expose: The services and methods to serve, and to list in reflection. See `Http`.
+        trusted_proxies: The proxies that may report the caller's address. See `Http`.
 
     Raises:
         InterfaceError: A method uses a type that protobuf cannot carry. Raised when the server is created.
@@ -57,7 +60,7 @@ class Grpc(HttpProtocol):
     alpn = ("h2", "http/1.1")
     schemes = ("grpc", "grpcs")
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  # independent options
         self,
         listen: str | Endpoint | None = None,
         *,
@@ -65,9 +68,12 @@ class Grpc(HttpProtocol):
         allowed_hosts: Sequence[str] = (),
         gzip: bool = False,
         reflection: bool = True,
+        cors_credentials: bool = False,
+        expose: Sequence[str | type] | None = None,
+        trusted_proxies: Sequence[str] = (),
     ) -> None:
-        super().__init__(listen)
-        self._policy = BrowserPolicy(cors_origins, allowed_hosts)
+        super().__init__(listen, expose, trusted_proxies)
+        self._policy = BrowserPolicy(cors_origins, allowed_hosts, cors_credentials)
         self._has_own_policy = bool(cors_origins or allowed_hosts)
         self._gzip, self.has_reflection = gzip, reflection
         self._routes: dict[str, Route] = {}
@@ -76,8 +82,9 @@ class Grpc(HttpProtocol):
     def attach(self, host: Host) -> None:
         """Build the protobuf codecs of a server's methods. Raises InterfaceError if a type is not supported."""
         super().attach(host)
-        services = {spec.name for spec in host.specs}
-        methods = [method for method in host.dispatcher.methods.values() if method.spec.service in services]
+        methods = [
+            host.dispatcher.methods[each.path] for spec in self._specs for each in spec.methods.values()
+        ]
         omitted = [method.spec for method in methods if method.codec.has_references]
         self._unavailable = {
             f"/{spec.service}/{pascal_case(spec.name)}": unavailable(spec) for spec in omitted
@@ -86,7 +93,7 @@ class Grpc(HttpProtocol):
             logger.warning("%s", reason)
         methods = [method for method in methods if not method.codec.has_references]
         codecs = [proto_method(method.spec) for method in methods]
-        self._routes = standard_routes(host, codecs, reflection=self.has_reflection)
+        self._routes = standard_routes(host, self._specs, codecs, reflection=self.has_reflection)
         self._routes |= {
             codec.path: (method, codec, GrpcCall) for method, codec in zip(methods, codecs, strict=True)
         }
@@ -94,12 +101,12 @@ class Grpc(HttpProtocol):
     async def start(self, dispatcher: Dispatcher, /) -> None:
         """Start listening, and warn about services that have no protobuf lock file."""
         await super().start(dispatcher)
-        if warning := missing_locks(self._host.specs):
+        if warning := missing_locks(self._specs):
             logger.warning("%s", warning)
 
     def accept(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol | None:
         """Return an HTTP/2 or HTTP/1.1 connection if gRPC shares the server's ports and `first` starts a request."""
-        return self._connection(first, endpoint) if self.listen is None and first[:3].isalpha() else None
+        return self._connection(first, endpoint) if self._is_request(first) else None
 
     def accept_own(self, endpoint: Endpoint) -> asyncio.BufferedProtocol:
         """Return the asyncio protocol for a new connection to the protocol's own endpoint."""
@@ -141,11 +148,12 @@ class Grpc(HttpProtocol):
 
     def _http(self) -> Http | None:
         """Return the HTTP protocol if it is served on the same ports."""
-        others = self._host.protocols if self.listen is None else ()
-        return next((other for other in others if isinstance(other, Http) and other.listen is None), None)
+        return next((other for other in self._on_same_ports() if isinstance(other, Http)), None)
 
     def _call(self, exchange: Exchange, dialect: Dialect, route: Route | None) -> None:
         headers, dispatcher, metadata = exchange.headers, self._host.dispatcher, b""
+        if self._proxies is not None:
+            self._proxies.apply(exchange)
         try:
             metadata = metadata_of(headers, dispatcher.settings.max_metadata_bytes)
             if route is None or exchange.method != "POST":

@@ -23,9 +23,13 @@ class FileIndex:
 
     Python interfaces share one file per package, as in `rpcfw gen --lang proto`. Separate files could define the same
     message name twice, which clients reject.
+
+    Args:
+        exposed: The gRPC paths of the methods to describe, or None for all.
     """
 
-    def __init__(self, specs: Sequence[ServiceSpec]) -> None:
+    def __init__(self, specs: Sequence[ServiceSpec], exposed: set[str] | None = None) -> None:
+        self._exposed = exposed
         self._pools: list[Any] = []
         self._commented: dict[str, bytes] = {}
         packages: dict[str, list[ServiceSpec]] = {}
@@ -91,7 +95,25 @@ class FileIndex:
         files = [first]
         for file in files:
             files += [each for each in file.dependencies if each not in files]
-        return [self._commented.get(file.name) or file.serialized_pb for file in files]
+        return [self._commented.get(file.name) or self._without_hidden(file) for file in files]
+
+    def _without_hidden(self, file: Any) -> bytes:
+        """Serialize a user's .proto file without the methods that are not exposed."""
+        if self._exposed is None or file.pool is POOL:
+            return bytes(file.serialized_pb)
+        copy = FileDescriptorProto.FromString(file.serialized_pb)
+        copy.ClearField("source_code_info")
+        for service in [*copy.service]:
+            name = file.services_by_name[service.name].full_name
+            for method in [each for each in service.method if f"/{name}/{each.name}" not in self._exposed]:
+                service.method.remove(method)
+            if not service.method:
+                copy.service.remove(service)
+        return copy.SerializeToString()
+
+    def lists(self, service: str) -> bool:
+        """Return whether one of the user's services has an exposed method."""
+        return self._exposed is None or any(path.startswith(f"/{service}/") for path in self._exposed)
 
 
 def _file_of_symbol(pool: Any, name: str) -> Any:

@@ -13,6 +13,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw import health
 from rpcfw._core.codec import MessageError
+from rpcfw._core.interface import ServiceSpec
 from rpcfw._core.reflection import REFLECTION
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.host import Host
@@ -25,8 +26,10 @@ Route = tuple[ServedMethod, ProtoMethod, type[GrpcCall]]
 """The method that the dispatcher runs for a gRPC path, its codec, and the class of its calls."""
 
 
-def standard_routes(host: Host, codecs: Sequence[ProtoMethod], *, reflection: bool) -> dict[str, Route]:
-    """Return the routes of the standard services by gRPC path. `codecs` are those of the user's methods.
+def standard_routes(
+    host: Host, specs: Sequence[ServiceSpec], codecs: Sequence[ProtoMethod], *, reflection: bool
+) -> dict[str, Route]:
+    """Return the routes of the standard services by gRPC path. `codecs` are those of the exposed `specs`.
 
     A standard service is omitted if the user provides a service of the same name.
     """
@@ -35,11 +38,11 @@ def standard_routes(host: Host, codecs: Sequence[ProtoMethod], *, reflection: bo
         {codec.descriptor.containing_service.full_name for codec in codecs},
     )
     services = [name for name in (HEALTH, *REFLECTIONS) if name not in taken]
+    hidden = {spec.name for spec in host.specs} - {spec.name for spec in specs}
 
     def statuses(_: object) -> dict[str, Any]:
-        return {
-            "statuses": {name: _status(host.health.status(name)) for name in ("", *host.health.services())}
-        }
+        names = [name for name in ("", *host.health.services()) if name not in hidden]
+        return {"statuses": {name: _status(host.health.status(name)) for name in names}}
 
     routes: list[Route] = []
     if HEALTH in services:
@@ -50,7 +53,7 @@ def standard_routes(host: Host, codecs: Sequence[ProtoMethod], *, reflection: bo
             (check, _Adapter(f"{HEALTH}.List", lambda _: ("",), statuses), GrpcCall),
         ]
     if reflection:
-        files = FileIndex(host.specs)
+        files = FileIndex(specs, None if specs is host.specs else {codec.path for codec in codecs})
         routes += [
             (methods[f"{REFLECTION}/list"], _ReflectionAdapter(name, files, services), _ReflectionCall)
             for name in services
@@ -102,7 +105,7 @@ class _ReflectionAdapter(_Adapter):
 
     async def answers(self, requests: Any, services: Sequence[str]) -> AsyncIterator[dict[str, Any]]:
         async for request in requests:
-            answer = self._files.answer(request, [*services, *self._standard])
+            answer = self._files.answer(request, [*filter(self._files.lists, services), *self._standard])
             yield {"valid_host": request.host, "original_request": request, **answer}
 
 

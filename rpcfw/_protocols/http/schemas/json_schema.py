@@ -5,6 +5,7 @@ Pydantic describes its own models and types. It is imported only if a declared t
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import datetime
 import decimal
@@ -96,7 +97,11 @@ class Schemas:
         if origin is Annotated and mode == "serialization" and serializers_of(declared):
             return self._from_pydantic(serializing_type(declared, is_json=True), mode)
         if origin is Annotated:
-            return _annotated(self.of(arguments[0], mode), arguments[1:])
+            schema = self.of(arguments[0], mode)
+            for note in arguments[1:]:
+                name = getattr(note, "discriminator", None)
+                schema = self._discriminated(schema, getattr(name, "discriminator", name))
+            return _annotated(schema, arguments[1:])
         if custom := custom_of(declared):
             return self.of(custom.json_type or Any, mode)
         if isinstance(declared, NewType):
@@ -104,7 +109,9 @@ class Schemas:
         if is_alias(declared):
             return self.define(declared, mode, lambda: self.of(aliased(declared), mode))
         if is_union(declared):
-            return any_of(self.of(member, mode) for member in arguments if member is not msgspec.UnsetType)
+            schema = any_of(self.of(member, mode) for member in arguments if member is not msgspec.UnsetType)
+            tag = getattr(getattr(arguments[0], "__struct_config__", None), "tag_field", None)
+            return self._discriminated(schema, tag)
         if origin is Literal:
             return _choice(arguments)
         if sort_of(target):
@@ -158,6 +165,10 @@ class Schemas:
                 unique = unique_name(name + suffix, taken)
                 chosen[unique] = self._definitions[group[0]].schema
                 names |= dict.fromkeys(group, f"#/components/schemas/{unique}")
+        titles = collections.Counter(schema.get("title", name) for name, schema in chosen.items())
+        for name, schema in chosen.items():  # generators name their classes by title
+            if titles[schema.get("title")] > 1:
+                chosen[name] = {**schema, "title": name}
         resolved, definitions = json.loads(_renamed([document, dict(sorted(chosen.items()))], names))
         return resolved, definitions
 
@@ -174,13 +185,32 @@ class Schemas:
             labels = {reference: group[0] for group in groups.values() for reference in group}
 
     def _from_pydantic(self, declared: Any, mode: Mode) -> Json:
-        from rpcfw._protocols.http.pydantic_schema import pydantic_schema
+        from rpcfw._protocols.http.schemas.pydantic_schema import pydantic_schema
 
         prefix = f"#/pending/pydantic{next(self._numbers)}/"
         schema = pydantic_schema(declared, mode, prefix, lambda custom: self.of(custom, mode))
         for name, definition in schema.pop("$defs", {}).items():
             self._definitions[prefix + name] = _Definition(name, mode, definition)
         return schema
+
+    def _discriminated(self, union: Json, field: object) -> Json:
+        """Add a discriminator to a union, if a field has distinct strings in its members."""
+        members = [each for each in union.get("anyOf", ()) if each != _SCALARS[type(None)]]
+        if not isinstance(field, str) or len(members) < 2 or not all("$ref" in each for each in members):
+            return union
+        found = {
+            each["$ref"]: self._definitions[each["$ref"]].schema.get("properties", {}) for each in members
+        }
+        for name in (field, *found[members[0]["$ref"]]):  # the field may have an alias
+            tags = [
+                (tag, reference)
+                for reference, properties in found.items()
+                for tag in properties.get(name, {}).get("enum") or [properties.get(name, {}).get("const")]
+            ]
+            if all(isinstance(tag, str) for tag, _ in tags) and len(dict(tags)) == len(tags):
+                tagged = {"oneOf": members, "discriminator": {"propertyName": name, "mapping": dict(tags)}}
+                return any_of([tagged, *(each for each in union["anyOf"] if each not in members)])
+        return union
 
     def _collection(self, declared: Any, mode: Mode) -> Json:
         target, arguments = get_origin(declared) or declared, get_args(declared)

@@ -12,9 +12,13 @@ from rpcfw._protocols.http.encodings import FORMS, parse_content_type
 from rpcfw._protocols.http.errors import HttpError, send_error
 from rpcfw._protocols.http.exchange import Exchange
 
-_ORIGIN: Final = re.compile(r"\*|[a-z][a-z0-9+.-]*://[a-z0-9.:_\[\]-]+")
+_ORIGIN: Final = re.compile(
+    r"\*|[a-z][a-z0-9+.-]*://([a-z0-9.:_\[\]-]+|(\*|[\w-]+\*[\w-]*|\*[\w-]+)((\.[\w-]+){2,}|\.localhost)(:\d+)?)(:\*)?"
+)
+"""A wildcard can be the port, or a part of the first label below a domain."""
 _HOST: Final = re.compile(r"\*|(\*\.)?[a-z0-9._-]+")
 _SENT_WITHOUT_PREFLIGHT: Final = ("", "text/plain", *FORMS)
+_SENT_BY_BROWSERS: Final = ("basic", "digest", "negotiate", "ntlm")
 
 
 class BrowserPolicy:
@@ -23,14 +27,24 @@ class BrowserPolicy:
     Args:
         cors_origins: The origins that may call the server from a browser.
         allowed_hosts: The names that the Host header may contain.
+        credentials: Whether the origins may send cookies.
 
     Raises:
         ValueError: An origin or a host is invalid.
     """
 
-    def __init__(self, cors_origins: Sequence[str], allowed_hosts: Sequence[str]) -> None:
+    def __init__(self, cors_origins: Sequence[str], allowed_hosts: Sequence[str], credentials: bool) -> None:
         self._origins = _checked(cors_origins, "cors_origins", _ORIGIN, "https://shop.example")
         self._hosts = _checked(allowed_hosts, "allowed_hosts", _HOST, "api.shop.example")
+        if credentials and ("*" in self._origins or not self._origins):
+            raise ValueError(
+                "cors_credentials requires a list of trusted origins in cors_origins, without '*'"
+            )
+        self._credentials = credentials
+        patterns = "|".join(map(re.escape, self._origins - {"*"})) or "(?!)"
+        self._is_listed = re.compile(
+            patterns.replace(r":\*", "(:[0-9]+)?").replace(r"\*", "[a-z0-9_-]+")
+        ).fullmatch
         self._allows_host = functools.lru_cache(maxsize=16)(self._check_host)
 
     def allows(self, exchange: Exchange) -> bool:
@@ -42,25 +56,27 @@ class BrowserPolicy:
             return False
         if self._origins:
             exchange.extra_headers = [("vary", "Origin")]
-        if "origin" not in headers:
+        if "origin" not in headers and "sec-fetch-site" not in headers:
             return True
-        origin, asked = headers["origin"].lower(), headers.get("access-control-request-method")
-        is_preflight = exchange.method == "OPTIONS" and asked is not None
-        if "*" in self._origins or origin in self._origins:
-            allowed = ("access-control-allow-origin", "*" if "*" in self._origins else origin)
-            exchange.extra_headers = [
-                *exchange.extra_headers,
-                allowed,
-                ("access-control-expose-headers", "*"),
-            ]
-            if is_preflight:
-                exchange.respond(204, _preflight_headers(exchange), b"")
-            return not is_preflight
-        if is_preflight or _is_forgeable(exchange, origin):
+        origin = headers.get("origin", "null").lower()
+        is_preflight = exchange.method == "OPTIONS" and "access-control-request-method" in headers
+        is_open, is_listed = "*" in self._origins, self._is_listed(origin)
+        if not is_listed and (not is_open if is_preflight else _is_forged(exchange, origin, is_open)):
             fix = "add it to Http(cors_origins=[...]) or pass --cors-origin"
             send_error(exchange, HttpError(403, f"the origin {origin!r:.100} is not allowed; {fix}"))
             return False
-        return True
+        if is_open or is_listed:
+            exchange.has_credentials = self._credentials
+            exchange.extra_headers = [
+                *exchange.extra_headers,
+                ("access-control-allow-origin", "*" if is_open else origin),
+                ("access-control-allow-credentials", "true")
+                if self._credentials
+                else ("access-control-expose-headers", "*"),
+            ]
+            if is_preflight:
+                exchange.respond(204, _preflight_headers(exchange), b"")
+        return not is_preflight
 
     def _check_host(self, header: str) -> bool:
         """Return whether a Host header is allowed. DNS rebinding needs a name, so IP addresses are always allowed."""
@@ -86,16 +102,24 @@ def _checked(values: Sequence[str], name: str, pattern: re.Pattern[str], example
     return frozenset(value.lower().removesuffix("/") for value in values)
 
 
-def _is_forgeable(exchange: Exchange, origin: str) -> bool:
-    """Return whether a request comes from another site, can modify data, and was sent without a preflight request."""
+def _is_forged(exchange: Exchange, origin: str, is_open: bool) -> bool:
+    """Return whether an untrusted site may have made a browser send a request that modifies data."""
     headers = exchange.headers
-    return (
-        exchange.method == "POST"
-        and parse_content_type(headers.get("content-type", ""))[0] in _SENT_WITHOUT_PREFLIGHT
-        and "authorization" not in headers
-        and headers.get("sec-fetch-site") not in ("same-origin", "none")
-        and origin.partition("://")[2] != headers.get("host", "").lower()
-    )
+    media_type = parse_content_type(headers.get("content-type", ""))[0]
+    if (
+        exchange.method != "POST"
+        or media_type not in _SENT_WITHOUT_PREFLIGHT
+        or headers.get("sec-fetch-site") in ("same-origin", "none")
+        or origin.partition("://")[2] == headers.get("host", "").lower()
+    ):
+        return False
+    is_form, scheme = media_type in FORMS, headers.get("authorization", "").partition(" ")[0].lower()
+    if scheme and not (is_form and scheme in _SENT_BY_BROWSERS):
+        return False  # the header required a preflight request
+    if not is_form and (is_open or "origin" not in headers):
+        return False
+    has_credentials = bool(scheme or "cookie" in headers or exchange.certificate)
+    return not ((is_open and not has_credentials) or exchange.parent_allows(origin, has_credentials))
 
 
 def _preflight_headers(exchange: Exchange) -> list[tuple[str, str]]:

@@ -1,0 +1,144 @@
+"""The hook that replaces the status and body of error responses, and a ready-made one for FastAPI's format."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import http
+import inspect
+from collections.abc import Callable, Sequence
+from typing import Any, Final, Literal, NotRequired, TypedDict, get_args, get_origin, get_type_hints
+
+import msgspec
+
+from rpcfw._core.codec.json_writer import json_encoder
+from rpcfw._core.codec.structure import bare, is_union
+from rpcfw._core.interface import MethodSpec
+from rpcfw._core.interface.dependencies import function_behind, name_of, warn_once
+from rpcfw._core.text.logs import get_logger
+from rpcfw._protocols.http.errors import HttpError, InvalidRequest, UnsafeToRetry
+from rpcfw._protocols.http.exchange import Headers
+from rpcfw.errors import Code
+
+_RETRIED: Final = (408, 409, 429, 502, 503, 504)
+_encoder_of: Callable[[Any], Callable[[Any], bytes]] = functools.lru_cache(maxsize=256)(json_encoder)
+
+
+class ValidationError(TypedDict):
+    """An invalid field of a request."""
+
+    type: str
+    loc: list[str | int]
+    msg: str
+    input: NotRequired[Any]
+    ctx: NotRequired[dict[str, Any]]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Failure:
+    """An error response that is about to be sent. The function in ``Http(errors=...)`` receives it.
+
+    Attributes:
+        status: The default status.
+        code: The error code.
+        reason: The reason of a declared error, or else the name of the code.
+        message: A message that is safe to send.
+        details: The details of an `RpcError` or the fields of a declared error, as JSON values.
+        error: The `RpcError` or the declared error.
+        method: The method that was called, or None if the request has no route.
+        fields: The invalid fields of the request, as dicts with the keys ``type``, ``loc`` and ``msg``, as in FastAPI.
+    """
+
+    status: int
+    code: Code
+    reason: str
+    message: str
+    details: dict[str, Any]
+    error: Exception
+    method: MethodSpec | None = None
+    fields: Sequence[ValidationError] = ()
+
+
+ErrorHook = Callable[[Failure], tuple[int, Any] | None]
+
+
+class ErrorFormat:
+    """Applies an error hook.
+
+    Attributes:
+        bodies: The body types in the hook's return annotation, by their literal status or None.
+        keeps_default: Whether that annotation allows None.
+    """
+
+    def __init__(self, hook: ErrorHook) -> None:
+        if not callable(hook) or inspect.iscoroutinefunction(function_behind(hook)):
+            raise TypeError(f"errors must be a sync function that returns a status and a body, got {hook!r}")
+        try:
+            inspect.signature(hook).bind(None)
+            result = bare(get_type_hints(function_behind(hook)).get("return", Any))
+        except TypeError as error:
+            raise TypeError(
+                f"{name_of(hook)} must take one argument, an rpcfw.http.Failure: {error}"
+            ) from None
+        except NameError as error:
+            warn_once(f"OpenAPI cannot describe the errors of {name_of(hook)}: {error}")
+            result = Any
+        members = get_args(result) if is_union(result) else (result,)
+        self._hook, self.keeps_default = hook, type(None) in members
+        self.bodies: dict[int | None, list[Any]] = {}
+        for member in (bare(each) for each in members if each is not type(None)):
+            if member not in (Any, tuple) and (get_origin(member) is not tuple or len(get_args(member)) != 2):
+                raise TypeError(f"{name_of(hook)} must return tuple[int, YourBody] or None, not {member!r}")
+            statuses, body = get_args(member) or (int, Any)
+            for status in map(int, get_args(statuses)) if get_origin(statuses) is Literal else [None]:
+                self.bodies.setdefault(status, []).append(body)
+
+    def __call__(
+        self, default: tuple[int, Headers, bytes], error: Exception, method: MethodSpec | None
+    ) -> tuple[int, Headers, bytes]:
+        """Return the response for an error. If the hook fails, log that and return the default response."""
+        try:
+            known = msgspec.json.decode(default[2])
+            fields = error.fields() if isinstance(error, InvalidRequest) else ()
+            parts = Code[known["code"]], known["reason"], known["message"], known["details"]
+            if (answer := self._hook(Failure(default[0], *parts, error, method, fields))) is None:
+                return default
+            status, body = answer
+            if not (isinstance(status, int) and 200 <= status <= 599) or status in (204, 205, 304):
+                raise ValueError(f"expected a status that allows a body, got {status!r}")
+            declared = self.bodies.get(status) or self.bodies.get(None, [])
+            is_exact = len(declared) == 1 and (status not in self.bodies or None not in self.bodies)
+            data = _encoder_of(declared[0] if is_exact else type(body))(body)
+        except Exception:
+            get_logger("rpcfw").exception("the error hook %s failed", name_of(self._hook))
+            return default
+        return (
+            500 if isinstance(error, UnsafeToRetry) and status in _RETRIED else int(status),
+            default[1],
+            data,
+        )
+
+
+class HTTPValidationError(TypedDict):
+    """The request is invalid."""
+
+    detail: Sequence[ValidationError]
+
+
+class HTTPError(TypedDict):
+    """The call failed."""
+
+    detail: Any
+
+
+def fastapi_errors(failure: Failure) -> tuple[Literal[422], HTTPValidationError] | tuple[int, HTTPError]:
+    """Format an error as FastAPI does. Pass this function as ``Http(errors=fastapi_errors)``.
+
+    An invalid request gets status 422 and a list of its invalid fields. For other errors, ``detail`` is the field or
+    detail of that name, or else the message.
+    """
+    if failure.fields:
+        return 422, HTTPValidationError(detail=failure.fields)
+    if isinstance(failure.error, HttpError) and failure.status in (404, 405):
+        return failure.status, HTTPError(detail=http.HTTPStatus(failure.status).phrase)
+    return failure.status, HTTPError(detail=failure.details.get("detail", failure.message))

@@ -1,0 +1,151 @@
+"""Lists all invalid fields of a rejected request, for an error hook. Importing this module imports pydantic.
+
+The decoders stop at the first error to limit their memory. If a request is small enough, pydantic validates it again,
+so that the entries are those that FastAPI reports.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+from urllib.parse import parse_qs
+
+import pydantic
+from pydantic_core import to_jsonable_python
+
+from rpcfw._core.codec.pydantic_types import holds_secrets
+from rpcfw._core.codec.structure import remembered
+from rpcfw._core.interface import REQUIRED, Parameter
+from rpcfw._protocols.http.context import File
+from rpcfw._protocols.http.operations import Operation, file_type, form_of, query_fields, query_model
+from rpcfw.errors import RpcError
+
+_Input = tuple[list[Any], Parameter, Any]
+"""The location of a parameter, the parameter, and its unconverted value or `REQUIRED` if it is missing."""
+_MAX_BYTES: Final = 256 * 1024
+_MAX_COST: Final = 250_000
+_MAX_FIELDS: Final = 1000
+_MAX_INPUT_CHARACTERS: Final = 4096
+
+
+def invalid_fields(
+    error: RpcError,
+    operation: Operation,
+    path: Sequence[str],
+    query: str,
+    body: bytes | Mapping[str, list[File]] | None,
+) -> list[Any]:
+    """Return the invalid fields of a request whose body is JSON, the parts of a form, or None for other formats."""
+    texts = parse_qs(query, keep_blank_values=True)
+    inputs = [(["path", each.name], each, text) for each, text in zip(operation.in_path, path, strict=True)]
+    found: list[Any] = []
+    try:
+        inputs += _from_texts("query", operation, texts)
+        inputs += _from_body(operation, body)
+    except json.JSONDecodeError as problem:
+        entry = {"type": "json_invalid", "loc": ["body", problem.pos], "msg": "JSON decode error"}
+        return [{**entry, "input": {}, "ctx": {"error": problem.msg}}]
+    except (ValueError, RecursionError):  # the decoder's own error describes this
+        pass
+    for each in inputs:
+        with contextlib.suppress(Exception):  # pydantic does not support all types
+            found += _errors(*each)
+    return found[:_MAX_FIELDS] or [_first_error(error, operation)]
+
+
+def _from_body(operation: Operation, body: bytes | Mapping[str, list[File]] | None) -> Iterator[_Input]:
+    if isinstance(body, Mapping) and operation.form:
+        texts = {
+            name: [each.filename or each.data.decode() for each in parts if each.filename or each.data]
+            for name, parts in body.items()
+        }
+        yield from _from_texts("body", operation.form, {name: each for name, each in texts.items() if each})
+    elif isinstance(body, bytes) and len(body) <= _MAX_BYTES:
+        value = json.loads(body or b"null")
+        for each in operation.in_body:
+            if operation.is_whole_body:
+                yield ["body"], each, REQUIRED if value is None else value
+            else:
+                given = value.get(each.name, REQUIRED) if isinstance(value, dict) else REQUIRED
+                yield ["body", each.name], each, given
+
+
+def _from_texts(place: str, operation: Operation, texts: dict[str, list[str]]) -> Iterator[_Input]:
+    values: dict[str, Any] = {name: each[-1] for name, each in texts.items() if name != "access_token"}
+    opaque = set[str]()  # files and JSON text
+    for each in (each for each in query_fields(operation) if each.name in texts):
+        values[each.name] = texts[each.name] if form_of(each.type) == "list" else texts[each.name][-1]
+        if file_type(each.type) or form_of(each.type) == "json":
+            opaque.add(each.name)
+    if not (model := query_model(operation)):
+        for each in (each for each in operation.in_query if each.name not in opaque):
+            yield [place, each.name], each, values.get(each.name, REQUIRED)
+    elif not opaque and (values or model.default is REQUIRED):
+        yield [place], model, values
+
+
+def _errors(location: list[Any], parameter: Parameter, value: Any) -> Iterator[dict[str, Any]]:
+    if value is REQUIRED:
+        if parameter.default is REQUIRED:
+            yield {"type": "missing", "loc": location, "msg": "Field required", "input": None}
+        return
+    adapter, branches = _adapter(parameter.type)
+    if _cost(value, branches) > _MAX_COST:
+        return
+    try:
+        adapter.validate_python(value, from_attributes=True)
+    except pydantic.ValidationError as error:
+        entries = error.errors(include_url=False, include_input=not holds_secrets(parameter.type))
+        is_short: dict[int, bool] = {}
+        for entry in map(dict, entries[:_MAX_FIELDS]):
+            if (key := id(entry.get("input"))) not in is_short:
+                is_short[key] = len(repr(entry.get("input"))) <= _MAX_INPUT_CHARACTERS
+            if not is_short[key]:
+                del entry["input"]
+            described = to_jsonable_python(entry, fallback=lambda _: {}, inf_nan_mode="null")
+            yield {**described, "loc": [*location, *described["loc"]]}
+
+
+@remembered
+def _adapter(declared: Any) -> tuple[pydantic.TypeAdapter[Any], int]:
+    """Return the validator of a type, and the number of members of its widest union that can recur."""
+    with warnings.catch_warnings(action="ignore"):  # about a parameter's alias or default
+        adapter = pydantic.TypeAdapter(declared)
+    pending, branches = list[Any](adapter.core_schema.get("definitions", ())), 1
+    for part in pending:
+        if isinstance(part, dict) and part.get("type") == "union":
+            branches = max(branches, sum("definition-ref" in repr(each) for each in part["choices"]))
+        pending += part.values() if isinstance(part, dict) else part if isinstance(part, list | tuple) else ()
+    return adapter, branches
+
+
+def _cost(value: Any, branches: int, path_size: int = 50) -> int:
+    """Estimate the size of all errors in a value. Each has a copy of its path, for each member of a union above it."""
+    items = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
+    total = path_size
+    for key, item in items:
+        total += branches * _cost(item, branches, path_size + 4 + len(str(key)))
+        if total > _MAX_COST:
+            break
+    return total
+
+
+def _first_error(error: RpcError, operation: Operation) -> dict[str, Any]:
+    """Return the decoder's error as an entry."""
+    steps = re.findall(r"\[([0-9]+)\]|([^.\[\]'\"]+)", error.details.get("field", ""))
+    location = [int(index) if index else name for index, name in steps]
+    places = {each.name: "query" for each in (*operation.in_query, *query_fields(operation))}
+    places |= {each.name: "path" for each in operation.in_path}
+    unnamed = [query_model(operation), operation.form and query_model(operation.form)]
+    unnamed += operation.in_body if operation.is_whole_body else ()
+    first = str(location[0]) if location else ""
+    message = error.message.removeprefix(f"{operation.method.path}: ")
+    return {
+        "type": "missing" if "missing required" in message else "value_error",
+        "loc": [places.get(first, "body"), *location[any(each and each.name == first for each in unnamed) :]],
+        "msg": message,
+    }

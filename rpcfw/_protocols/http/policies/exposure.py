@@ -1,0 +1,37 @@
+"""Selects the methods that a server offers over HTTP or gRPC."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+
+from rpcfw._core.interface import MethodSpec, ServiceSpec, specs_of
+from rpcfw._core.text.method_names import find_method
+
+
+def exposed_specs(specs: Sequence[ServiceSpec], expose: Sequence[str | type] | None) -> Sequence[ServiceSpec]:
+    """Return services with only the selected methods. Raises ValueError if an entry of `expose` selects nothing."""
+    if expose is None:
+        return specs
+    methods = [method for spec in specs for method in spec.methods.values()]
+    chosen = set[MethodSpec]()
+    for entry in expose:
+        if not (found := _selected(entry, methods)):
+            raise ValueError(
+                f"cannot expose {entry!r}; use a service's class or name ({', '.join(each.name for each in specs)})"
+                ", or a name such as 'Service/method'. Transaction steps must be listed by name"
+            )
+        chosen.update(found)
+    return [
+        dataclasses.replace(spec, methods=kept)
+        for spec in specs
+        if (kept := {name: each for name, each in spec.methods.items() if each in chosen})
+    ]
+
+
+def _selected(entry: str | type, methods: Sequence[MethodSpec]) -> list[MethodSpec]:
+    services = [spec.name for spec in specs_of(entry)] if isinstance(entry, type) else [entry]
+    if members := [each for each in methods if entry == "*" or each.service in services]:
+        return [each for each in members if not any(hasattr(one, "_is_internal") for one in each.markers)]
+    path = find_method(str(entry), (each.path for each in methods))
+    return [each for each in methods if each.path == path]

@@ -1,0 +1,66 @@
+"""Reads the caller's address and scheme from the headers of trusted reverse proxies."""
+
+from __future__ import annotations
+
+import functools
+import ipaddress
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from rpcfw._protocols.http.exchange import Exchange
+
+_Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+_HOP: Final = re.compile(r"\[([0-9a-f:.]{2,45})\](?::[0-9]+)?|([0-9.]{7,15}):[0-9]+|([0-9a-f:.]{2,45})")
+_MAX_HOPS: Final = 16
+
+
+class TrustedProxies:
+    """The proxies whose ``X-Forwarded-For`` and ``X-Forwarded-Proto`` headers apply.
+
+    Other headers, such as ``Forwarded``, are ignored, because most proxies pass them on from the caller unchanged.
+    """
+
+    def __init__(self, proxies: Sequence[str]) -> None:
+        if isinstance(proxies, str):
+            raise TypeError(f"trusted_proxies must be a list; use trusted_proxies=[{proxies!r}]")
+        self._trusts_any, self._trusts_unix = "*" in proxies, "unix" in proxies
+        try:
+            self._networks = [
+                ipaddress.ip_network(str(each)) for each in proxies if each not in ("*", "unix")
+            ]
+        except ValueError as error:
+            raise ValueError(
+                f"invalid value in trusted_proxies: {error}; expected a value such as '10.0.0.0/8', 'unix' or '*'"
+            ) from None
+        if any(not network.prefixlen for network in self._networks):
+            raise ValueError(
+                "a /0 network in trusted_proxies would let callers choose their address; use '*' instead"
+            )
+        self._parse = functools.lru_cache(maxsize=1024)(self._parse_host)
+
+    def apply(self, exchange: Exchange) -> None:
+        """Set the forwarded address and scheme of a request, if it comes from a trusted proxy."""
+        host, is_trusted = self._parse(exchange.peer.partition(" ")[0].rpartition(":")[0])
+        if not (is_trusted or self._trusts_any or (self._trusts_unix and not host)):
+            return
+        hops, count = exchange.headers.get("x-forwarded-for", "").lower(), 0
+        # Each proxy appends its own peer, so entries before the last untrusted one come from the caller.
+        for hop in reversed(hops.rsplit(",", _MAX_HOPS)) if hops else ():
+            found, count = _HOP.fullmatch(hop.strip()), count + 1
+            host, is_trusted = self._parse(found[found.lastindex or 0] if found else "")
+            exchange.forwarded_peer = f"{host or 'unknown'}:0"
+            if not is_trusted:
+                break
+        schemes = exchange.headers.get("x-forwarded-proto", "").lower().rsplit(",", _MAX_HOPS)
+        if (scheme := schemes[-(count or 1) :][0].strip()) in ("http", "https"):
+            exchange.forwarded_scheme = scheme
+
+    def _parse_host(self, host: str) -> tuple[str, bool]:
+        """Return the canonical form of an IP address or an empty string, and whether it is trusted."""
+        try:
+            address: _Address = ipaddress.ip_address(host)
+        except ValueError:
+            return "", False
+        address = getattr(address, "ipv4_mapped", None) or address
+        return str(address), any(address in network for network in self._networks)

@@ -1,0 +1,1 @@
+"""The JSON Schemas in an OpenAPI document."""
