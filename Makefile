@@ -26,7 +26,7 @@ shop: env-shop ## a shop with three services and a web application (ARGS=--stay 
 documents: env-documents ## a document store with SQLAlchemy and a model (ARGS='--database URL' selects PostgreSQL)
 	@$(BIN)/python -m examples.documents $(ARGS)
 conduit: env-conduit ## serve the RealWorld API over REST, gRPC and the native protocol (ARGS go to `rpcfw run`)
-	@$(BIN)/rpcfw run examples.conduit.server:create $(ARGS)
+	@$(BIN)/rpcfw run examples.conduit.server:create $(or $(ARGS),--listen 127.0.0.1:7000)
 
 test: env-test ## the fast tests, in TESTERS=2 processes (ARGS='-k breaker' selects tests)
 	@$(PYTEST) $(ARGS)

@@ -78,6 +78,8 @@ def _successor(was: _Route, candidates: list[_Route]) -> _Found:
             "breaking",
             f"the status of {was} was {was.entry['status']} and is now {status}; keep the status",
         )
+    if (media_type := now.entry.get("media_type", "JSON")) != was.entry.get("media_type", "JSON"):
+        yield "media type changed", "breaking", f"{was} now responds with {media_type}; use a new route"
     if now.owner != was.owner:
         was, now = _as_seen_over_http(was), _as_seen_over_http(now)
         changes = (*compare(was.service, now.service), *method_changes(was.service, now.service))
@@ -117,7 +119,7 @@ def _successor(was: _Route, candidates: list[_Route]) -> _Found:
 def _query_format(route: _Route, name: str) -> str:
     """Return "text" or "json" for a query parameter, or an empty string for a number or any other parameter."""
     declared = next((each["type"] for each in route.method["parameters"] if each["name"] == name), None)
-    if declared is None or route.entry["sources"].get(name) != "the query string":
+    if declared is None or not route.entry["sources"].get(name, "").startswith("the query string"):
         return ""
     kinds = [each["kind"] for each in declared.get("members", [declared]) if each["kind"] != "null"]
     if {*kinds} & {"array", "set", "tuple"}:
@@ -129,7 +131,9 @@ def _as_seen_over_http(route: _Route) -> _Route:
     """Return a route as the only method of an unnamed service, without the names that callers do not send."""
     sources = route.entry["sources"]
     names = {
-        name: each for name, each in sources.items() if each not in ("the query string", "a key of the body")
+        name: each
+        for name, each in sources.items()
+        if each not in ("the query string", "a key of the body", "a form field")
     }
     parameters = [
         {**each, "name": names.get(each["name"], each["name"])} for each in route.method["parameters"]

@@ -82,7 +82,7 @@ class Articles(Service):
         return {"comment": await db.comment(await db.save(row, body=comment.body))}
 
     @http.delete("/api/articles/{slug}/comments/{number}", status=204)
-    async def delete_comment(self, slug: str, number: int, db: Store = STORE) -> None:
+    async def delete_comment(self, slug: str, number: m.Number, db: Store = STORE) -> None:
         article = await db.find(ArticleRow, slug=slug)
         await db.delete(await db.find(CommentRow, id=number, article_id=article.id, author_id=db.caller))
 

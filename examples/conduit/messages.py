@@ -7,6 +7,7 @@ from pydantic.alias_generators import to_camel
 
 Name = Annotated[str, Field(min_length=1, max_length=200)]
 Email = Annotated[Name, Field(pattern=r"^[^@\s]+@[^@\s]+$")]
+Number = Annotated[int, Field(ge=0, lt=2**31)]
 Password = Annotated[str, Field(min_length=8, max_length=200)]
 
 
@@ -16,10 +17,11 @@ class Message(BaseModel):
 
 class Credentials(Message):
     email: Email
-    password: Password
+    password: Name
 
 
 class NewUser(Credentials):
+    password: Password
     username: Name
 
 
@@ -88,7 +90,7 @@ class Comment(Post, NewComment):
 
 class Page(Message):
     limit: int = Field(default=20, ge=1, le=1000)
-    offset: int = Field(default=0, ge=0, lt=2**31)
+    offset: Number = 0
 
 
 class Search(Page):

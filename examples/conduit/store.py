@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from sqlalchemy import Table, select
+from sqlalchemy import Table, select, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
@@ -58,10 +58,12 @@ class Store(AsyncSession):
 async def open_store(self: Service, call: Call) -> AsyncIterator[Store]:
     try:
         async with Store(self.engine) as store, store.begin():
+            if self.engine.name == "sqlite":
+                await store.execute(text("PRAGMA foreign_keys = ON"))
             store.caller = int(call.principal.name or 0)
             yield store
     except IntegrityError as error:
-        raise RpcError(Code.ALREADY_EXISTS, "that name or email address is already in use") from error
+        raise RpcError(Code.ALREADY_EXISTS, "a name is already in use, or a record was deleted") from error
 
 
 STORE = Depends(open_store)

@@ -7,12 +7,14 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 
 class Base(DeclarativeBase):
+    __table_args__ = ({"sqlite_autoincrement": True},)  # never reuse an ID
     id: Mapped[int] = mapped_column(primary_key=True)
 
 
 def links(name: str, target: str) -> Table:
     user = Column[int]("user", ForeignKey("users.id"), primary_key=True)
-    return Table(name, Base.metadata, user, Column("target", ForeignKey(target), primary_key=True))
+    other = Column[int]("target", ForeignKey(target, ondelete="CASCADE"), primary_key=True)
+    return Table(name, Base.metadata, user, other)
 
 
 follows, favorites = links("follows", "users.id"), links("favorites", "articles.id")
@@ -37,12 +39,12 @@ class PostRow(Base):
 
 class CommentRow(PostRow):
     __tablename__ = "comments"
-    article_id: Mapped[int] = mapped_column(ForeignKey("articles.id"), index=True)
+    article_id: Mapped[int] = mapped_column(ForeignKey("articles.id", ondelete="CASCADE"), index=True)
 
 
 class TagRow(Base):
     __tablename__ = "tags"
-    article_id: Mapped[int] = mapped_column(ForeignKey("articles.id"), index=True)
+    article_id: Mapped[int] = mapped_column(ForeignKey("articles.id", ondelete="CASCADE"), index=True)
     name: Mapped[str]
 
 
@@ -52,5 +54,4 @@ class ArticleRow(PostRow):
     title: Mapped[str]
     description: Mapped[str]
     tags: Mapped[list[TagRow]] = relationship(lazy="selectin", cascade="all, delete")
-    fans: Mapped[set[UserRow]] = relationship(lazy="selectin", secondary=favorites)
-    comments: Mapped[list[CommentRow]] = relationship(cascade="all, delete")
+    fans: Mapped[set[UserRow]] = relationship(lazy="selectin", secondary=favorites, viewonly=True)

@@ -44,7 +44,8 @@ class Users(Service):
 
     @http.put("/api/user", body="*")
     async def update(self, user: UserChanges, db: Store = STORE) -> OneUser:
-        changes = user.model_dump(exclude_none=True)
+        changes: dict[str, object] = dict.fromkeys(user.model_fields_set & {"bio", "image"}, "")
+        changes |= user.model_dump(exclude_none=True)
         if user.password:
             changes["password"] = await hashed(user.password)
         return self._with_token(await db.save(await db.find(UserRow, id=db.caller), **changes))

@@ -16,6 +16,7 @@ from rpcfw.config.config import SOURCES_VARIABLE, Config, default_sources
 from rpcfw.config.options import Options, ServerTable
 from rpcfw.config.rules.traffic import TrafficRules
 from rpcfw.config.source import ConfigError
+from rpcfw.middleware import IdempotencyCache
 
 log = get_logger("rpcfw.config")
 
@@ -39,7 +40,11 @@ def override(
         one for wrap in middleware for one in getattr(wrap, "scoped", [wrap]) if isinstance(one, TrafficRules)
     ]
     if set(default_sources()) - {str(source) for one in rules for source in one._sources}:
-        middleware = [*middleware, TrafficRules()]  # last, so that the caller is authenticated
+        # After authentication, but before the cache, which would store a rejection.
+        at = next(
+            (n for n, wrap in enumerate(middleware) if isinstance(wrap, IdempotencyCache)), len(middleware)
+        )
+        middleware = [*middleware[:at], TrafficRules(), *middleware[at:]]
     return ServerTable.model_validate({"limits": table}).limits._over(limits), middleware
 
 

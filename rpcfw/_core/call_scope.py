@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextvars import ContextVar
 from types import TracebackType
 from typing import Any
 
@@ -12,6 +13,8 @@ from rpcfw._core.items import aclosing
 from rpcfw._core.results import context_of, detach_error
 
 Exit = Callable[[Any, Any, Any], Awaitable[object]]
+guard_error: ContextVar[int] = ContextVar("rpcfw_guard_error", default=0)
+"""The `id` of the error with which a guard has rejected the current call, before its method ran."""
 
 
 class CallScope:

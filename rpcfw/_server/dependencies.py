@@ -13,7 +13,7 @@ from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final
 
 from rpcfw._core.call import Call, Handler, serving
-from rpcfw._core.call_scope import CallScope, scoped_items
+from rpcfw._core.call_scope import CallScope, guard_error, scoped_items
 from rpcfw._core.hints import signature_of
 from rpcfw._core.idempotency_keys import is_replicated_method
 from rpcfw._core.interface import Marker, MethodSpec, blocking_of, is_async
@@ -43,7 +43,7 @@ from rpcfw._core.interface.markers import (
 from rpcfw._core.results import prepare, run_detached
 from rpcfw._server.executors import Executors
 from rpcfw._server.offload import run_in_thread, thread_items
-from rpcfw.errors import InterfaceError
+from rpcfw.errors import Code, InterfaceError, RpcError
 
 # These return their argument as a context manager.
 _async_manager: Final = contextlib.asynccontextmanager(lambda generator: generator)
@@ -104,13 +104,15 @@ class _CheckedGuard(Guard):
 
 
 def guard(provider: Provider, /, *providers: Provider) -> Marker:
-    """Run dependencies before a remote method, without passing their values to it. They raise to reject the call.
+    """Run dependencies before a remote method, without passing their values to it.
+
+    To reject the call, a guard raises an error or returns False.
 
     To guard all methods of a class, place this decorator below ``@rpcfw.service``. Subclasses and overrides keep the
     guards of their bases. The guards of classes run first, then those of the method, and then its other dependencies.
 
     Args:
-        provider: A provider, or the result of `Depends`.
+        provider: A provider, the result of `Depends`, or an `Annotated` type that contains one.
         *providers: Further providers, which run in order.
 
     Example:
@@ -119,7 +121,13 @@ def guard(provider: Provider, /, *providers: Provider) -> Marker:
         async def cancel(self, order_id: int) -> None: ...
         ```
     """
-    given: tuple[Any, ...] = (provider, *providers)
+    given: list[Any] = [
+        dependency_of(
+            "guard()", inspect.Parameter("provider", inspect.Parameter.KEYWORD_ONLY, annotation=each)
+        )
+        or each
+        for each in (provider, *providers)
+    ]
     for each in given:
         if isinstance(each, Marker) or not (callable(each) or isinstance(each, Dependency)):
             raise TypeError(
@@ -161,6 +169,7 @@ def _plan(
     service: object = None,
     path: tuple[Provider, ...] = (),
     method: MethodSpec | None = None,
+    is_guard: bool = False,
 ) -> _Plan:
     """Check a provider and the providers that it depends on. Raises InterfaceError if one cannot be called."""
     declared, name = dependency.provider, name_of(dependency.provider)
@@ -181,13 +190,16 @@ def _plan(
             continue
         if inner := dependency_of(name, parameter):
             running.append(inner)
-            needs.append((parameter.name, _plan(inner, service, (*path, declared), method)))
+            needs.append((parameter.name, _plan(inner, service, (*path, declared), method, is_guard)))
         elif parameter.annotation in (Call, Call | None):
             needs.append((parameter.name, "call"))
         elif parameter.name == "self":
             needs.append((parameter.name, "self"))
-        elif parameter.default is parameter.empty:
-            check_not_from_request(f"the provider {name}, parameter {parameter.name!r}", parameter)
+        elif parameter.default is parameter.empty or (
+            is_guard and method and parameter.name in _argument_names(service, method)
+        ):
+            if not (method and parameter.name in _argument_names(service, method)):
+                check_not_from_request(f"the provider {name}, parameter {parameter.name!r}", parameter)
             if method:  # an override applies to any method
                 check_argument(name, parameter, method)
             needs.append((parameter.name, "argument"))
@@ -223,7 +235,7 @@ def _plan(
 
 def _guard_plans(service: object, method: MethodSpec) -> list[_Plan]:
     """Check the guards of a method. Raises InterfaceError if one cannot run."""
-    plans = [_plan(each, service, method=method) for each in guards_in(method.markers)]
+    plans = [_plan(each, service, method=method, is_guard=True) for each in guards_in(method.markers)]
     nested = [*plans] if is_replicated_method(method) else []
     for plan in nested:
         nested += [need for _, need in plan.needs if isinstance(need, _Plan)]
@@ -318,6 +330,20 @@ class _Dependencies(CallScope):
             self._values[key] = value
         return value
 
+    async def check(self, guards: list[_Plan]) -> None:
+        """Run guards. Raises the error of the first one that rejects the call."""
+        try:
+            for plan in guards:
+                value, name = await self.provide(plan), name_of(plan.dependency.provider)
+                if value is False:
+                    raise RpcError(Code.PERMISSION_DENIED, f"{self.call.method.path}: permission denied")
+                if inspect.isfunction(value):
+                    raise InterfaceError(f"the guard {name} returned a function; write guard({name}(...))")
+        except Exception as error:
+            guard_error.set(id(error))
+            raise
+        guard_error.set(0)
+
     async def in_thread(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Run a sync provider or method, in the call's own thread if it has one."""
         context = contextvars.copy_context()
@@ -365,8 +391,7 @@ def guard_handler(service: object, method: MethodSpec, executors: Executors) -> 
     async def run_guards(call: Call) -> None:
         scope = _Dependencies(call, service, executors)
         async with scope:
-            for plan in plans:
-                await scope.provide(plan)
+            await scope.check(plans)
 
     return run_guards
 
@@ -392,10 +417,7 @@ def dependency_handler(
     positional = sum(not parameter.keyword_only for parameter in method.parameters)
     names = [parameter.name for parameter in method.parameters[positional:]]
     # A dependency is passed by keyword, unless a positional argument follows it.
-    places: list[tuple[int | str, _Plan]] = (
-        [("", plan) for plan in _guard_plans(service, method)] if replies else []
-    )
-    places += [
+    places: list[tuple[int | str, _Plan]] = [
         (name, _plan(each, service, method=method))
         for name, each in method.inherited.dependencies
         if all(name != parameter.name for parameter in parameters)
@@ -414,7 +436,7 @@ def dependency_handler(
                 )
             )
 
-    streams_out = method.kind.streams_out
+    streams_out, guards = method.kind.streams_out, _guard_plans(service, method) if replies else []
 
     async def run(call: Call, stream_scope: _Dependencies | None = None) -> Any:
         # Closing the scope without `async with` saves three coroutines per call. A stream closes its own scope.
@@ -425,6 +447,8 @@ def dependency_handler(
             if names:
                 keywords = dict(zip(names, arguments[positional:], strict=True))
                 del arguments[positional:]
+            if guards:
+                await scope.check(guards)
             for place, plan in places:
                 value = await scope.provide(plan)
                 if not isinstance(place, str):
@@ -454,8 +478,17 @@ def dependency_handler(
 
     async def handle_stream(call: Call) -> Any:
         scope = _Dependencies(call, service, executors)
-        return scoped_items(scope, functools.partial(run, call, scope))
+        defer_headers: Callable[[bool], object] = getattr(call.server_context, "defer_headers", bool)
+
+        async def start() -> Any:
+            defer_headers(True)
+            items = await run(call, scope)
+            defer_headers(False)
+            return items
+
+        return scoped_items(scope, start)
 
     handler = handle_stream if streams_out else run
-    handler.__dict__["provider_defaults"] = {name for _, plan in places for name in plan.defaults}  # for HTTP
+    plans = [*guards, *(plan for _, plan in places)]
+    handler.__dict__["provider_defaults"] = {name for plan in plans for name in plan.defaults}  # for HTTP
     return handler

@@ -86,6 +86,8 @@ class _Poller:
                 result: object = check()
             else:
                 result = await loop.run_in_executor(self._thread, contextvars.copy_context().run, check)
+            if hasattr(result, "gen") and hasattr(result, "func"):  # from contextlib, as in `engine.begin()`
+                return "it returned a context manager; enter that in the check"
             while inspect.isawaitable(result):
                 result = await result
             return "" if result is None or result else "it returned a false value"

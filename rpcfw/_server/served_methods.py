@@ -102,6 +102,10 @@ def serve_methods(
         check_start_hooks(implementation)
         services[spec.name] = (spec.version, methods)
     _check_idempotency_cache(middleware)
+    verifiers = [each for wrap in _applied(middleware) for each in getattr(wrap, "authenticators", ())]
+    issuers = {name for each in verifiers for name in getattr(each, "_issuers", None) or ()}
+    for cache in (wrap for wrap in middleware if isinstance(wrap, IdempotencyCache)):
+        cache._has_issuers |= len(issuers) > 1
     return ServedMethods(MethodTable(entries, Hello(limits, services, memory_of(middleware))), by_name, codes)
 
 

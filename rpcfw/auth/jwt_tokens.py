@@ -32,6 +32,7 @@ KeySource = Key | Path | Callable[[], Key | Awaitable[Key]]
 
 _MAX_KNOWN: Final = 4096
 """Maximum number of verified tokens to cache."""
+_RECOVERY_S: Final = 0.5
 _OLD_S: Final = 300.0
 """The number of seconds after which verification keys are fetched again from the key function."""
 _UNKNOWN_S: Final = 10.0
@@ -236,6 +237,11 @@ class JwtTokens(TokenVerifier):
 
     async def _check_with_new_keys(self, call: Call, token: str) -> Principal:
         assert self._source is not None
+        if self._keep_s and self._source.has_failed:  # during an outage, only wait for a quick recovery
+            await asyncio.wait([self._source.begin()], timeout=_RECOVERY_S)
+            if principal := self._verify(token):
+                return principal
+            raise self._unknown_key(token)
         try:
             await self._source.wait(call)
         except RpcError:
@@ -247,6 +253,8 @@ class JwtTokens(TokenVerifier):
         return principal
 
     def _take(self, given: Key) -> None:
+        if self._keep_s and given == {"keys": []}:  # the provider has withdrawn all keys
+            self._use(())
         self._use(read_keys(given, self._algorithms))
         self._fetched_at = asyncio.get_running_loop().time()
 

@@ -47,6 +47,7 @@ class Refreshed(Generic[T]):
         self._take = take
         self._what = what
         self._task: asyncio.Task[_Failure | None] | None = None
+        self.has_failed = False  # whether the latest completed fetch failed
 
     @property
     def is_fetching_here(self) -> bool:
@@ -61,12 +62,6 @@ class Refreshed(Generic[T]):
         """Whether the token or keys are currently being fetched on the running event loop."""
         task = self._task
         return task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop()
-
-    @property
-    def has_failed(self) -> bool:
-        """Whether the latest fetch has ended without a value."""
-        task = self._task
-        return task is not None and task.done() and not task.cancelled() and task.result() is not None
 
     def begin(self) -> asyncio.Task[_Failure | None]:
         """Start fetching the token or keys, unless a fetch is already running.
@@ -107,8 +102,10 @@ class Refreshed(Generic[T]):
             logger.warning("%s could not be fetched: %s", self._what, failed)
             logger.debug("%s: %s", self._what, failed, exc_info=failure.error)  # may contain credentials
             if attempt == ATTEMPTS:
+                self.has_failed = True
                 return failure
             await asyncio.sleep(backoff.next_s())
+        self.has_failed = False
         return None
 
     async def _attempt(self) -> _Failure | None:

@@ -99,7 +99,9 @@ class RateLimit:
 def _user_key(key: Callable[[Call], Hashable] | None, call: Call) -> Hashable:
     if call.server_context is None:
         raise ValueError("RateLimit(per_user=True) is server middleware; on a client, pass key=... instead")
-    caller = f"user {call.principal.name}" if call.principal else f"anonymous {per_caller(call)}"
+    user = call.principal
+    caller = f"user {user.name}" if user else f"anonymous {per_caller(call)}"
+    caller += f" of {user.claims['iss']}" if "iss" in user.claims else ""  # a subject is unique per issuer
     return caller if key is None else (caller, key(call))
 
 

@@ -21,6 +21,8 @@ _logger = get_logger("rpcfw.transactions")
 class Branches:
     """Completes or undoes steps. Only coordinators should call this service."""
 
+    _is_internal = True  # HTTP and gRPC expose it only by name
+
     def __init__(self, participant: Participant, role: str | None) -> None:
         self._participant, self._role = participant, role
 

@@ -331,3 +331,43 @@ async def test_guards_run_for_steps_and_duplicates_but_not_for_follow_ups(tmp_pa
         await inbox.receive(1)
         with revoked(), denied():
             await inbox.receive(1)
+
+
+def is_positive(amount: int = 1):
+    return amount > 0
+
+
+@pytest.mark.parametrize("provider", [is_positive, Annotated[None, Depends(positive)]])
+async def test_each_form_of_a_guard_covers_the_methods_of_a_mixin(provider):
+    @rpcfw.service
+    @guard(provider)
+    class Base:
+        async def check(self, amount: int) -> None: ...
+
+    class Mixin:
+        async def pay(self, amount: int = 1) -> None: ...
+
+    @rpcfw.service
+    class Bank(Base, Mixin): ...
+
+    async with rpcfw.serve(Bank()) as server, rpcfw.connect(server.endpoint) as client:
+        await client.stub(Bank).pay(1)
+        with denied():
+            await client.stub(Bank).pay(-1)
+
+
+async def test_a_rejection_is_not_stored_as_the_outcome_of_a_key():
+    @rpcfw.service
+    class Bank:
+        @guard(positive)
+        async def pay(self, amount: int) -> int:
+            return amount
+
+    async with (
+        rpcfw.serve(Bank(), middleware=[IdempotencyCache()]) as server,
+        rpcfw.connect(server.endpoint) as client,
+    ):
+        bank = rpcfw.with_options(client.stub(Bank), metadata={KEY: "once"})
+        with revoked(), denied():
+            await bank.pay(1)
+        assert await bank.pay(1) == 1

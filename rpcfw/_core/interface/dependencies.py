@@ -18,6 +18,7 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import InterfaceError
 
 Provider = Callable[..., Any]
+_REQUEST_MARKERS = {"fastapi.params": "FastAPI's ", "rpcfw._protocols.http.context": "rpcfw.http."}
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
@@ -164,9 +165,9 @@ def dependency_of(where: str, parameter: inspect.Parameter) -> Dependency | None
 def check_not_from_request(where: str, parameter: inspect.Parameter) -> None:
     """Raise InterfaceError if a parameter that callers cannot send has FastAPI's `Query`, `Header` or the like."""
     for marker in (parameter.default, *_metadata(parameter.annotation)):
-        if type(marker).__module__ == "fastapi.params":
+        if owner := _REQUEST_MARKERS.get(type(marker).__module__):
             raise InterfaceError(
-                f"{where}: FastAPI's {type(marker).__name__}() would never receive a value; add the parameter to the "
+                f"{where}: {owner}{type(marker).__name__}() would never receive a value; add the parameter to the "
                 "interface, or read it from the rpcfw.Call"
             )
 

@@ -186,7 +186,10 @@ def markers_of(attribute: str, *classes: type, replaced: tuple[Marker, ...] = ()
         )
 
     found = _nearest([*of_methods, replaced, *map(defaults, marked)])
-    guarding = [cls for cls in reversed(marked) if cls not in siblings or SERVICE_ATTRIBUTE not in vars(cls)]
+    services = [cls for cls in lineage if SERVICE_ATTRIBUTE in vars(cls)]
+    owners = [cls for cls in services if hasattr(cls, attribute)]
+    others = [cls for cls in siblings if cls in services and any(cls not in each.__mro__ for each in owners)]
+    guarding = [cls for cls in reversed(marked) if cls not in others]
     levels = [*map(_own, guarding), replaced, *reversed(of_methods)]
     guards = dict.fromkeys(each for level in levels for each in level if isinstance(each, Guard))
     return (*found, *(each for each in own if each.middleware and each not in found), *guards)

@@ -16,7 +16,7 @@ from rpcfw._core.hints import Bindings, Namespace, UnresolvedAnnotation, functio
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface.constraints import constraints_in
 from rpcfw._core.interface.decorated import blocking_of, is_async
-from rpcfw._core.interface.dependencies import declare_dependencies
+from rpcfw._core.interface.dependencies import declare_dependencies, warn_once
 from rpcfw._core.interface.markers import Marker
 from rpcfw._core.interface.options import MethodOptions
 from rpcfw._core.interface.refusals import label
@@ -189,6 +189,8 @@ def item_type(where: str, stream: Any) -> Any:
         raise InterfaceError(
             f"{where}: a stream cannot have constraints; put them on its items, as in AsyncIterator[Annotated[...]]"
         )
+    if any(getattr(note, "alias", None) or type(note).__name__ in ("File", "Form") for note in notes):
+        warn_once(f"{where}: a stream ignores aliases and File(); rename it, and pass form=True to its route")
     return (*get_args(_bare(stream)), Any)[0]
 
 

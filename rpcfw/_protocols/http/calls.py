@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Mapping, Sequence
 from typing import Any, Final
 
 from rpcfw._core.idempotency_keys import REPLICATED
-from rpcfw._core.metadata import Metadata, SuccessOnly, merge_headers
+from rpcfw._core.metadata import Metadata, merge_headers
 from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext
 from rpcfw._protocols.dispatcher.result_error import no_stream_error
 from rpcfw._protocols.http.codec import OperationCodec
@@ -143,6 +143,7 @@ class HttpCall(ExchangeContext, eq=False):
     body: bytes | bytearray = b""
     upload: Upload | None = None
     reply_headers: Headers = ()
+    error_headers: Headers = ()
     status: int = 0
     length: int | None = None
     keepalive: asyncio.Handle | None = None
@@ -239,6 +240,8 @@ class HttpCall(ExchangeContext, eq=False):
         if not (self.codec.method.spec.kind.streams_out or self.codec.operation.media_type):
             headers = [pair for pair in headers if pair[0] != "content-type"]
         self._add_headers(headers)
+        if not self.exchange.started:
+            self.error_headers = merge_headers(self.error_headers, headers)
 
     def _set_response(self, status: int | None, headers: Headers) -> None:
         operation, spec, named = self.codec.operation, self.codec.method.spec, dict(headers)
@@ -255,13 +258,16 @@ class HttpCall(ExchangeContext, eq=False):
             if not (media_type == JSON or is_download or any(each.media_type for each in routes)):
                 raise ValueError(f"to respond with {content_type!r}, pass media_type= to the method's route")
         encoded = (next(headers_of({name: value})) for name, value in headers if name not in skipped)
-        self._add_headers([(name, SuccessOnly(value)) for name, value in encoded])
+        self._add_headers([*encoded])
         if status and (operation.is_rest or not routes):
             self.status = status
 
     def _prefer_raw(self, content_type: str | None) -> None:
         """Send a stream of bytes as it is, if the client accepts the content type that the handler has set."""
         spec, accept = self.codec.method.spec, self.exchange.headers.get("accept", "")
+        is_raw_text = self.codec.is_text and self.media_type == BINARY
+        if is_raw_text and parse_content_type(content_type or "")[1] not in ("", "utf-8"):
+            raise ValueError(f"text is sent as UTF-8; return bytes to respond with {content_type!r}")
         if content_type and spec.kind.streams_out and is_bytes(spec.result) and not self.exchange.started:
             is_accepted = negotiate(accept, (content_type.partition(";")[0].strip().lower(),))
             self.media_type = BINARY if is_accepted else self.media_type
@@ -278,7 +284,9 @@ class HttpCall(ExchangeContext, eq=False):
         self.reply_headers = merged
 
     def prepare_reply(self, spec: object, result: Any, source: Any, /) -> bytes:
-        """Encode a result."""
+        """Encode a result. A method can return None instead if it has set a status that needs no body."""
+        if result is None and (self.status in WITHOUT_BODY or 300 <= self.status <= 399):
+            return b""
         return self.codec.encode(result, self.media_type)
 
     def reply(self, method: ServedMethod, result: Any, /) -> Awaitable[None] | None:
@@ -287,7 +295,11 @@ class HttpCall(ExchangeContext, eq=False):
             return self._send_stream(method, result)
         body = self.prepared_reply and self.prepared_body(method, result)
         if not body:
-            body = self.codec.encode(result, self.media_type)
+            body = (
+                self.prepare_reply(None, result, None)
+                if self.status
+                else self.codec.encode(result, self.media_type)
+            )
         operation = self.codec.operation
         status = self.status or operation.status
         if (
@@ -335,12 +347,9 @@ class HttpCall(ExchangeContext, eq=False):
     async def _send_stream(self, method: ServedMethod, result: Any) -> None:
         if not hasattr(result, "__aiter__"):
             raise no_stream_error(method.codec, method.written, result)
-        exchange, is_events, loop = self.exchange, self.media_type == EVENT_STREAM, asyncio.get_running_loop()
+        exchange, is_events = self.exchange, self.media_type == EVENT_STREAM
         count, size, last = 0, 0, b""
-        if is_events and is_bytes(method.spec.result):  # the handler may yet set a content type
-            self.keepalive = loop.call_later(_KEEPALIVE_S, self._keep_alive)
-        elif is_events:  # EventSource reports the stream as open once it has the headers
-            self.keepalive = loop.call_soon(self._keep_alive)
+        self.defer_headers(False)
         try:
             if (is_events and exchange.method == "HEAD") or self.status in WITHOUT_BODY:
                 self._end_stream(b"")  # the first item may never come
@@ -376,6 +385,17 @@ class HttpCall(ExchangeContext, eq=False):
 
     async def _until_received(self) -> None:
         """Wait until the rest of the request can no longer make the call invalid."""
+
+    def defer_headers(self, is_deferred: bool) -> None:
+        """Schedule the headers of an event stream, which EventSource waits for. Providers can still change them."""
+        if self.media_type == EVENT_STREAM and not self.exchange.started:
+            loop = asyncio.get_running_loop()
+            if self.keepalive is not None:
+                self.keepalive.cancel()
+            if is_deferred or is_bytes(self.codec.method.spec.result):  # the handler may set a content type
+                self.keepalive = loop.call_later(_KEEPALIVE_S, self._keep_alive)
+            else:
+                self.keepalive = loop.call_soon(self._keep_alive)
 
     def announce_stream(self) -> None:
         """Send the response headers. An event stream sends them at once, so it gets a `started` event instead."""
@@ -420,8 +440,11 @@ class HttpCall(ExchangeContext, eq=False):
         """Send an error response. If a stream has already started, send the error as its last record."""
         status, headers, body = self._error_response(method, error)
         if not self.exchange.started:
-            kept = [pair for pair in self.reply_headers if type(pair[1]) is not SuccessOnly]
-            own = [pair for pair in kept if pair[0] != EXECUTED and not pair[0].startswith("content-")]
+            own = [
+                pair
+                for pair in self.error_headers
+                if pair[0] != EXECUTED and not pair[0].startswith("content-")
+            ]
             self.exchange.respond(status, with_defaults(headers, own), body)
         elif self.media_type == BINARY:
             self.exchange.abort()

@@ -132,7 +132,7 @@ class OperationCodec:
         self._form = OperationCodec(operation.form, method, encodings) if operation.form else None
         self._query_types = {each.name: each.type for each in operation.in_query}
         self._query_types |= {name: each.type for name, each in fields.items()}
-        self._is_text = members_of(spec.result) == [str]
+        self.is_text = members_of(spec.result) == [str]
         check_representable(spec.result)
         self._encode = json_encoder(spec.result)
         has_serializers = serializers_of(spec.result, is_json=False)
@@ -175,6 +175,8 @@ class OperationCodec:
             texts = _parse_query(query) if query else None
             if body and (media_type != JSON or charset or body[:1] != b"{"):
                 body = self._normalized(body, media_type, charset)
+            if body == b"null" and not self.operation.in_body:  # axios sends this for a POST without data
+                body = b""
             if self._empty_is_omitted and object_members(body, media_type in MSGPACK) == {}:
                 body = b""
             if texts and self._replaced:
@@ -241,7 +243,7 @@ class OperationCodec:
 
     def encode_raw(self, value: Any) -> bytes:
         """Return text or bytes as a part of a raw body. Raises RpcError INTERNAL if the value has the wrong type."""
-        if self._is_text:
+        if self.is_text:
             return (msgspec.json.decode(self.encode(value)) or "").encode()
         if not isinstance(value, bytes | bytearray | memoryview):
             self.encode(value)  # raises an error that describes the value

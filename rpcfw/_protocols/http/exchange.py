@@ -145,6 +145,14 @@ Application = Callable[[Exchange], None]
 """Handles a request. It is called once the request headers have been received."""
 
 
+def header_text(value: bytes) -> str:
+    """Decode the value of a header as UTF-8, or else as Latin-1."""
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        return value.decode("latin-1")
+
+
 class HeaderDecoder(dict[tuple[bytes, bytes], tuple[str, str]]):
     """Decodes the headers of the requests on one connection. Most of them repeat, so recent ones are cached."""
 
@@ -160,11 +168,7 @@ class HeaderDecoder(dict[tuple[bytes, bytes], tuple[str, str]]):
 
     def __missing__(self, raw: tuple[bytes, bytes]) -> tuple[str, str]:
         name, value = raw
-        try:
-            text = value.decode()
-        except UnicodeDecodeError:
-            text = value.decode("latin-1")
-        header = name.lower().decode("latin-1"), text.rstrip(" \t")
+        header = name.lower().decode("latin-1"), header_text(value).rstrip(" \t")
         if len(name) + len(value) <= _CACHED_HEADER_BYTES:
             if len(self) >= _CACHED_HEADERS:
                 self.clear()

@@ -11,6 +11,7 @@ from typing import Any, Final, get_args
 
 import msgspec
 
+from rpcfw._core.codec.pydantic_types import nested_types
 from rpcfw._core.codec.structure import is_union
 from rpcfw._core.hints import aliased, is_alias
 from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter
@@ -30,6 +31,9 @@ def check_parameters(method: MethodSpec, *, has_body: bool) -> None:
     unsupported = ("Header", "Cookie") if has_body else _FIXES
     for parameter in method.parameters:
         where = f"{method.path}: parameter {parameter.name!r}"
+        for each in nested_types(parameter.type):
+            if getattr(each, "__name__", "") == "UploadFile" and each.__module__.startswith("fastapi."):
+                raise InterfaceError(f"{where} is an UploadFile; use rpcfw.http.File or AsyncIterator[bytes]")
         for item in _metadata_of(parameter.type):
             if item is Query:
                 raise InterfaceError(f"{where} is marked with the class Query; write Query()")

@@ -19,6 +19,7 @@ from rpcfw._protocols.http.codec import MAX_FORM_TEXT_BYTES, OperationCodec, Par
 from rpcfw._protocols.http.context import File
 from rpcfw._protocols.http.encodings import FORMS
 from rpcfw._protocols.http.errors import HttpError, InvalidRequest, fail_request
+from rpcfw._protocols.http.exchange import header_text
 from rpcfw.errors import Code, InterfaceError, RpcError
 
 _MAX_PARTS: Final = 1000
@@ -101,7 +102,7 @@ class MultipartReader:
             raise ValueError("a part has no Content-Disposition header with a name")
         if headers.get(b"content-transfer-encoding", b"").lower() not in (b"", b"binary", b"8bit", b"7bit"):
             raise ValueError("Content-Transfer-Encoding is not supported; send the raw bytes")
-        name, filename = options[b"name"].decode(), options.get(b"filename", b"").decode()
+        name, filename = header_text(options[b"name"]), header_text(options.get(b"filename", b""))
         self._part = name, filename, headers.get(b"content-type", b"").decode()
         if self.file is None:
             self.size += sum(map(len, self._part))
@@ -205,7 +206,7 @@ class FormCall(HttpCall, eq=False):
         text, self.body = self.body.decode("latin-1"), b""
         for name, value in parse_qsl(text, keep_blank_values=True, encoding="latin-1"):
             part = File("", self.exchange.headers["content-type"], value.encode("latin-1"))
-            parts.setdefault(name.encode("latin-1").decode(), []).append(part)
+            parts.setdefault(header_text(name.encode("latin-1")), []).append(part)
         try:
             values = self.codec.arguments(
                 self.path_values, self.exchange.query, b"", self.content_type, parts
@@ -220,7 +221,7 @@ class FormCall(HttpCall, eq=False):
         """Send the result, but only once it is certain that no field follows the streamed file."""
         if self.upload is None or self.received.is_set() or method.spec.kind.streams_out:
             return HttpCall.reply(self, method, result)
-        body = self.prepared_body(method, result) or self.codec.encode(result, self.media_type)
+        body = self.prepared_body(method, result) or self.prepare_reply(None, result, None)
         return self._send(body, is_none=result is None)
 
     async def _until_received(self) -> None:

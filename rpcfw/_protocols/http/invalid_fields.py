@@ -76,11 +76,16 @@ def _from_body(operation: Operation, body: bytes | Mapping[str, list[File]] | No
 
 def _from_texts(place: str, operation: Operation, texts: dict[str, list[str]]) -> Iterator[_Input]:
     values: dict[str, Any] = {name: each[-1] for name, each in texts.items() if name != "access_token"}
-    opaque = set[str]()  # files and JSON text
+    opaque = set[str]()  # files, and text that should be JSON
     for each in (each for each in query_fields(operation) if each.name in texts):
         values[each.name] = texts[each.name] if form_of(each.type) == "list" else texts[each.name][-1]
         if file_type(each.type) or form_of(each.type) == "json":
-            opaque.add(each.name)
+            try:
+                values[each.name] = json.loads(
+                    "" if file_type(each.type) else texts[each.name][-1][:_MAX_BYTES]
+                )
+            except ValueError:
+                opaque.add(each.name)
     if not (model := query_model(operation)):
         for each in (each for each in operation.in_query if each.name not in opaque):
             yield [place, each.name], each, values.get(each.name, REQUIRED)
@@ -146,6 +151,9 @@ def _first_error(error: RpcError, operation: Operation) -> dict[str, Any]:
     message = error.message.removeprefix(f"{operation.method.path}: ")
     return {
         "type": "missing" if "missing required" in message else "value_error",
-        "loc": [places.get(first, "body"), *location[any(each and each.name == first for each in unnamed) :]],
+        "loc": [
+            places.get(first, "body" if operation.in_body else "query"),
+            *location[any(each and each.name == first for each in unnamed) :],
+        ],
         "msg": message,
     }

@@ -210,6 +210,7 @@ def _rest_operation(method: MethodSpec, route: Route) -> Operation:
     names: list[str] = []
     stream = method.stream_parameter
     is_form = route.form or any(marker_of(each)[0] == "Form" for each in method.parameters)
+    is_form |= route.body is None and any(file_type(each.type) is File for each in rest.values())
     if is_form:
         if route.body is not None or (stream and not is_bytes(stream.type)):
             raise invalid("a form cannot be combined with get(), body= or a stream of anything but bytes")
@@ -274,9 +275,9 @@ def _with_aliases(operation: Operation, route: Route) -> Operation:
     for owner in filter(None, (operation, operation.form)):
         model = query_model(owner)
         for each in query_fields(owner) if model else ():
-            if isinstance(marker := marker_of(each)[1], Query) and marker.alias:
+            if model and _ignores_alias(model, each):
                 fix = "use pydantic.Field(alias=...) in a model, or msgspec.field(name=...) in a Struct"
-                raise _invalid(method, route, f"Query cannot rename the field {each.name!r}; {fix}")
+                raise _invalid(method, route, f"an alias cannot rename the field {each.name!r}; {fix}")
             if (
                 model
                 and owner.is_form
@@ -302,6 +303,14 @@ def _with_aliases(operation: Operation, route: Route) -> Operation:
         aliases=aliases,
         form=operation.form and dataclasses.replace(operation.form, in_query=in_body),
     )
+
+
+def _ignores_alias(model: Parameter, field: Parameter) -> bool:
+    """Return whether a field's alias would be dropped. The codec rejects the requests that use one of FastAPI's."""
+    marker = marker_of(field)[1]
+    if marker is None:
+        return message_shapes(model.type)[0].sort != "model" and alias_of(field) != field.name
+    return isinstance(marker, Query) and bool(marker.alias)
 
 
 def _with_response(operation: Operation, route: Route) -> Operation:

@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from rpcfw._core.call import Call, Handler, ResponseChange, change_response, response_log
+from rpcfw._core.call_scope import guard_error
 from rpcfw._core.codec.pydantic_types import holds_references
 from rpcfw._core.idempotency_keys import (
     CHOSEN,
@@ -116,12 +117,16 @@ class IdempotencyCache:
             store = MemoryIdempotencyStore(keep_s, max_entries=max_entries, max_bytes=max_bytes)
         self._store, self._scope = store, scope
         self._with_dependencies: set[str] = set()  # the server adds the paths of such methods
+        self._has_issuers = False  # set by a server that accepts tokens from several issuers
         self._running: dict[bytes, _Run] = {}
 
     @property
     def memory(self) -> str:
         """The ID of the `IdempotencyStore`, which the server sends to clients during the handshake."""
-        return self._store.memory + ("" if self._scope is None else "+scope")  # a scope hides earlier keys
+        scopes = (
+            "+scope" * (self._scope is not None) + "+issuer" * self._has_issuers
+        )  # each hides earlier keys
+        return self._store.memory + scopes
 
     def server_lifespan(self) -> AbstractAsyncContextManager[Any]:
         """Return the store's `server_lifespan()`, if it has one. `Server` enters it before it starts listening."""
@@ -140,14 +145,20 @@ class IdempotencyCache:
             key = key_of(call, metadata)
             if not key:
                 return await handler(call)
-            if self._scope is not None:
-                scope = self._scope(call)
+            if self._scope is not None or self._has_issuers:
+                scope = None if self._scope is None else self._scope(call)
                 key = key_of(call, metadata, await scope if inspect.isawaitable(scope) else scope)
+                if self._has_issuers:  # the name of a user is only unique for one issuer
+                    key = key_of(call, metadata, (key, str(call.principal.claims.get("iss"))))
                 if is_replicated_method(call.method) and (
                     isinstance(metadata[KEY], str) or CHOSEN in metadata
                 ):
                     call = call.with_metadata({KEY: key.hex()})  # the members store outcomes too
-            elif call.method.path in self._with_dependencies and isinstance(metadata[KEY], str):
+            if (
+                self._scope is None
+                and call.method.path in self._with_dependencies
+                and isinstance(metadata[KEY], str)
+            ):
                 self._with_dependencies.remove(call.method.path)
                 logger.warning(
                     "%s: the replay of a call with an idempotency key runs no dependencies; if a dependency "
@@ -233,7 +244,8 @@ class IdempotencyCache:
         except Exception as error:
             detach_error(error)
             is_redirect = isinstance(error, Redirect) and error.origin is Origin.LOCAL
-            forget = getattr(self._store, "forget", None) if is_redirect else None
+            has_run = not is_redirect and guard_error.get() != id(error)
+            forget = None if has_run else getattr(self._store, "forget", None)
             if (
                 isinstance(error, RpcError)
                 and not is_redirect
@@ -243,7 +255,7 @@ class IdempotencyCache:
                     error.details = {**error.details, "outcome": "unknown"}
                 # The handler ran, even if one of its downstream calls was rejected. Retries must see this too.
                 error.executed = True
-            if forget is not None:  # the call did not run and may be redirected back here later
+            if forget is not None:  # the call did not run, and a retry may succeed
                 await forget(key, method)
             else:
                 await self._keep(identity, method, Outcome(error=error_to_keep(method, error)))

@@ -6,15 +6,21 @@ import random
 
 import fastapi
 import httpx
+import jwt
 import pytest
 from starlette.middleware.cors import CORSMiddleware
 
 import rpcfw
+import rpcfw.raft
 from rpcfw import http
 from rpcfw import transactions as tx
+from rpcfw.auth import JwtTokens, Login
 from rpcfw.generic import services_of
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
+from rpcfw.middleware import IdempotencyCache, RateLimit
+from rpcfw.transactions._branches import branches_of
+from tests.protocols.http import raw
 
 
 @rpcfw.service("shop.Site")
@@ -79,7 +85,9 @@ def test_a_transaction_step_is_exposed_only_by_name():
         async def ship(self) -> None: ...
 
     for entry, path in [(Stock, "/Stock/count"), ("*", "/Stock/count"), ("Stock.ship", "/Stock/ship")]:
-        assert [*http.openapi(Stock, http=Http(expose=[entry]))["paths"]] == [path]
+        assert [
+            *http.openapi(Stock, branches_of("Stock"), rpcfw.raft.Admin, http=Http(expose=[entry]))["paths"]
+        ] == [path]
 
 
 @pytest.mark.parametrize(
@@ -158,3 +166,19 @@ async def test_a_cross_site_form_needs_an_allowed_origin_and_cookies_need_a_name
             "/reset", data={"reason": "x"}, headers={"sec-fetch-site": "cross-site", "cookie": "a=1"}
         )
         assert hidden.status_code == 403
+
+
+async def test_users_of_two_issuers_share_neither_limits_nor_outcomes():
+    @rpcfw.service
+    class Me:
+        async def issuer(self) -> str:
+            return rpcfw.current_call().principal.claims["iss"]
+
+    login = Login(JwtTokens("s" * 32, algorithms=["HS256"], issuer=["a", "b"], audience=None))
+    async with raw.serving(
+        Me(), middleware=[login, RateLimit(0.001, per_user=True), IdempotencyCache()]
+    ) as site:
+        for issuer in "ab":
+            token = jwt.encode({"sub": "1", "iss": issuer, "exp": 2**32}, "s" * 32)
+            headers = {"authorization": f"Bearer {token}", "idempotency-key": "1"}
+            assert (await site.ask("/Me/issuer", {}, headers)).json() == issuer

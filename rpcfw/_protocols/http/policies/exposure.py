@@ -14,9 +14,14 @@ def exposed_specs(specs: Sequence[ServiceSpec], expose: Sequence[str | type] | N
     if expose is None:
         return specs
     methods = [method for spec in specs for method in spec.methods.values()]
+    public = [
+        spec.name
+        for spec in specs
+        if not (hasattr(spec.interface, "_is_internal") or spec.name.startswith(("raft.", "rpcfw.")))
+    ]
     chosen = set[MethodSpec]()
     for entry in expose:
-        if not (found := _selected(entry, methods)):
+        if not (found := _selected(entry, methods, public)):
             raise ValueError(
                 f"cannot expose {entry!r}; use a service's class or name ({', '.join(each.name for each in specs)})"
                 ", or a name such as 'Service/method'. Transaction steps must be listed by name"
@@ -29,9 +34,9 @@ def exposed_specs(specs: Sequence[ServiceSpec], expose: Sequence[str | type] | N
     ]
 
 
-def _selected(entry: str | type, methods: Sequence[MethodSpec]) -> list[MethodSpec]:
+def _selected(entry: str | type, methods: Sequence[MethodSpec], public: list[str]) -> list[MethodSpec]:
     services = [spec.name for spec in specs_of(entry)] if isinstance(entry, type) else [entry]
-    if members := [each for each in methods if entry == "*" or each.service in services]:
+    if members := [each for each in methods if each.service in (public if entry == "*" else services)]:
         return [each for each in members if not any(hasattr(one, "_is_internal") for one in each.markers)]
     path = find_method(str(entry), (each.path for each in methods))
     return [each for each in methods if each.path == path]

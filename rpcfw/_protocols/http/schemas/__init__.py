@@ -1,1 +1,1 @@
-"""The JSON Schemas in an OpenAPI document."""
+"""The OpenAPI document and its JSON Schemas."""
