@@ -21,6 +21,7 @@ from typing import Annotated, Any, Final, TypeVar, get_origin
 
 from msgspec import Struct
 
+import rpcfw._core.codec  # noqa: F401  # before its submodules, or threads can deadlock
 from rpcfw._core.codec.pydantic_types import is_open, nested_types
 from rpcfw._core.codec.structure import bare, remembered, shape_of
 from rpcfw._core.custom_types import ArrayType, custom_of

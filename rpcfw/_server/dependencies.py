@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import contextvars
 import dataclasses
@@ -65,6 +66,7 @@ class _Plan:
         checks: The access rules, which a cache or an override would skip.
         defaults: The parameters that keep their default, including those of the providers in `needs`.
         classes: The classes of values that `_check_class` has recently accepted.
+        is_predicate: Whether the provider is a guard that declares a `bool` result.
     """
 
     dependency: Dependency
@@ -75,8 +77,10 @@ class _Plan:
     checks: list[Check]
     defaults: set[str]
     classes: set[type] = dataclasses.field(default_factory=set)
+    is_predicate: bool = False
 
 
+_BOOLEANS: Final = (bool, bool | None, "bool", "bool | None", "Optional[bool]")
 _overrides: dict[Hashable, _Plan] = {}
 
 
@@ -200,6 +204,13 @@ def _plan(
         ):
             if not (method and parameter.name in _argument_names(service, method)):
                 check_not_from_request(f"the provider {name}, parameter {parameter.name!r}", parameter)
+            if parameter.default is not parameter.empty:  # `Depends` would pass the default instead
+                dependency = dataclasses.replace(dependency, use_cache=False)
+                if path:
+                    raise InterfaceError(
+                        f"a guard depends on {name}, which would receive its own default for {parameter.name!r}; "
+                        "remove the default to receive the argument, or rename the parameter"
+                    )
             if method:  # an override applies to any method
                 check_argument(name, parameter, method)
             needs.append((parameter.name, "argument"))
@@ -230,6 +241,9 @@ def _plan(
         tuple(needs),
         checks_of(provider) or checks_of(declared),
         defaults.union(*(need.defaults for _, need in needs if isinstance(need, _Plan))),
+        is_predicate=is_guard
+        and inspect.isfunction(function)
+        and signature_of(function).return_annotation in _BOOLEANS,
     )
 
 
@@ -334,11 +348,15 @@ class _Dependencies(CallScope):
         """Run guards. Raises the error of the first one that rejects the call."""
         try:
             for plan in guards:
-                value, name = await self.provide(plan), name_of(plan.dependency.provider)
-                if value is False:
+                value, provider = await self.provide(plan), plan.dependency.provider
+                while type(value) is CoroutineType or isinstance(value, asyncio.Future):
+                    value = await value
+                if value is False or (plan.is_predicate and not value and plan.key not in _overrides):
                     raise RpcError(Code.PERMISSION_DENIED, f"{self.call.method.path}: permission denied")
-                if inspect.isfunction(value):
-                    raise InterfaceError(f"the guard {name} returned a function; write guard({name}(...))")
+                is_function = inspect.isroutine(value) or isinstance(value, functools.partial)
+                if is_function or (isinstance(provider, type) and callable(value)):
+                    name = name_of(provider)
+                    raise InterfaceError(f"the guard {name} returned a callable; write guard({name}(...))")
         except Exception as error:
             guard_error.set(id(error))
             raise

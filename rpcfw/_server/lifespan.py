@@ -10,6 +10,7 @@ import contextlib
 import contextvars
 import functools
 import inspect
+import math
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, TypeAlias
@@ -143,7 +144,7 @@ class Lifespan:
     def __init__(self, sources: Sequence[LifespanSource], on_end: Callable[[], object]) -> None:
         self._sources = sources
         self._on_end = on_end
-        self._patience_s = PATIENCE_S
+        self._patience_s, self._exit_began_at = PATIENCE_S, math.inf
         self._leaving = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self.context = contextvars.Context()
@@ -177,13 +178,19 @@ class Lifespan:
     async def _live(self, begun: asyncio.Future[None]) -> None:
         async with contextlib.AsyncExitStack() as stack:
             for source in self._sources:
-                await stack.enter_async_context(entered(source, lambda: self._patience_s))
+                await stack.enter_async_context(entered(source, self._remaining_s))
             begun.set_result(None)
             await self._leaving.wait()
         if not self._leaving.is_set():
             raise RuntimeError(
                 f"{' or '.join(map(name_of, self._sources))} exited while the server was running"
             )
+
+    def _remaining_s(self) -> float:
+        """Return the time for the next exit. All share one limit, but each gets a moment to release its resources."""
+        now = asyncio.get_running_loop().time()
+        self._exit_began_at = min(self._exit_began_at, now)
+        return max(round(self._patience_s - (now - self._exit_began_at), 3), 0.2)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         if not self._leaving.is_set() and not task.cancelled():

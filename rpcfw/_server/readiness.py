@@ -92,6 +92,8 @@ class _Poller:
                 result = await result
             return "" if result is None or result else "it returned a false value"
         except Exception as error:
+            if isinstance(error, RuntimeError) and "event loop" in str(error):
+                return "it needs the event loop, but a lambda or `def` runs in a thread; use `async def`"
             return f"it raised {type(error).__name__}"  # the message may contain a password
 
 

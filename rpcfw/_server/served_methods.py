@@ -102,10 +102,8 @@ def serve_methods(
         check_start_hooks(implementation)
         services[spec.name] = (spec.version, methods)
     _check_idempotency_cache(middleware)
-    verifiers = [each for wrap in _applied(middleware) for each in getattr(wrap, "authenticators", ())]
-    issuers = {name for each in verifiers for name in getattr(each, "_issuers", None) or ()}
     for cache in (wrap for wrap in middleware if isinstance(wrap, IdempotencyCache)):
-        cache._has_issuers |= len(issuers) > 1
+        cache._has_issuers |= has_several_issuers(middleware)
     return ServedMethods(MethodTable(entries, Hello(limits, services, memory_of(middleware))), by_name, codes)
 
 
@@ -142,6 +140,12 @@ def guarding_replays(
         return replay
 
     return [*middleware[:place], guard_replays, *middleware[place:]]
+
+
+def has_several_issuers(middleware: Sequence[Middleware]) -> bool:
+    """Return whether a server accepts tokens from several issuers, whose users can have the same names."""
+    verifiers = [each for wrap in _applied(middleware) for each in getattr(wrap, "authenticators", ())]
+    return len({name for each in verifiers for name in getattr(each, "_accepted_issuers", ())}) > 1
 
 
 def memory_of(middleware: Sequence[Middleware]) -> str:

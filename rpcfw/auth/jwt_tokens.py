@@ -199,6 +199,8 @@ class JwtTokens(TokenVerifier):
             return self._check_with_new_keys(call, token)
         if self._source is not None and self._should_fetch(_OLD_S):
             self._source.begin()
+        if self._is_stale and known is None:
+            return self._check_with_new_keys(call, token)
         if known is not None:
             if wall_clock() >= known.expires_at:
                 raise _expired()
@@ -208,6 +210,19 @@ class JwtTokens(TokenVerifier):
         if self._source is not None and (self._source.is_fetching or self._should_fetch(_UNKNOWN_S)):
             return self._check_with_new_keys(call, token)
         raise self._unknown_key(token)
+
+    @property
+    def _is_stale(self) -> bool:
+        """Whether downloaded keys are being refreshed late, because the server was idle."""
+        source = self._source
+        if not (self._keep_s and self._keys and source and source.is_fetching) or source.has_failed:
+            return False
+        return asyncio.get_running_loop().time() - self._fetched_at > 2 * _OLD_S
+
+    @property
+    def _accepted_issuers(self) -> Sequence[str]:
+        """The issuers, with two placeholders if a downloaded key set serves any issuer."""
+        return self._issuers or (("*", "**") if self._keep_s else ())
 
     def _unknown_key(self, token: str) -> RpcError:
         """Return the error for a token that no key verifies. During an outage, its key may be a new one."""
@@ -237,7 +252,8 @@ class JwtTokens(TokenVerifier):
 
     async def _check_with_new_keys(self, call: Call, token: str) -> Principal:
         assert self._source is not None
-        if self._keep_s and self._source.has_failed:  # during an outage, only wait for a quick recovery
+        if (self._keep_s and self._source.has_failed) or (self._is_stale and self._candidates(token)):
+            # Wait only briefly, so that an outage does not stall calls.
             await asyncio.wait([self._source.begin()], timeout=_RECOVERY_S)
             if principal := self._verify(token):
                 return principal
@@ -253,7 +269,7 @@ class JwtTokens(TokenVerifier):
         return principal
 
     def _take(self, given: Key) -> None:
-        if self._keep_s and given == {"keys": []}:  # the provider has withdrawn all keys
+        if self._keep_s:  # the old keys are withdrawn even if none of the new ones is usable
             self._use(())
         self._use(read_keys(given, self._algorithms))
         self._fetched_at = asyncio.get_running_loop().time()

@@ -301,7 +301,7 @@ def test_streams_work_in_each_direction(rpcfw, theirs):
         (["library.Books.Echo", 'sequel={"authors": 1}'], 4, "sequel: authors: expected a list, got int"),
         (["library.Books.Up", "n=3000000000"], 4, "n: Value out of range"),
         (["library.Books.Echo", "titel=a"], 2, "did you mean title?"),
-        (["library.Books.echo"], 4, "did you mean Echo?"),
+        (["library.Books.Echoo"], 4, "did you mean Echo?"),
         (["library.Ghost.Boo"], 1, "the server lists library.Ghost, but cannot describe it"),
         (["rpcfw.Health.check"], 4, "unknown service 'rpcfw.Health'"),
     ],

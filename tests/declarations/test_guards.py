@@ -333,11 +333,13 @@ async def test_guards_run_for_steps_and_duplicates_but_not_for_follow_ups(tmp_pa
             await inbox.receive(1)
 
 
-def is_positive(amount: int = 1):
-    return amount > 0
+def is_positive(amount: int = 1) -> bool:
+    return amount > 0 or None
 
 
-@pytest.mark.parametrize("provider", [is_positive, Annotated[None, Depends(positive)]])
+@pytest.mark.parametrize(
+    "provider", [is_positive, lambda amount: amount > 0, Annotated[None, Depends(positive)]]
+)
 async def test_each_form_of_a_guard_covers_the_methods_of_a_mixin(provider):
     @rpcfw.service
     @guard(provider)

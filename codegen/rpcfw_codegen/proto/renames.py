@@ -7,8 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from rpcfw._core.text.method_names import pascal_case
-from rpcfw._protocols.protobuf.layout import snake_case
+from rpcfw._protocols.protobuf.layout import pascal_case, snake_case
 from rpcfw._protocols.protobuf.lock import Lock
 from rpcfw_codegen.errors import CodegenError
 

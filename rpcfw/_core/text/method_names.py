@@ -14,13 +14,23 @@ def pascal_case(name: str) -> str:
     return "".join(word[0].upper() + word[1:] for word in re.findall(r"[A-Za-z0-9]+", name))
 
 
+def snake_case(name: str) -> str:
+    """Convert a name such as ``GetHTTPStatus`` to ``get_http_status``."""
+    words = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", name)
+    return "_".join(re.findall(r"[A-Za-z0-9]+", words)).lower()
+
+
 def spellings(service: str, method: str) -> set[str]:
     """Return the full names of a method: with a dot, as a path, as in gRPC, and as an OpenAPI operationId.
 
     Two methods can share a gRPC name or an operationId. Use `find_method` to select exactly one.
     """
     operation = re.sub(r"\W", "_", f"{service}/{method}")
-    names = _joined(service, method) | _joined(service, pascal_case(method))
+    names = (
+        _joined(service, method)
+        | _joined(service, pascal_case(method))
+        | _joined(service, snake_case(method))
+    )
     return names | {operation + suffix for suffix in _OPERATION_SUFFIXES}
 
 

@@ -388,11 +388,14 @@ class HttpCall(ExchangeContext, eq=False):
 
     def defer_headers(self, is_deferred: bool) -> None:
         """Schedule the headers of an event stream, which EventSource waits for. Providers can still change them."""
-        if self.media_type == EVENT_STREAM and not self.exchange.started:
+        is_raw = self.codec.operation.media_type.startswith(EVENT_STREAM)
+        if (is_raw or self.media_type == EVENT_STREAM) and not self.exchange.started:
             loop = asyncio.get_running_loop()
             if self.keepalive is not None:
                 self.keepalive.cancel()
-            if is_deferred or is_bytes(self.codec.method.spec.result):  # the handler may set a content type
+            if is_raw:  # a comment could split one of the method's events
+                self.keepalive = None if is_deferred else loop.call_soon(self._start_stream)
+            elif is_deferred or is_bytes(self.codec.method.spec.result):  # the handler may set a content type
                 self.keepalive = loop.call_later(_KEEPALIVE_S, self._keep_alive)
             else:
                 self.keepalive = loop.call_soon(self._keep_alive)

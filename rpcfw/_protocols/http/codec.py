@@ -190,7 +190,7 @@ class OperationCodec:
                     self._url_as_json(path_values, texts or {})
                 )
             if texts and (self._not_in_query or self._provided):
-                self._check_query(texts, values, has_body=body not in (b"", b"{}"))
+                self._check_query(texts, values, has_body=bool(parts) or body not in (b"", b"{}"))
             if body and self._misplaced_in_body is not None:
                 for name, data in self._misplaced_in_body(body, media_type in MSGPACK).items():
                     if name in self._not_in_query or name not in (texts or ()):
@@ -400,7 +400,11 @@ class OperationCodec:
                     f"{name}: this is a field of {owner!r}, not a query parameter; "
                     f'pass {owner!r} as JSON, as in ?{owner}={{"{name}":...}}'
                 )
-        texts = {**texts} if self._query_model is None else self._model_as_text(self._query_model, texts)
+        texts = {**texts}
+        if model := self._query_model:
+            names = (each.name for each in self.operation.in_query if each is not model)
+            others = {name: texts.pop(name) for name in names if name in texts}
+            texts = self._model_as_text(model, texts) | others
         for parameter, text in zip(self.operation.in_path, path_values, strict=True):
             texts[parameter.name] = [text]
         return encode_json({key: read(texts[name]) for name, key, read in self._from_text if name in texts})
@@ -408,7 +412,9 @@ class OperationCodec:
     def _model_as_text(self, model: Parameter, texts: dict[str, list[str]]) -> dict[str, list[str]]:
         """Return a query that has the model as one JSON parameter, given one that has its fields."""
         readers, named = self._field_readers, self._field_readers.keys() & texts.keys()
-        if named == {model.name}:  # a field has the parameter's name, so the value decides
+        if (
+            named == {model.name} and not self.operation.is_form
+        ):  # a field has the parameter's name, so the value decides
             keys = object_members(texts[model.name][0], False)
             named = set() if keys is not None and keys.keys() <= readers.keys() else named
         if model.name in texts and model.name not in named:
@@ -421,11 +427,14 @@ class OperationCodec:
         fields = {
             name: readers[name](given) if name in readers else given[0] if len(given) == 1 else given
             for name, given in texts.items()
-            if name in readers or (self._reads_extra and name != "access_token")
+            if name in readers or (self._reads_extra and (self.operation.is_form or name != "access_token"))
         }
         if fields and not named:  # unknown names that no validator uses must not replace the default
             with contextlib.suppress(MessageError):
-                given, empty = (self._decoder_at(-1)(encode_json(each)) for each in (fields, {}))
+                given, empty = (
+                    self._decoder_at(self._names.index(model.name))(encode_json(each))
+                    for each in (fields, {})
+                )
                 fields = {} if _set_fields(given) == _set_fields(empty) else fields
         return {model.name: [encode_json(fields).decode()]} if fields or model.default is REQUIRED else {}
 

@@ -20,7 +20,7 @@ from rpcfw._protocols.http.headers import headers_of
 class Query:
     """Marks a parameter that REST routes read from the query string.
 
-    A list is a repeated name. If a message is the only query parameter, each of its fields is one.
+    A list is a repeated name. If one message is marked, each of its fields is a query parameter.
 
     Attributes:
         alias: The name in the URL. Other protocols use the name of the parameter.

@@ -102,7 +102,8 @@ class Exchange(abc.ABC):
 
     def with_extra(self, headers: Headers) -> tuple[tuple[str, str], ...]:
         """Return the headers of a response, followed by `extra_headers`."""
-        every = (*headers, *self.extra_headers)
+        own = {name for name, _ in headers if name.startswith("access-control-allow")}
+        every = (*headers, *(pair for pair in self.extra_headers if pair[0] not in own))
         if self.has_credentials:
             names = dict.fromkeys(name for name, _ in every if not name.startswith("access-control-"))
             every += (("access-control-expose-headers", ", ".join(names)),)

@@ -7,6 +7,8 @@ so that the entries are those that FastAPI reports.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
+import itertools
 import json
 import re
 import warnings
@@ -21,7 +23,14 @@ from rpcfw._core.codec.pydantic_types import holds_secrets
 from rpcfw._core.codec.structure import remembered
 from rpcfw._core.interface import REQUIRED, Parameter
 from rpcfw._protocols.http.context import File
-from rpcfw._protocols.http.operations import Operation, file_type, form_of, query_fields, query_model
+from rpcfw._protocols.http.operations import (
+    Operation,
+    file_type,
+    form_of,
+    message_fields,
+    query_fields,
+    query_model,
+)
 from rpcfw.errors import RpcError
 
 _Input = tuple[list[Any], Parameter, Any]
@@ -54,13 +63,21 @@ def invalid_fields(
     for each in inputs:
         with contextlib.suppress(Exception):  # pydantic does not support all types
             found += _errors(*each)
-    return found[:_MAX_FIELDS] or [_first_error(error, operation)]
+    sizes = itertools.accumulate(len(str(each)) for each in found)
+    return [each for each, size in zip(found, sizes, strict=True) if size <= _MAX_BYTES] or [
+        _first_error(error, operation)
+    ]
 
 
 def _from_body(operation: Operation, body: bytes | Mapping[str, list[File]] | None) -> Iterator[_Input]:
     if isinstance(body, Mapping) and operation.form:
+        files = {each.name for each in query_fields(operation.form) if file_type(each.type)}
         texts = {
-            name: [each.filename or each.data.decode() for each in parts if each.filename or each.data]
+            name: [
+                "" if name in files else each.data[: 4 * _MAX_BYTES].decode(errors="replace")
+                for each in parts
+                if each.filename or each.data
+            ]
             for name, parts in body.items()
         }
         yield from _from_texts("body", operation.form, {name: each for name, each in texts.items() if each})
@@ -77,7 +94,12 @@ def _from_body(operation: Operation, body: bytes | Mapping[str, list[File]] | No
 def _from_texts(place: str, operation: Operation, texts: dict[str, list[str]]) -> Iterator[_Input]:
     values: dict[str, Any] = {name: each[-1] for name, each in texts.items() if name != "access_token"}
     opaque = set[str]()  # files, and text that should be JSON
-    for each in (each for each in query_fields(operation) if each.name in texts):
+    model = query_model(operation)
+    others = [each for each in operation.in_query if each is not model]
+    fields = (
+        [Parameter(name, each.type) for name, each in message_fields(model.type).items()] if model else []
+    )
+    for each in (each for each in (*others, *fields) if each.name in texts):
         values[each.name] = texts[each.name] if form_of(each.type) == "list" else texts[each.name][-1]
         if file_type(each.type) or form_of(each.type) == "json":
             try:
@@ -86,10 +108,11 @@ def _from_texts(place: str, operation: Operation, texts: dict[str, list[str]]) -
                 )
             except ValueError:
                 opaque.add(each.name)
-    if not (model := query_model(operation)):
-        for each in (each for each in operation.in_query if each.name not in opaque):
-            yield [place, each.name], each, values.get(each.name, REQUIRED)
-    elif not opaque and (values or model.default is REQUIRED):
+    for each in others:
+        value = values.pop(each.name, REQUIRED)
+        if each.name not in opaque:
+            yield [place, each.name], each, value
+    if model and not opaque and (values or model.default is REQUIRED):
         yield [place], model, values
 
 
@@ -98,8 +121,8 @@ def _errors(location: list[Any], parameter: Parameter, value: Any) -> Iterator[d
         if parameter.default is REQUIRED:
             yield {"type": "missing", "loc": location, "msg": "Field required", "input": None}
         return
-    adapter, branches = _adapter(parameter.type)
-    if _cost(value, branches) > _MAX_COST:
+    adapter, weights = _adapter(parameter.type)
+    if weights.cost(value) > _MAX_COST:
         return
     try:
         adapter.validate_python(value, from_attributes=True)
@@ -115,28 +138,51 @@ def _errors(location: list[Any], parameter: Parameter, value: Any) -> Iterator[d
             yield {**described, "loc": [*location, *described["loc"]]}
 
 
+@dataclasses.dataclass
+class _Weights:
+    """The properties of a type that determine how many errors a value can cause, and their size."""
+
+    branches: int = 1
+    fields: int = 0
+    message_size: int = 0
+    parses_text: bool = False
+
+    def cost(self, value: Any, size: int = 50) -> int:
+        """Estimate the size of all errors. Each has a copy of its path, for each member of a union above it."""
+        total = size + self.message_size
+        if isinstance(value, str) and self.parses_text:
+            nested = value.count("{") + value.count("[")
+            count = 1 + len(value) // 16 + value.count(",") + nested * self.fields
+            return int(count * (total + len(value) * bool(nested) // 16) * self.branches ** min(nested, 20))
+        total += size * max(0, self.fields - len(value)) if isinstance(value, dict) else 0
+        for key, item in (
+            value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
+        ):
+            total += self.branches * self.cost(item, size + 4 + len(str(key)))
+            if total > _MAX_COST:
+                break
+        return total
+
+
 @remembered
-def _adapter(declared: Any) -> tuple[pydantic.TypeAdapter[Any], int]:
-    """Return the validator of a type, and the number of members of its widest union that can recur."""
+def _adapter(declared: Any) -> tuple[pydantic.TypeAdapter[Any], _Weights]:
     with warnings.catch_warnings(action="ignore"):  # about a parameter's alias or default
         adapter = pydantic.TypeAdapter(declared)
-    pending, branches = list[Any](adapter.core_schema.get("definitions", ())), 1
+    pending, found = list[Any]([adapter.core_schema]), _Weights()
     for part in pending:
-        if isinstance(part, dict) and part.get("type") == "union":
-            branches = max(branches, sum("definition-ref" in repr(each) for each in part["choices"]))
+        kind = part.get("type") if isinstance(part, dict) else None
+        if kind == "union":
+            found.branches = max(
+                found.branches, sum("definition-ref" in repr(each) for each in part["choices"])
+            )
+            found.message_size = max(found.message_size, 25 * len(part["choices"]))
+        elif kind in ("model-fields", "dataclass-args", "typed-dict"):
+            found.fields = max(found.fields, len(part["fields"]))
+        elif kind in ("enum", "literal"):
+            found.message_size = max(found.message_size, 2 * len(part.get("members") or part["expected"]))
+        found.parses_text |= kind in ("json", "function-before", "function-wrap")
         pending += part.values() if isinstance(part, dict) else part if isinstance(part, list | tuple) else ()
-    return adapter, branches
-
-
-def _cost(value: Any, branches: int, path_size: int = 50) -> int:
-    """Estimate the size of all errors in a value. Each has a copy of its path, for each member of a union above it."""
-    items = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
-    total = path_size
-    for key, item in items:
-        total += branches * _cost(item, branches, path_size + 4 + len(str(key)))
-        if total > _MAX_COST:
-            break
-    return total
+    return adapter, found
 
 
 def _first_error(error: RpcError, operation: Operation) -> dict[str, Any]:

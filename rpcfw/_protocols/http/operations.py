@@ -102,8 +102,8 @@ class Route(Marker):
         for route in (each for each in operations if each.is_rest):
             body = "the whole body" if route.is_whole_body else "a key of the body"
             sources = {each.name: f"path parameter {n}" for n, each in enumerate(route.in_path, 1)}
-            query = "a query parameter per field" if query_model(route) else "the query string"
-            sources |= {each.name: query for each in route.in_query}
+            sources |= {each.name: "the query string" for each in route.in_query}
+            sources |= {model.name: "a query parameter per field"} if (model := query_model(route)) else {}
             if route.form:
                 body = "a form field per field" if query_model(route.form) else "a form field"
                 sources |= {route.stream.name: body} if route.stream else {}
@@ -275,7 +275,7 @@ def _with_aliases(operation: Operation, route: Route) -> Operation:
     for owner in filter(None, (operation, operation.form)):
         model = query_model(owner)
         for each in query_fields(owner) if model else ():
-            if model and _ignores_alias(model, each):
+            if model and each not in owner.in_query and _ignores_alias(model, each):
                 fix = "use pydantic.Field(alias=...) in a model, or msgspec.field(name=...) in a Struct"
                 raise _invalid(method, route, f"an alias cannot rename the field {each.name!r}; {fix}")
             if (
@@ -467,12 +467,23 @@ def validates_input(declared: Any, field: str = "") -> bool:
 
 
 def query_model(operation: Operation) -> Parameter | None:
-    """Return the message whose fields are the query string: as in FastAPI, a lone parameter marked with `Query`."""
-    if len(operation.in_query) != 1:
+    """Return the message whose fields are in the query string or the form, as in FastAPI."""
+    given = operation.in_query
+    marked = (
+        given[: len(given) == 1]
+        if operation.is_form
+        else [each for each in given if marker_of(each)[0] == "Query"]
+    )
+    found = [
+        each
+        for each in marked
+        if form_of(each.type) == "json" and len(message_shapes(each.type)) == 1 and not file_type(each.type)
+    ]
+    if len(found) != 1 or any(
+        each is not found[0] and each.name in message_fields(found[0].type) for each in given
+    ):
         return None
-    only = operation.in_query[0]
-    is_flat = not file_type(only.type) if operation.is_form else marker_of(only)[0] == "Query"
-    return only if is_flat and form_of(only.type) == "json" and len(message_shapes(only.type)) == 1 else None
+    return found[0]
 
 
 def query_fields(operation: Operation) -> Sequence[Parameter]:
@@ -480,12 +491,14 @@ def query_fields(operation: Operation) -> Sequence[Parameter]:
     if (model := query_model(operation)) is None:
         return operation.in_query
     fields = message_shapes(model.type)[0].fields
-    return [Parameter((*each.aliases, each.name)[0], each.type, each.default) for each in fields]
+    flat = [Parameter((*each.aliases, each.name)[0], each.type, each.default) for each in fields]
+    return [*flat, *(each for each in operation.in_query if each is not model)]
 
 
 def file_type(declared: Any) -> Any:
     """Return `File` or the binary type if a type is an optional file or a list of files, or else None."""
-    members = members_of(item_type(declared) or declared)
+    declared = item_type(declared) or declared
+    members = [] if is_encoded(declared) else members_of(declared)  # `Base64Bytes` is text
     return members[0] if len(members) == 1 and (members[0] is File or is_bytes(members[0])) else None
 
 

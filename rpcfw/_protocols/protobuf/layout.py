@@ -13,7 +13,8 @@ from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto
 
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.method_codec import codec_of
-from rpcfw._core.text.method_names import pascal_case
+from rpcfw._core.text.method_names import pascal_case as pascal_case  # noqa: PLC0414  # for the generator
+from rpcfw._core.text.method_names import snake_case as snake_case  # noqa: PLC0414  # for the generator
 from rpcfw._protocols.protobuf import model_fields
 from rpcfw._protocols.protobuf.forms import Form, Forms, Member
 from rpcfw._protocols.protobuf.lock import Lock
@@ -30,12 +31,6 @@ _WELL_KNOWN: Final = {
     "null": ("Empty", "empty"),
 }
 _IDENTIFIER: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-
-
-def snake_case(name: str) -> str:
-    """Convert a name such as ``GetHTTPStatus`` to ``get_http_status``."""
-    words = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", name)
-    return "_".join(re.findall(r"[A-Za-z0-9]+", words)).lower()
 
 
 def key_type(key: Form) -> str:

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from rpcfw._core.text.addresses import as_url
-from rpcfw._core.text.method_names import spellings
+from rpcfw._core.text.method_names import snake_case, spellings
 from rpcfw.config.keys import select
 from rpcfw.config.rules.model import FORMAT, Rules, TargetRules, address_of
 from rpcfw.config.snapshot import Snapshot
@@ -112,8 +112,8 @@ def _stored_target(targets: dict[str, Any], target: str) -> str:
     """Return the existing key for the same method as `target`, because a method has several spellings."""
 
     def others(name: str) -> set[str]:
-        found = re.fullmatch(r"/?((?:.*\.)?[A-Z]\w*)(?:/|\.(?=[a-z]))(\w+)", name)
-        return spellings(found[1], found[2]) if found else set()
+        found = re.fullmatch(r"/?((?:.*\.)?[A-Z]\w*)[/.](\w+)", name)
+        return spellings(found[1], found[2]) | spellings(found[1], snake_case(found[2])) if found else set()
 
     same = (stored for stored in targets if stored in others(target) or target in others(stored))
     return (

@@ -59,6 +59,7 @@ from rpcfw.middleware.idempotency.store import MARGIN_S, IdempotencyStore, Memor
 
 logger = get_logger("rpcfw")
 
+_NONE = msgspec.msgpack.encode(None)
 _DRIFT = 0.05
 """Maximum relative clock drift between two hosts."""
 _State = tuple[Call, asyncio.Future[None], list[ResponseChange]]
@@ -228,7 +229,9 @@ class IdempotencyCache:
                 raise copy_error(known.error)
             try:
                 response += msgspec.msgpack.decode(known.response) if known.response else ()
-                return decode_copy(method.result, known.result)
+                return (
+                    None if response and known.result == _NONE else decode_copy(method.result, known.result)
+                )
             except Exception as problem:
                 raise unreadable(method, problem) from problem
         reserved.set_result(None)
@@ -244,7 +247,11 @@ class IdempotencyCache:
         except Exception as error:
             detach_error(error)
             is_redirect = isinstance(error, Redirect) and error.origin is Origin.LOCAL
-            has_run = not is_redirect and guard_error.get() != id(error)
+            is_shed = (
+                isinstance(error, RpcError) and error.executed is False and "retry_after_s" in error.details
+            )
+            is_shed = is_shed and not getattr(call.server_context, "begun", True)
+            has_run = not (is_redirect or is_shed or guard_error.get() == id(error))
             forget = None if has_run else getattr(self._store, "forget", None)
             if (
                 isinstance(error, RpcError)
@@ -264,6 +271,8 @@ class IdempotencyCache:
             _, encoded, encoding = early
             early[:] = None, ..., b""  # work that the handler has started still refers to this list
         try:
+            if response and result is None:  # a response without a body needs no result
+                encoded, encoding = None, _NONE
             encoding = encoding if encoded is result else encode_copy(method.result, result)
             outcome = Outcome(encoding, response=msgspec.msgpack.encode(response) if response else b"")
         except Exception as problem:  # the server reports this error to the first caller itself

@@ -65,6 +65,7 @@ class Replica:
 
     _agreement: Agreement
     _repair: Repair
+    _has_issuers = False
 
     def __init__(self, member: Member, machine: ServiceMachine, connect: Callable[..., rpcfw.Client]) -> None:
         self._member, self._machine = member, machine
@@ -144,6 +145,10 @@ class Replica:
                 key = blake2b(_encode((metadata.key, name, principal.name)), digest_size=16).digest()
                 # A stub never reuses its random keys.
                 if metadata.chosen or type(metadata.key) is str or len(metadata.key) != 16:
+                    if self._has_issuers:
+                        key = blake2b(
+                            key + ascii(principal.claims.get("iss")).encode(), digest_size=16
+                        ).digest()
                     digest = digest_of((given_arguments(codec.spec, values),), generated=False)
                     defaulted.append(DIGEST + digest.hex())
                 elif metadata.age_s:

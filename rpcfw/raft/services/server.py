@@ -11,6 +11,7 @@ from typing import Any
 import rpcfw
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._server.lifespan import sources_of
+from rpcfw._server.served_methods import has_several_issuers
 from rpcfw.auth import Login, StaticTokens, hash_token, requires
 from rpcfw.auth.rules import AccessRule
 from rpcfw.middleware import AdaptiveLimit, ConcurrencyLimit, RateLimit, only_for
@@ -66,7 +67,7 @@ def serve(  # noqa: PLR0913  # independent options
     voters = () if join else peers or [address]
     member = Member(address, machine, storage, voters=voters, connect=connect, options=options, secret=secret)
     replica, admin = Replica(member, machine, connect), Admin(member)
-    admin._replica = replica
+    admin._replica, replica._has_issuers = replica, has_several_issuers(middleware)
     # Commands wait for calls between the members, so the two must not compete for one limit.
     limits = (AdaptiveLimit, ConcurrencyLimit, RateLimit)
     middleware = [only_for(service, each) if isinstance(each, limits) else each for each in middleware]

@@ -181,7 +181,7 @@ def proxied(shop):
 
         with started("nginx", "-p", folder, "-c", "nginx.conf", "-e", "stderr") as nginx:
             wait_until(is_listening)
-            with client("http://shop.example", shop.staff, httpx.HTTPTransport(uds=path)) as catalog:
+            with client("http://shop.localhost", shop.staff, httpx.HTTPTransport(uds=path)) as catalog:
                 yield catalog
 
 

@@ -11,7 +11,8 @@ import pytest
 
 import rpcfw
 from rpcfw import http
-from tests.protocols.http.raw import serving
+from rpcfw.middleware import IdempotencyCache
+from tests.protocols.http.raw import request, serving
 
 
 async def is_allowed(allowed: bool):
@@ -20,8 +21,34 @@ async def is_allowed(allowed: bool):
     return allowed
 
 
+class Filter(pydantic.BaseModel, extra="forbid"):
+    size: int
+
+
+class Callback(pydantic.BaseModel, extra="allow"):
+    event: str
+    data: pydantic.Base64Bytes = b""
+
+
 @rpcfw.service
 class Api:
+    @http.post("/callback", form=True)
+    async def callback(self, event: Callback) -> str:
+        return str(event)
+
+    @http.get("/flat")
+    async def flat(
+        self, where: Annotated[Filter, http.Query()], page: Annotated[int, http.Query(alias="p")]
+    ) -> int:
+        return where.size * page
+
+    @http.get("/quiet", media_type="text/event-stream")
+    async def quiet(self) -> AsyncIterator[str]:
+        yield await asyncio.Future()
+
+    @http.post("/nested")
+    async def nested(self, rows: list[pydantic.Json[list[Filter]]]) -> None: ...
+
     @http.get("/events", event_id=str)
     @rpcfw.guard(is_allowed)
     async def events(self, allowed: bool) -> AsyncIterator[int]:
@@ -94,3 +121,46 @@ def test_a_declaration_that_requests_cannot_reach_is_rejected(declared):
 
     with pytest.raises(rpcfw.InterfaceError, match=r"alias|UploadFile|never receive"):
         rpcfw.serve(Service(), protocols=[http.Http()])
+
+
+async def test_a_query_model_is_flat_beside_other_parameters():
+    async with serving(Api(), http=http.Http(errors=http.fastapi_errors)) as site:
+        assert (await site.ask("GET /flat?size=2&p=3")).json() == 6
+        assert {each["loc"][1] for each in (await site.ask("GET /flat?p=x")).json()["detail"]} == {
+            "p",
+            "size",
+        }
+    assert [each["name"] for each in http.openapi(Api)["paths"]["/flat"]["get"]["parameters"]] == [
+        "size",
+        "p",
+    ]
+
+
+async def test_a_raw_event_stream_sends_its_headers_before_its_first_item():
+    async with serving(Api()) as site:
+        assert (await (await site.send(request("GET /quiet"))).head()).status == 200
+
+
+async def test_a_response_without_a_result_is_replayed():
+    async with serving(Api(), middleware=[IdempotencyCache()]) as site:
+        for _ in range(2):
+            assert (await site.ask("GET /text?status=303", b"", {"idempotency-key": "1"})).status == 303
+
+
+@pytest.mark.parametrize(("count", "listed"), [(3, 3), (5000, 1)])
+async def test_json_in_a_string_counts_towards_the_limit_for_listing_errors(count, listed):
+    async with serving(Api(), http=http.Http(errors=http.fastapi_errors)) as site:
+        assert len((await site.ask("/nested", [str([{}] * count)])).json()["detail"]) == listed
+
+
+@pytest.mark.parametrize(
+    ("form", "expected"),
+    [
+        (b"event={}&access_token=t", "event='{}' data=b'' access_token='t'"),
+        (b"event=a&data=aGk%3D", "event='a' data=b'hi'"),
+    ],
+)
+async def test_a_form_model_receives_each_field(form, expected):
+    async with serving(Api()) as site:
+        headers = {"content-type": "application/x-www-form-urlencoded"}
+        assert (await site.ask("/callback", form, headers)).json() == expected

@@ -127,8 +127,8 @@ def _operation(operation: Operation, path: str, schemas: Schemas, hook: ErrorFor
     summary, _, description = method.doc.partition("\n\n")
     in_path = zip(operation.in_path, PARAMETER.findall(path), strict=True)
     in_query = [each for each in operation.in_query if getattr(marker_of(each)[1], "include_in_schema", True)]
-    if in_query and query_model(operation):
-        in_query = [*query_fields(operation)]
+    if (model := query_model(operation)) and model in in_query:
+        in_query = [*query_fields(dataclasses.replace(operation, in_query=tuple(in_query)))]
     parts = {
         "tags": [method.service],
         "summary": " ".join(summary.split()),
