@@ -98,6 +98,7 @@ class Provider:
 
 @pytest.fixture(autouse=True)
 def _one_direct_attempt(monkeypatch):
+    monkeypatch.setattr("rpcfw.auth.jwt_tokens._RECOVERY_S", 60)
     monkeypatch.setattr(refreshed, "ATTEMPTS", 1)
     for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
         monkeypatch.delenv(name)
@@ -129,6 +130,15 @@ async def test_an_outage_keeps_the_keys_for_a_limited_time():
         provider.pages = pages
         provider.age(11)
         assert await provider.outcome() == "ada"
+
+
+@pytest.mark.parametrize("remaining", [[], [{"use": "enc"}], [{"name": "RS256"}]])
+async def test_an_idle_server_rejects_a_withdrawn_key(remaining):
+    async with Provider() as provider:
+        assert await provider.outcome() == "ada"
+        provider.pages["/keys"] = {"keys": [jwk(**each) for each in remaining]}
+        provider.age(3000)
+        assert await provider.outcome() in ("UNAVAILABLE", "UNAUTHENTICATED")
 
 
 async def test_the_discovered_issuer_must_match(caplog):

@@ -61,7 +61,9 @@ def declared_name(service: str, name: str, methods: Collection[str]) -> str:
 def selectors(service: str, method: str) -> tuple[str, ...]:
     """Return the names that select a method, by priority: its path, its other spellings, and its service."""
     path = f"{service}/{method}"
-    return path, *sorted(spellings(service, method) - {path}, reverse=True), service
+    # In a capitalized package, ``Shop.Search`` is more likely a service than the gRPC name of ``Shop/search``.
+    other = f"{service}.{pascal_case(method)}" if service[:1].isupper() and method[:1].islower() else ""
+    return path, *sorted(spellings(service, method) - {path, other}, reverse=True), service
 
 
 def _joined(service: str, method: str) -> set[str]:

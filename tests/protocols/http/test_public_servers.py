@@ -131,7 +131,11 @@ async def test_credentials_are_allowed_only_for_origins_that_match_a_pattern():
     others = ["https://shop.example", "https://ashop.example", "https://a.shop.example.test", "null"]
     async with serving(cors_origins=origins, cors_credentials=True) as (web, _):
         for origin in [*allowed, *others, "http://a.shop.example", "http://localhost.test"]:
-            headers = {"origin": origin, "access-control-request-method": "POST"}
+            headers = {
+                "origin": origin,
+                "access-control-request-method": "POST",
+                "authorization": "Basic YTpi",
+            }
             for response in (
                 await web.options("/caller", headers=headers),
                 await web.post("/caller", headers=headers),

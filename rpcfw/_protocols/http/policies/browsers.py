@@ -114,7 +114,7 @@ def _is_forged(exchange: Exchange, origin: str, is_open: bool) -> bool:
     ):
         return False
     is_form, scheme = media_type in FORMS, headers.get("authorization", "").partition(" ")[0].lower()
-    if scheme and not (is_form and scheme in _SENT_BY_BROWSERS):
+    if scheme and scheme not in _SENT_BY_BROWSERS:
         return False  # the header required a preflight request
     if not is_form and (is_open or "origin" not in headers):
         return False
