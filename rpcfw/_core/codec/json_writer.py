@@ -79,6 +79,17 @@ encode_json: Callable[[Any], bytes] = msgspec.json.Encoder(enc_hook=_write_forei
 """Encodes a value as JSON without removing any fields."""
 
 
+class _FoundDecimal(Exception):
+    """Stops the encoding of a value that has a Decimal, although its type declares none."""
+
+
+def _stop(_: decimal.Decimal) -> None:
+    raise _FoundDecimal
+
+
+_encode_without_decimals = msgspec.json.Encoder(enc_hook=_write_foreign, decimal_format=_stop).encode
+
+
 @remembered
 def json_encoder(declared: Any) -> Callable[[Any], bytes]:
     """Return a function that encodes the declared fields of a value as JSON.
@@ -98,11 +109,18 @@ def json_encoder(declared: Any) -> Callable[[Any], bytes]:
     has_floats = any(
         bare(part) in (float, Any, object) or serializers_of(part) for part in nested_types(declared)
     )
+    parts = [*map(bare, parts_of(declared, inside=OUTSIDE_MODELS))]
+    write = _encode_without_decimals if float in parts and decimal.Decimal not in parts else encode_json
+    with_floats = functools.cache(lambda: _FloatWriter().of(declared))
 
-    def encode(value: Any) -> bytes:
+    def encode(given: Any) -> bytes:
+        value = given
         if not passes(value) and not (make_rows and passes(value := make_rows(value))):
-            value = convert(check(value))
-        data = encode_json(value)
+            value = convert(given := check(value))
+        try:
+            data = write(value)
+        except _FoundDecimal:  # such as the result of SQL's AVG in a `float` field
+            data = encode_json(value := with_floats()(given))
         if find_object and find_object(data, 1):
             reject_objects(_parsed(msgspec.Raw(data)))
         if has_floats and b"null" in data:  # msgspec writes NaN and infinity as null
@@ -255,6 +273,17 @@ class _Writer(Walker):
             return [*fields.values()] if shape.layout == "array" else fields
 
         return write_fields
+
+
+class _FloatWriter(_Writer):
+    """A writer that also converts a Decimal in place of a float, which would be written as text."""
+
+    def of(self, declared: Any) -> Convert:
+        if _is_opaque(declared) or float not in map(bare, parts_of(declared, inside=OUTSIDE_MODELS)):
+            return super().of(declared)
+        if {*map(bare, members_of(declared))} <= {float, int, type(None)}:
+            return lambda value: float(value) if isinstance(value, decimal.Decimal) else value
+        return self.inside(declared)
 
 
 def _parsed(value: Any) -> Any:

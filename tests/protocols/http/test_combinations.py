@@ -3,7 +3,8 @@
 import asyncio
 import dataclasses
 from collections.abc import AsyncIterator
-from typing import Annotated
+from decimal import Decimal
+from typing import Annotated, Any
 
 import fastapi
 import pydantic
@@ -164,3 +165,27 @@ async def test_a_form_model_receives_each_field(form, expected):
     async with serving(Api()) as site:
         headers = {"content-type": "application/x-www-form-urlencoded"}
         assert (await site.ask("/callback", form, headers)).json() == expected
+
+
+@dataclasses.dataclass
+class Average:
+    value: float | None
+    other: Any
+
+
+@pytest.mark.parametrize(
+    ("declared", "result", "expected"),
+    [
+        (list[float], [Decimal("1.5")], [1.5]),
+        (dict[str, float], {"a": Decimal("1.5")}, {"a": 1.5}),
+        (list[Average], [Average(Decimal("1.5"), Decimal(2))], [{"value": 1.5, "other": "2"}]),
+    ],
+)
+async def test_a_decimal_in_place_of_a_float_is_a_number(declared, result, expected):
+    @rpcfw.service
+    class Report:
+        async def get(self) -> declared:
+            return result
+
+    async with serving(Report()) as site:
+        assert (await site.ask("/Report/get")).json() == expected
