@@ -11,7 +11,7 @@ _KEPT_PREFIXES = ("google.protobuf", "google._upb")
 # These modules must be reloaded together with the libraries that they share with the application.
 _RELOADED_PREFIXES = (
     "rpcfw._protocols.http.schemas.pydantic_schema",
-    "rpcfw._protocols.http.invalid_fields",
+    "rpcfw._protocols.http.failures.invalid_fields",
     "rpcfw.auth.jwks",
     "rpcfw.auth.jwt_tokens",
     "rpcfw.auth.keys",

@@ -10,7 +10,7 @@ from rpcfw._core.interface.http_mapping import STATUS_OF
 from rpcfw._imports import _keeper
 from rpcfw._protocols.http.context import File, Query, Request, current_request, set_response
 from rpcfw._protocols.http.encodings import Encoding
-from rpcfw._protocols.http.error_format import Failure, fastapi_errors
+from rpcfw._protocols.http.failures.error_format import Failure, fastapi_errors
 from rpcfw._protocols.http.markers import Route, delete, get, patch, post, put
 from rpcfw._protocols.http.openapi import openapi
 from rpcfw._protocols.http.protocol import Http

@@ -441,7 +441,7 @@ class OperationCodec:
 
 def _with_fields(error: RpcError, *request: Any) -> InvalidRequest:
     def fields() -> list[Any]:
-        from rpcfw._protocols.http.invalid_fields import invalid_fields
+        from rpcfw._protocols.http.failures.invalid_fields import invalid_fields
 
         return invalid_fields(error, *request)
 

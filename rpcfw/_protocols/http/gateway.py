@@ -28,7 +28,8 @@ from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.forms import FormCall, multipart_module
 from rpcfw._protocols.http.headers import TIMEOUT, metadata_of, timeout_of
-from rpcfw._protocols.http.operations import Operation, Router, is_bytes
+from rpcfw._protocols.http.operations import Operation, is_bytes
+from rpcfw._protocols.http.router import Router
 from rpcfw.errors import Code, RpcError
 
 logger = get_logger("rpcfw")

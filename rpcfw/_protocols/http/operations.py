@@ -10,9 +10,8 @@ import enum
 import functools
 import re
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, Literal, get_args, get_origin
-from urllib.parse import unquote
 
 from rpcfw._core.codec import unions
 from rpcfw._core.codec.pydantic_types import is_encoded, reads_input, takes_input
@@ -21,11 +20,10 @@ from rpcfw._core.custom_types import custom_of, described_of
 from rpcfw._core.hints import MAPS
 from rpcfw._core.hints.shape import Field, Shape, sort_of
 from rpcfw._core.interface import Marker, MethodSpec, Parameter, Schema
-from rpcfw._core.interface.http_mapping import PARAMETER, path_pattern, path_shape, precedence
+from rpcfw._core.interface.http_mapping import PARAMETER
 from rpcfw._core.method_codec import codec_of
 from rpcfw._protocols.http.context import File, Query
 from rpcfw._protocols.http.encodings import parse_content_type
-from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.fastapi_parameters import alias_of, check_parameters, marker_of, with_default
 from rpcfw.errors import InterfaceError
 
@@ -543,63 +541,3 @@ def _is_single(declared: Any) -> bool:
     if isinstance(target, type) and issubclass(target, enum.Enum):
         return True
     return not (sort_of(target) or target in (Any, object, tuple, *LISTS, *MAPS) or is_bytes(target))
-
-
-class Router:
-    """Finds the operation for a request. A literal path segment takes precedence over a parameter.
-
-    Raises:
-        InterfaceError: Two operations have the same verb and path.
-    """
-
-    def __init__(self, operations: Iterable[Operation]) -> None:
-        self._literal: dict[str, dict[str, Operation]] = {}
-        templates: dict[str, dict[str, Operation]] = {}
-        for operation in operations:
-            shape = path_shape(operation.path)
-            by_verb = (templates if "{" in shape else self._literal).setdefault(shape, {})
-            other = by_verb.setdefault(operation.verb, operation)
-            if other.method is not operation.method:
-                raise InterfaceError(
-                    f"{other.method.path} and {operation.method.path} both have the route "
-                    f"{operation.verb} {operation.path}; change one of them"
-                )
-        self._templates = [
-            (path_pattern(shape), templates[shape]) for shape in sorted(templates, key=precedence)
-        ]
-
-    def find(self, verb: str, path: str) -> tuple[Operation | None, tuple[str, ...]]:
-        """Return the operation for a request and the values of its path parameters, or None if there is none.
-
-        Raises:
-            HttpError: The path is not valid UTF-8.
-        """
-        verb = "GET" if verb == "HEAD" else verb
-        if path in self._literal and verb in self._literal[path]:
-            return self._literal[path][verb], ()
-        if "%" not in path:
-            for pattern, by_verb in self._templates:
-                if verb in by_verb and (found := pattern.fullmatch(path)):
-                    return by_verb[verb], found.groups()
-            return None, ()
-        return next(
-            ((by_verb[verb], values) for by_verb, values in self._matches(path) if verb in by_verb),
-            (None, ()),
-        )
-
-    def at(self, path: str) -> list[Operation]:
-        """Return the operations for all verbs at a path."""
-        return [operation for by_verb, _ in self._matches(path) for operation in by_verb.values()]
-
-    def _matches(self, path: str) -> Iterator[tuple[dict[str, Operation], tuple[str, ...]]]:
-        if "%" in path:  # decode everything except the characters that would change how the path is split
-            try:
-                segments = [unquote(segment, errors="strict") for segment in path.split("/")]
-            except UnicodeDecodeError:
-                raise HttpError(400, "the path is not valid percent-encoded UTF-8") from None
-            path = "/".join(segment.replace("%", "%25").replace("/", "%2F") for segment in segments)
-        if path in self._literal:
-            yield self._literal[path], ()
-        for pattern, by_verb in self._templates:
-            if found := pattern.fullmatch(path):
-                yield by_verb, tuple(map(unquote, found.groups()))

@@ -13,8 +13,8 @@ from rpcfw._core.interface import MethodSpec, ServiceSpec
 from rpcfw._protocols.dispatcher.host import Host
 from rpcfw._protocols.http.docs import Docs
 from rpcfw._protocols.http.encodings import Encoding
-from rpcfw._protocols.http.error_format import ErrorFormat, ErrorHook
 from rpcfw._protocols.http.exchange import Exchange
+from rpcfw._protocols.http.failures.error_format import ErrorFormat, ErrorHook
 from rpcfw._protocols.http.gateway import Gateway
 from rpcfw._protocols.http.listening import HttpProtocol
 from rpcfw._protocols.http.operations import Operation, operations_of

@@ -15,12 +15,11 @@ from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter, ServiceSpec
 from rpcfw._core.interface.http_mapping import PARAMETER, status_of_declared
 from rpcfw._core.method_codec import codec_of
 from rpcfw._protocols.http.encodings import BINARY, EVENT_STREAM, FORMS, JSON, NDJSON
-from rpcfw._protocols.http.error_format import ErrorFormat
+from rpcfw._protocols.http.failures.error_format import ErrorFormat
 from rpcfw._protocols.http.fastapi_parameters import marker_of
 from rpcfw._protocols.http.operations import (
     WITHOUT_BODY,
     Operation,
-    Router,
     accepts_array,
     file_type,
     form_of,
@@ -31,6 +30,7 @@ from rpcfw._protocols.http.operations import (
     query_fields,
     query_model,
 )
+from rpcfw._protocols.http.router import Router
 from rpcfw._protocols.http.schemas.json_schema import (
     Json,
     Schemas,

@@ -1,0 +1,1 @@
+"""Custom error responses, for ``Http(errors=...)``."""
