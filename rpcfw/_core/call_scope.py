@@ -13,8 +13,8 @@ from rpcfw._core.items import aclosing
 from rpcfw._core.results import context_of, detach_error
 
 Exit = Callable[[Any, Any, Any], Awaitable[object]]
-guard_error: ContextVar[int] = ContextVar("rpcfw_guard_error", default=0)
-"""The `id` of the error with which a guard has rejected the current call, before its method ran."""
+passed_guards: ContextVar[bool | None] = ContextVar("rpcfw_passed_guards", default=None)
+"""Whether the current call has passed its guards, or None if none has started."""
 
 
 class CallScope:

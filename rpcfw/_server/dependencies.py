@@ -14,7 +14,7 @@ from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final
 
 from rpcfw._core.call import Call, Handler, serving
-from rpcfw._core.call_scope import CallScope, guard_error, scoped_items
+from rpcfw._core.call_scope import CallScope, passed_guards, scoped_items
 from rpcfw._core.hints import signature_of
 from rpcfw._core.idempotency_keys import is_replicated_method
 from rpcfw._core.interface import Marker, MethodSpec, blocking_of, is_async
@@ -41,6 +41,7 @@ from rpcfw._core.interface.markers import (
     markers_of,
     unconsumed,
 )
+from rpcfw._core.principal import Principal
 from rpcfw._core.results import prepare, run_detached
 from rpcfw._server.executors import Executors
 from rpcfw._server.offload import run_in_thread, thread_items
@@ -66,7 +67,7 @@ class _Plan:
         checks: The access rules, which a cache or an override would skip.
         defaults: The parameters that keep their default, including those of the providers in `needs`.
         classes: The classes of values that `_check_class` has recently accepted.
-        is_predicate: Whether the provider is a guard that declares a `bool` result.
+        result: The return annotation of a guard.
     """
 
     dependency: Dependency
@@ -77,10 +78,12 @@ class _Plan:
     checks: list[Check]
     defaults: set[str]
     classes: set[type] = dataclasses.field(default_factory=set)
-    is_predicate: bool = False
+    result: Any = None
 
 
 _BOOLEANS: Final = (bool, bool | None, "bool", "bool | None", "Optional[bool]")
+_TESTED: Final = (int, str, list, tuple, set, frozenset, dict, Principal)
+"""The types whose false values make a guard without a return annotation reject the call."""
 _overrides: dict[Hashable, _Plan] = {}
 
 
@@ -241,9 +244,9 @@ def _plan(
         tuple(needs),
         checks_of(provider) or checks_of(declared),
         defaults.union(*(need.defaults for _, need in needs if isinstance(need, _Plan))),
-        is_predicate=is_guard
-        and inspect.isfunction(function)
-        and signature_of(function).return_annotation in _BOOLEANS,
+        result=signature_of(function).return_annotation
+        if is_guard and inspect.isfunction(function) and not is_lazy
+        else None,
     )
 
 
@@ -346,21 +349,20 @@ class _Dependencies(CallScope):
 
     async def check(self, guards: list[_Plan]) -> None:
         """Run guards. Raises the error of the first one that rejects the call."""
-        try:
-            for plan in guards:
-                value, provider = await self.provide(plan), plan.dependency.provider
-                while type(value) is CoroutineType or isinstance(value, asyncio.Future):
-                    value = await value
-                if value is False or (plan.is_predicate and not value and plan.key not in _overrides):
-                    raise RpcError(Code.PERMISSION_DENIED, f"{self.call.method.path}: permission denied")
-                is_function = inspect.isroutine(value) or isinstance(value, functools.partial)
-                if is_function or (isinstance(provider, type) and callable(value)):
-                    name = name_of(provider)
-                    raise InterfaceError(f"the guard {name} returned a callable; write guard({name}(...))")
-        except Exception as error:
-            guard_error.set(id(error))
-            raise
-        guard_error.set(0)
+        passed_guards.set(bool(passed_guards.get()))
+        for plan in guards:
+            value, provider = await self.provide(plan), plan.dependency.provider
+            while type(value) is CoroutineType or isinstance(value, asyncio.Future):
+                value = await value
+            is_predicate = plan.result in _BOOLEANS and plan.key not in _overrides
+            is_predicate |= plan.result is inspect.Signature.empty and type(value) in _TESTED
+            if value is False or (is_predicate and not value):
+                raise RpcError(Code.PERMISSION_DENIED, f"{self.call.method.path}: permission denied")
+            is_function = inspect.isroutine(value) or isinstance(value, functools.partial)
+            if is_function or (isinstance(provider, type) and callable(value)):
+                name = name_of(provider)
+                raise InterfaceError(f"the guard {name} returned a callable; write guard({name}(...))")
+        passed_guards.set(True)
 
     async def in_thread(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Run a sync provider or method, in the call's own thread if it has one."""

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from types import CodeType
 from typing import Any, cast
 
-from rpcfw._core.call import Call, Handler, Middleware, serving
+from rpcfw._core.call import Call, Handler, Middleware, chain, serving
 from rpcfw._core.idempotency_keys import PACKED_KEY
 from rpcfw._core.interface import MethodSpec, ServiceSpec, implemented_spec, spec_of, specs_of
 from rpcfw._core.interface.dependencies import warn_once
@@ -24,7 +24,7 @@ from rpcfw._server.executors import Executors
 from rpcfw._server.skeleton import handlers_of
 from rpcfw._server.worker_state import check_start_hooks
 from rpcfw.errors import InterfaceError
-from rpcfw.middleware import IdempotencyCache, RateLimit
+from rpcfw.middleware import ErrorCodes, IdempotencyCache, RateLimit
 from rpcfw.middleware.scope import _Scoped
 from rpcfw.middleware.whole_call import around
 
@@ -120,11 +120,18 @@ def guarding_replays(
             *middleware[place + 1 :],
         ]  # a step checks its duplicates, with its session
 
+    run_guards = chain([wrap for wrap in middleware[place:] if isinstance(wrap, ErrorCodes)], run_guards)
+
     async def check(call: Call) -> None:
         context: Any = context_of(call) or context_of(serving())
         if PACKED_KEY in call.metadata_bytes and not context.begun:
             context.begun = True  # an error must not tell the caller that the method has never run
+            stored = {
+                name: getattr(context, name) for name in ("status", "reply_headers") if hasattr(context, name)
+            }
             await run_guards(call)
+            for name, value in stored.items():  # a stored HTTP response already has the changes of the guards
+                setattr(context, name, value or getattr(context, name))
 
     def guard_replays(handler: Handler) -> Handler:
         async def replay(call: Call) -> Any:

@@ -240,8 +240,8 @@ class Participant:
             await connection.execute("UPDATE rpcfw_steps SET busy_until = :busy_until WHERE id = :id", row)
             return None
 
+        await self._run_guards(call)  # a recorded step is compensated, even if it was rejected
         if (found := await transact(self._store, record_intent)) is not None:
-            await self._run_guards(call)
             return _stored_result(call.method, context, found)
         end = functools.partial(
             execute,

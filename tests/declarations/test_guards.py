@@ -338,7 +338,7 @@ def is_positive(amount: int = 1) -> bool:
 
 
 @pytest.mark.parametrize(
-    "provider", [is_positive, lambda amount: amount > 0, Annotated[None, Depends(positive)]]
+    "provider", [is_positive, lambda amount: max(amount, 0), Annotated[None, Depends(positive)]]
 )
 async def test_each_form_of_a_guard_covers_the_methods_of_a_mixin(provider):
     @rpcfw.service
@@ -373,3 +373,26 @@ async def test_a_rejection_is_not_stored_as_the_outcome_of_a_key():
         with revoked(), denied():
             await bank.pay(1)
         assert await bank.pay(1) == 1
+
+
+async def test_a_rejected_external_step_is_not_compensated(tmp_path):
+    refunds = []
+
+    @rpcfw.service
+    class Bank:
+        @tx.step(external=True, timeout_s=5)
+        @guard(positive)
+        async def pay(self, amount: int) -> None: ...
+
+        @tx.compensate(pay)
+        async def refund(self, amount: int) -> None:
+            refunds.append(amount)
+
+    transactions = tx.Transactions("bank", SqlAlchemyStore(f"sqlite:///{tmp_path}/bank.db"))
+    bank = transactions.stub(Bank)
+    async with transactions.serve(Bank()):
+        with denied():
+            async with transactions.saga(id="1"):
+                await bank.pay(-1)
+        await transactions.wait("1")
+    assert refunds == []

@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 from rpcfw._core.call import Call, Handler, ResponseChange, change_response, response_log
-from rpcfw._core.call_scope import guard_error
+from rpcfw._core.call_scope import passed_guards
 from rpcfw._core.codec.pydantic_types import holds_references
 from rpcfw._core.idempotency_keys import (
     CHOSEN,
@@ -235,6 +235,7 @@ class IdempotencyCache:
             except Exception as problem:
                 raise unreadable(method, problem) from problem
         reserved.set_result(None)
+        passed_guards.set(None)
         response_log.set((context_of(call), response))
         found: Found = []
         early: list[Any] = [call, ..., b""]
@@ -251,7 +252,7 @@ class IdempotencyCache:
                 isinstance(error, RpcError) and error.executed is False and "retry_after_s" in error.details
             )
             is_shed = is_shed and not getattr(call.server_context, "begun", True)
-            has_run = not (is_redirect or is_shed or guard_error.get() == id(error))
+            has_run = not (is_redirect or is_shed or passed_guards.get() is False)
             forget = None if has_run else getattr(self._store, "forget", None)
             if (
                 isinstance(error, RpcError)

@@ -75,3 +75,6 @@ class _Context:
 
     def set_reply_metadata(self, metadata: object) -> None:
         _not_replicated("reply metadata")
+
+    def _set_response(self, status: object, headers: object) -> None:
+        _not_replicated("HTTP status or headers, so set_response() has no effect")
