@@ -27,6 +27,9 @@ class Service:
 
     async def anything(self, value: Any) -> None: ...
 
+    async def peer(self) -> str:
+        return rpcfw.current_call().peer
+
     async def add(self) -> int:
         self.count += 1
         return self.count
@@ -117,7 +120,9 @@ def _status_bytes(name):
 async def main(spare_bytes, *others):
     resource.setrlimit(resource.RLIMIT_NOFILE, (2048, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
     limits = rpcfw.Limits(handshake_timeout_s=2, stall_s=2, block_threshold_s=None, max_memory_bytes=64 << 20)
-    async with rpcfw.serve(Service(), *others, limits=limits, protocols=[Http()]) as server:
+    async with rpcfw.serve(
+        Service(), *others, limits=limits, protocols=[Http(trusted_proxies=["127.0.0.1"])]
+    ) as server:
         if sys.platform == "linux":  # macOS does not enforce this limit
             resource.setrlimit(resource.RLIMIT_AS, (_status_bytes("VmSize") + spare_bytes,) * 2)
         print(server.endpoint, flush=True)

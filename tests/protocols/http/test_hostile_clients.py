@@ -125,3 +125,17 @@ async def test_curl_uploads_a_file_that_is_larger_than_the_servers_memory(site, 
     options = "-sS", "--noproxy", "*", "-F", "title=a", "-F", f"file=@{path}"
     curl = await asyncio.create_subprocess_exec("curl", *options, url, stdout=PIPE)
     assert (await curl.communicate())[0].decode() == f'"a é.png image/png {2 * SPARE_BYTES}"'
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("site", ["form_service"], indirect=True)
+async def test_forwarded_headers_use_bounded_memory(site):
+    connection = await site.connect()
+    for number in range(1, 500):
+        for chain, peer in [
+            ("," * 7000 + f"2001:db8::{number}", f"2001:db8::{number}:0"),
+            (f"{number:07000}", "unknown:0"),
+            (",".join(["127.0.0.1"] * 700), "unknown:0"),
+        ]:
+            assert (await connection.ask("/T/peer", b"", {"x-forwarded-for": chain})).json() == peer
+    assert await status_of(site, request("/T/peer", b"", {"x-forwarded-for": "1," * 5_000_000})) == 431
