@@ -59,7 +59,7 @@ from rpcfw._core.codec.structure import (
 from rpcfw._core.codec.unions import members_of
 from rpcfw._core.codec.validators import is_known_to_pydantic
 from rpcfw._core.codec.walker import Convert, Walker, same
-from rpcfw._core.custom_types import ArrayType, CustomType, custom_of
+from rpcfw._core.custom_types import ArrayType, Conversion, MessageType, custom_of
 from rpcfw._core.custom_types.arrays import to_lists
 from rpcfw._core.hints import MAPS
 from rpcfw._core.hints.shape import REQUIRED, sort_of
@@ -377,10 +377,12 @@ def _decimal(value: Any) -> Any:
     return value
 
 
-def _custom_json(custom: CustomType | ArrayType, value: Any) -> bytes:
+def _custom_json(custom: Conversion, value: Any) -> bytes:
     try:
         if isinstance(custom, ArrayType):
             return encode_json(to_lists(custom.decode(custom.encode(value))))
+        if isinstance(custom, MessageType):
+            return encode_json(custom.to_json(value))
         return json_encoder(custom.wire_type)(custom.encode(value))
     except ValueError as error:
         raise PlacedError(str(error)) from error

@@ -39,7 +39,7 @@ from rpcfw._core.codec.structure import OUTSIDE_MODELS, SCALARS, bare, fields_of
 from rpcfw._core.codec.unions import members_of
 from rpcfw._core.codec.unset import as_marked_key, as_text_key
 from rpcfw._core.codec.walker import Convert, Walker, same
-from rpcfw._core.custom_types import CustomType, custom_of
+from rpcfw._core.custom_types import CustomType, MessageType, custom_of
 from rpcfw._core.hints.shape import sort_of
 
 _CONVERTED = (decimal.Decimal, datetime.datetime, datetime.date, datetime.time, datetime.timedelta, uuid.UUID)
@@ -232,7 +232,11 @@ class _Output(Walker):
         if hasattr(cls, "__is_pydantic_dataclass__"):
             mode = "json" if self._is_json else "python"
             return functools.partial(cls.__pydantic_serializer__.to_python, mode=mode, by_alias=self._is_json)
-        return self._writers(cls) if sort_of(cls) or isinstance(custom_of(cls), CustomType) else None
+        return (
+            self._writers(cls)
+            if sort_of(cls) or isinstance(custom_of(cls), CustomType | MessageType)
+            else None
+        )
 
 
 class _WrappedOutput(_Output):

@@ -31,7 +31,7 @@ from rpcfw._core.codec.targets import Deferred, Dialect, converter_of, read_defe
 from rpcfw._core.codec.unions import members_of
 from rpcfw._core.codec.unset import without_marks
 from rpcfw._core.codec.walker import Convert, Walker, same
-from rpcfw._core.custom_types import ArrayType, CustomType, custom_of
+from rpcfw._core.custom_types import ArrayType, Conversion, MessageType, custom_of
 from rpcfw._core.hints import MAPS, parts_of
 from rpcfw._core.hints.shape import Field, sort_of
 from rpcfw._core.references import is_reference
@@ -64,7 +64,7 @@ def _hook(
     return unpack
 
 
-def read_custom(custom: CustomType | ArrayType, value: Any, dialect: Dialect) -> Any:
+def read_custom(custom: Conversion, value: Any, dialect: Dialect) -> Any:
     """Validate built-in data and convert it to a custom type. Raises ValueError."""
     if isinstance(
         value, custom.cls
@@ -74,6 +74,8 @@ def read_custom(custom: CustomType | ArrayType, value: Any, dialect: Dialect) ->
         value, dialect = without_marks(value), BUILT_IN
     if isinstance(custom, ArrayType):
         return unpack_array(custom, value)
+    if isinstance(custom, MessageType) and dialect.is_json:
+        return custom.from_json(value)
     try:
         wire = _wire_converter(custom.cls, dialect)(value)
     except ValueError as error:
@@ -217,7 +219,7 @@ class _ModelInput(Walker):
         convert = functools.cache(lambda: converter_of(declared, self._dialect))
         return _if_possible(lambda value: convert()(value))  # noqa: PLW0108  # built on first use
 
-    def _read(self, custom: CustomType | ArrayType, value: Any) -> Any:
+    def _read(self, custom: Conversion, value: Any) -> Any:
         try:
             return read_custom(custom, value, self._dialect)
         except ValueError as error:

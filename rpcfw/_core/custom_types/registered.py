@@ -11,6 +11,7 @@ from typing import Any, TypeVar, get_origin
 from rpcfw._core.custom_types.arrays import ArrayType, array_type
 from rpcfw._core.custom_types.classes import has_wire_format, unwrapped
 from rpcfw._core.custom_types.described import described_of
+from rpcfw._core.custom_types.messages import MessageType, is_message, message_type
 from rpcfw.errors import InterfaceError
 
 T = TypeVar("T")
@@ -58,6 +59,7 @@ class CustomType:
         return value
 
 
+Conversion = CustomType | ArrayType | MessageType
 _registered: dict[type, CustomType] = {}
 
 
@@ -100,20 +102,20 @@ def register_type(
         raise InterfaceError(f"{cls.__name__} is already registered; call register_type once for each class")
 
 
-def custom_of(declared: Any) -> CustomType | ArrayType | None:
-    """Return the conversion for a registered class or a numpy array, or None for any other type.
+def custom_of(declared: Any) -> Conversion | None:
+    """Return the conversion for a registered class, a numpy array or a protobuf message, or None for any other type.
 
     Raises TypeError if the arguments of an array type are not supported.
     """
-    if not _registered and "numpy" not in sys.modules:
+    if not _registered and "numpy" not in sys.modules and "google.protobuf.message" not in sys.modules:
         return None
     inner, notes = unwrapped(declared)
     cls = get_origin(inner) or inner
-    if not isinstance(cls, type) or not (cls in _registered or _is_array(cls)):
+    if not isinstance(cls, type) or not (cls in _registered or _is_array(cls) or is_message(cls)):
         return None
     if notes and described_of(declared):
         return None
-    return _registered.get(cls) or array_type(inner)
+    return _registered.get(cls) or (array_type(inner) if _is_array(cls) else message_type(cls))
 
 
 def _is_array(cls: type) -> bool:

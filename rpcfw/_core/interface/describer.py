@@ -13,7 +13,7 @@ import typing
 from collections.abc import Sequence
 from typing import Any, get_args, get_origin
 
-from rpcfw._core.custom_types import ArrayType, CustomType, custom_of, described_of
+from rpcfw._core.custom_types import Conversion, custom_of, described_of
 from rpcfw._core.hints import ARRAYS, MAPS, SETS, Namespace, UnresolvedAnnotation, aliased, is_alias
 from rpcfw._core.hints.shape import REQUIRED, Shape, if_loaded, read_shape, sort_of
 from rpcfw._core.interface.choices import describe_enum, describe_literal, with_one_literal
@@ -52,7 +52,7 @@ class Describer:
         self._around: list[Any] = []
         self._open: list[Any] = []
         self._in_model = in_model
-        self._converting: list[CustomType | ArrayType] = []
+        self._converting: list[Conversion] = []
 
     def finish(self) -> dict[str, Schema]:
         """Validate all unions and default values, and return the class definitions.
@@ -152,7 +152,7 @@ class Describer:
             return self.describe(error)
         return {"kind": "array", "items": {"kind": "any"}}
 
-    def _custom(self, custom: CustomType | ArrayType, path: str) -> Schema:
+    def _custom(self, custom: Conversion, path: str) -> Schema:
         """Return the schema of the wire type of a registered class or an array, with the custom type's name."""
         if custom in self._converting:
             raise InterfaceError(
@@ -356,7 +356,7 @@ def _reject_dependency(declarations: Sequence[Any], path: str) -> None:
             )
 
 
-def _custom_at(declared: Any, path: str) -> CustomType | ArrayType | None:
+def _custom_at(declared: Any, path: str) -> Conversion | None:
     try:
         return custom_of(declared)
     except TypeError as error:

@@ -22,6 +22,7 @@ from rpcfw._core.codec.pydantic_types import holds_secrets
 from rpcfw._core.codec.structure import bare
 from rpcfw._core.codec.unset import with_prefixes, without_marks
 from rpcfw._core.codec.validators import BUILT_IN, MARKED
+from rpcfw._core.custom_types import MessageType
 from rpcfw._protocols.protobuf.converter import Converter, located
 from rpcfw._protocols.protobuf.expansion import parser_of
 from rpcfw._protocols.protobuf.forms import Form
@@ -79,7 +80,8 @@ def message_codec(
             data = as_data(reduce(value))
         except Exception as error:
             problem = plan.encoding_error(error, value)
-            if (found := _protobuf_message_in(value)) is not None:
+            found = _protobuf_message_in(value)
+            if found is not None and not any(part.cls is type(found) for part in form.walk()):
                 name = f"{type(found).__module__}.{type(found).__name__}"
                 problem = MessageError(
                     f"{problem}; {name} is a protobuf message, use the interface's own class"
@@ -128,6 +130,25 @@ def message_codec(
             return read(parse(data))
         except Exception as error:
             raise _decoding_error(descriptor, error) from None
+
+    return encode, decode
+
+
+def passing_codec(custom: MessageType) -> Codec:
+    """Return the encoder and decoder of a ``_pb2`` class, whose messages need no conversion."""
+    parse, serialize, checked = parser_of(custom.descriptor), custom.cls.SerializeToString, custom.checked
+
+    def encode(value: Any) -> Any:
+        try:
+            return serialize(checked(value))
+        except Exception as error:
+            raise MessageError(str(error)) from None
+
+    def decode(data: bytes) -> Any:
+        try:
+            return checked(parse(data))
+        except Exception as error:
+            raise _decoding_error(custom.descriptor, error) from None
 
     return encode, decode
 

@@ -20,6 +20,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec.json_literals import truncated
 from rpcfw._core.codec.unset import PREFIX, without_marks
+from rpcfw._core.custom_types.messages import MessageType, message_type
 from rpcfw._protocols.protobuf import model_fields, well_known
 from rpcfw._protocols.protobuf.forms import Form, Member
 from rpcfw._protocols.protobuf.layout import key_type
@@ -192,6 +193,8 @@ class Converter:
 
     def message(self, form: Form, descriptor: Any) -> tuple[Convert, Convert]:
         """Return the writer and reader of a message."""
+        if form.kind == "message":
+            return self._existing(message_type(form.cls), GetMessageClass(descriptor))
         if descriptor.full_name in well_known.UNTYPED:
             pair = _untyped(descriptor)
             if not form.is_recursive:
@@ -215,6 +218,13 @@ class Converter:
             records[key] = (lambda value: records[key][0](value), lambda value: records[key][1](value))  # noqa: PLW0108
             records[key] = self.record(form, list(descriptor.fields))
         return records[key]
+
+    def _existing(self, custom: MessageType, cls: Any) -> tuple[Convert, Convert]:
+        """Return the writer and reader of a ``_pb2`` message. `cls` is its class in the service's own pool."""
+        parse, serialize = cls.FromString, cls.SerializePartialToString
+        if self._plain:
+            return parse, serialize
+        return lambda value: parse(custom.encode(value)), lambda message: custom.decode(serialize(message))
 
     def wrapper(self, member: Member, field: Any) -> tuple[Convert, Convert]:
         """Return the writer and reader of a message whose only field is the value."""
@@ -333,7 +343,7 @@ class Converter:
 
 def _created(cls: Any, fields: dict[str, Any]) -> Any:
     try:
-        return cls(**fields)
+        return fields if type(fields) is cls else cls(**fields)
     except (TypeError, ValueError) as error:
         raise located(cls.DESCRIPTOR, fields) or error from None
 

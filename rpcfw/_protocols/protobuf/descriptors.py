@@ -15,6 +15,7 @@ from typing import Any, Final
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
+from rpcfw._core.custom_types.messages import files_of
 from rpcfw._core.interface import MethodSpec, ServiceSpec
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._core.text.method_names import pascal_case
@@ -50,7 +51,7 @@ def describe(method: MethodSpec, *, extends_models: bool = False) -> tuple[Any, 
 def pool_of(layout: Layout) -> Any:
     """Return a new descriptor pool with a layout's file. Raises InterfaceError if protobuf rejects the file."""
     try:
-        return _pool([layout.file])
+        return _pool([*map(FileDescriptorProto.FromString, files_of(layout.imported).values()), layout.file])
     except TypeError as error:
         names = ", ".join(service.name for service in layout.file.service)
         raise InterfaceError(f"{names} cannot be represented in protobuf: {error}") from error

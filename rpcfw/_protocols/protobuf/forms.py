@@ -24,7 +24,7 @@ from rpcfw._core.codec.pydantic_types import (
     takes_input,
 )
 from rpcfw._core.codec.structure import LISTS, bare, is_union, shape_of
-from rpcfw._core.custom_types import custom_of, described_of
+from rpcfw._core.custom_types import MessageType, custom_of, described_of
 from rpcfw._core.hints import MAPS, SETS, is_alias
 from rpcfw._core.hints.shape import UNKNOWN, Field, Shape, sort_of
 from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter
@@ -43,7 +43,7 @@ class Form:
 
     Attributes:
         kind: One of bool, int, float, str, bytes, text (sent as a string), number (an enum sent as its value),
-            datetime, timedelta, any, null, enum, list, map, union and record.
+            datetime, timedelta, any, null, enum, list, map, union, record and message (a ``_pb2`` class).
         cls: The class of the values, if there is one.
         name: The name of a record or an enum. It is empty for anonymous types, such as tuples and Literals.
         parts: The item of a list, the key and value of a map, or the members of a union.
@@ -122,6 +122,11 @@ class Forms:
         """Return a record with a field for each parameter."""
         return self.record(Field(each.name, each.type, each.default) for each in parameters)
 
+    def request(self, method: MethodSpec) -> Form | None:
+        """Return the form of a method's only parameter if it is a ``_pb2`` class, which is then the request itself."""
+        form = self.of(method.parameters[0].type) if len(method.parameters) == 1 else None
+        return form if form and form.kind == "message" else None
+
     def item(self, method: MethodSpec) -> Form:
         """Return a record whose only field is an item of a method's client stream."""
         fields = [Field(each.name, each.type) for each in method.parameters if each.is_stream]
@@ -131,7 +136,7 @@ class Forms:
     def result(self, declared: Any) -> Form:
         """Return the form of a result. A result that is not a class with fields is wrapped in an anonymous record."""
         form = self.of(declared)
-        if form.kind == "record" and form.name:
+        if form.kind in ("record", "message") and form.name:
             return form
         return self.record([] if form.kind == "null" else [Field("value", declared)])
 
@@ -152,6 +157,8 @@ class Forms:
         if declared in self._aliases:  # a recursive alias, such as `Json = int | list[Json]`
             return Form("any", needs_validation=True, is_recursive=True)
         if custom := described_of(declared) or custom_of(declared):
+            if isinstance(custom, MessageType):
+                return Form("message", custom.cls, custom.name, needs_validation=declared is not custom.cls)
             form = self.of(custom.wire_type)
             form.needs_validation = True
             return form

@@ -54,6 +54,7 @@ class Layout:
         file: The descriptor.
         comments: The docstrings of services, messages, enums and methods (``Service.Method``), by protobuf name.
         errors: The full message names of the declared errors.
+        imported: The descriptors of the ``_pb2`` classes that the file uses.
     """
 
     def __init__(self, name: str, services: Iterable[str], *, extends_models: bool = False) -> None:
@@ -62,6 +63,7 @@ class Layout:
         self.file = FileDescriptorProto(name=name, package=parts[0][0] or None, syntax="proto3")
         self.comments: dict[str, str] = {}
         self.errors: dict[type[Exception], str] = {}
+        self.imported: list[Any] = []
         self._prefix = f".{self.file.package}." if self.file.package else "."
         self._taken = {service for _, _, service in parts}
         self._forms = Forms()
@@ -101,7 +103,7 @@ class Layout:
             self.errors[error] = self._type(self._forms.error(error), f"{method.path} errors", "")[1:]
         request = self._forms.arguments(each for each in method.parameters if not each.is_stream)
         request.members += self._forms.item(method).members
-        result = self._forms.result(method.result)
+        request, result = self._forms.request(method) or request, self._forms.result(method.result)
         return {
             "input_type": self._type(request, f"{method.path} request", f"{name}Request"),
             "output_type": self._type(result, f"{method.path} response", f"{name}Response"),
@@ -119,6 +121,11 @@ class Layout:
         if form.kind in _WELL_KNOWN:
             return self._imported(*_WELL_KNOWN[form.kind])
         self._lock.use(key, form.name)
+        if form.kind == "message":
+            self.imported.append(form.cls.DESCRIPTOR)
+            if (file := form.cls.DESCRIPTOR.file.name) not in self.file.dependency:
+                self.file.dependency.append(file)
+            return f".{form.name}"
         if (form, self._lock) not in self._defined:
             key, name = form.name or key, self._unique(pascal_case(form.name) or name)
             self._defined[form, self._lock] = self._prefix + name

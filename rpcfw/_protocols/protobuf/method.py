@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from google.protobuf import json_format
 from google.protobuf.message_factory import GetMessageClass
@@ -14,9 +14,11 @@ from rpcfw._core.budget import LARGE_BYTES
 from rpcfw._core.codec import MessageError, Plan, plan_of
 from rpcfw._core.codec.limits.json_limits import check_json
 from rpcfw._core.codec.problems import MessageTooLarge
+from rpcfw._core.custom_types.message_pools import TypeFinder
+from rpcfw._core.custom_types.messages import message_type
 from rpcfw._core.interface import Marker, MethodSpec
 from rpcfw._core.method_codec import ERROR_ARGS, ErrorCodec, codec_of
-from rpcfw._protocols.protobuf.codec import Codec, Direction, message_codec
+from rpcfw._protocols.protobuf.codec import Codec, Direction, message_codec, passing_codec
 from rpcfw._protocols.protobuf.converter import Converter
 from rpcfw._protocols.protobuf.descriptors import describe
 from rpcfw._protocols.protobuf.expansion import json_costs
@@ -80,7 +82,7 @@ class ProtoMethod:
         stream, is_generated = spec.stream_parameter, spec.marker(ProtoDescriptors) is not None
         self.has_header = stream is not None and len(spec.parameters) > 1
         self._types = tuple(each.type for each in spec.parameters)
-        if is_generated:
+        if (whole := forms.request(spec)) or is_generated:
             declared = next(iter(spec.parameters)).type
             encode, decode = _whole(request, forms.of(declared), plan_of(declared), _REQUESTS)
             self.encode_item, self.decode_item = encode, decode
@@ -89,6 +91,9 @@ class ProtoMethod:
         else:
             self._wrap_parameters(spec, forms)
         result = forms.of(spec.result) if is_generated else forms.result(spec.result)
+        # A class's own pool also has the extensions from other files, which JSON needs.
+        self._request = whole.cls.DESCRIPTOR if whole else request
+        self._response = result.cls.DESCRIPTOR if result.kind == "message" else response
         is_whole = is_generated or bool(result.name)
         self.encode_result, self.decode_result = (_whole if is_whole else _wrapped)(
             response, result, native.result, replies
@@ -124,15 +129,15 @@ class ProtoMethod:
 
     def request_from_json(self, data: bytes) -> bytes:
         """Convert a request from protobuf's JSON format to the binary format. Raises MessageError."""
-        return _from_json(self.descriptor.input_type, self._types, data)
+        return _from_json(self._request, self._types, data)
 
     def result_to_json(self, data: bytes) -> bytes:
         """Convert a response from protobuf's binary format to the JSON format. Raises MessageError."""
-        descriptor = self.descriptor.output_type
+        descriptor = self._response
         try:
             message = GetMessageClass(descriptor).FromString(data)
             return json_format.MessageToJson(
-                message, indent=None, descriptor_pool=descriptor.file.pool
+                message, indent=None, descriptor_pool=cast("Any", TypeFinder(descriptor.file.pool))
             ).encode()
         except Exception as error:
             raise MessageError(f"cannot convert {descriptor.full_name} to JSON: {error}") from error
@@ -172,6 +177,8 @@ def unavailable(spec: MethodSpec) -> str:
 
 def _whole(descriptor: Any, form: Form, plan: Plan, direction: Direction) -> Codec:
     """Return the codec of a value that is a message."""
+    if form.kind == "message" and not form.needs_validation:
+        return passing_codec(message_type(form.cls))
     return message_codec(
         descriptor, form, plan, lambda converter: converter.message(form, descriptor), direction
     )

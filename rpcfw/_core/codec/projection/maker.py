@@ -29,7 +29,7 @@ from rpcfw._core.codec.pydantic_types import (
 )
 from rpcfw._core.codec.serializers import serializer_of
 from rpcfw._core.codec.structure import LISTS, SCALARS, bare, is_union, unqualified
-from rpcfw._core.custom_types import ArrayType, CustomType, custom_of
+from rpcfw._core.custom_types import ArrayType, Conversion, custom_of
 from rpcfw._core.custom_types.classes import unwrapped
 from rpcfw._core.hints import MAPS, rebuilt
 from rpcfw._core.hints.shape import sort_of
@@ -109,7 +109,7 @@ def _encoded(reduce: Callable[[Any], Any]) -> Projection:
     return made
 
 
-def _fill_custom(made: Projection, custom: CustomType | ArrayType, of: Make, purpose: Purpose) -> None:
+def _fill_custom(made: Projection, custom: Conversion, of: Make, purpose: Purpose) -> None:
     made.is_encoded = True
     made.predicates[custom.cls] = always_false
     wire = of(custom.wire_type, purpose)

@@ -1,0 +1,151 @@
+"""Converts the message classes of ``_pb2`` modules to and from protobuf's binary format and its JSON.
+
+Importing this module does not import protobuf. A program that annotates a message class has already imported it.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import sys
+from collections.abc import Iterable
+from typing import Any, Final
+
+from rpcfw._core.custom_types.message_pools import TypeFinder
+
+JSON_TYPES: Final[dict[str, Any]] = {
+    f"google.protobuf.{name}": json_type
+    for json_type, names in (
+        (str, "Timestamp Duration FieldMask StringValue BytesValue Int64Value UInt64Value"),
+        (int, "Int32Value UInt32Value"),
+        (float, "FloatValue DoubleValue"),
+        (bool, "BoolValue"),
+        (dict[str, Any], "Struct Any"),
+        (list[Any], "ListValue"),
+        (Any, "Value"),
+    )
+    for name in names.split()
+}
+"""The messages whose JSON is not an object with their fields."""
+
+
+class MessageType:
+    """The conversions of a protobuf message class. The methods raise ValueError."""
+
+    wire_type: Any = bytes
+
+    def __init__(self, cls: Any) -> None:
+        self.cls, self.descriptor = cls, cls.DESCRIPTOR
+        self.name: str = self.descriptor.full_name
+        self.json_type = JSON_TYPES.get(self.name, dict[str, Any])
+        self._format = importlib.import_module("google.protobuf.json_format")
+        self._types = TypeFinder(self.descriptor.file.pool)
+        self._has_required = any(field.is_required for field in nested_fields(self.descriptor))
+
+    def checked(self, value: Any) -> Any:
+        """Return a value if it is a message of this class that has all of its required fields."""
+        if type(value) is not self.cls:
+            found = f"{type(value).__module__}.{type(value).__name__}".removeprefix("builtins.")
+            raise ValueError(f"expected the protobuf message {self.name}, got {found}")
+        if self._has_required and (missing := self.cls.FindInitializationErrors(value)):
+            raise ValueError(f"{self.name} lacks the required field {missing[0]}")
+        return value
+
+    def encode(self, value: Any) -> Any:
+        """Serialize a message. Map entries are sorted, so that equal arguments have the same digest."""
+        return self.cls.SerializePartialToString(self.checked(value), deterministic=True)
+
+    def decode(self, wire: bytes) -> Any:
+        """Parse a message."""
+        try:
+            message = self.cls.FromString(wire)
+        except Exception:
+            raise ValueError(f"the data is not a valid {self.name} message") from None
+        return self.checked(message)
+
+    def to_json(self, value: Any) -> Any:
+        """Return a message as built-in data in protobuf's JSON mapping."""
+        self.checked(value)
+        try:
+            return self._format.MessageToDict(value, descriptor_pool=self._types)
+        except Exception as error:
+            raise ValueError(f"cannot convert {self.name} to JSON: {error}") from None
+
+    def from_json(self, data: Any, *, ignores_unknown: bool = True) -> Any:
+        """Return the message for built-in data in protobuf's JSON mapping."""
+        try:
+            known = _known(self.descriptor, data)
+            message = self._format.ParseDict(
+                known if ignores_unknown else data, self.cls(), False, self._types
+            )
+        except Exception as error:
+            raise ValueError(f"invalid {self.name}: {error!s:.300}") from None
+        return self.checked(message)
+
+
+message_type = functools.lru_cache(maxsize=4096)(MessageType)
+
+
+def is_message(cls: Any) -> bool:
+    """Return whether a class is a concrete protobuf message class."""
+    base = getattr(sys.modules.get("google.protobuf.message"), "Message", ())
+    return issubclass(cls, base) and getattr(cls, "DESCRIPTOR", None) is not None
+
+
+def all_fields(descriptor: Any) -> list[Any]:
+    """Return the fields of a message, and the extensions that have been imported."""
+    extensions = descriptor.file.pool.FindAllExtensions(descriptor) if descriptor.extension_ranges else ()
+    return [*descriptor.fields, *sorted(extensions, key=lambda field: field.number)]
+
+
+def nested_fields(descriptor: Any) -> set[Any]:
+    """Return the fields and extensions of a message and of all messages in it."""
+    fields, pending = set[Any](), [descriptor]
+    while pending:
+        found = set(all_fields(pending.pop())) - fields
+        fields |= found
+        pending += [field.message_type for field in found if field.message_type]
+    return fields
+
+
+def files_of(descriptors: Iterable[Any]) -> dict[str, bytes]:
+    """Return the serialized files that define some messages and their extensions. Each follows its imports."""
+    files: dict[str, bytes] = {}
+
+    def add(file: Any) -> None:
+        if file.name not in files:
+            for each in file.dependencies:
+                add(each)
+            files[file.name] = file.serialized_pb
+
+    for descriptor in descriptors:
+        for part in sorted([descriptor, *nested_fields(descriptor)], key=lambda each: each.full_name):
+            add(part.file)
+    return files
+
+
+def json_name(field: Any) -> str:
+    """Return the key of a field or an extension in JSON."""
+    return f"[{field.full_name}]" if field.is_extension else str(field.json_name)
+
+
+@functools.lru_cache(maxsize=4096)
+def _fields_by_key(descriptor: Any) -> dict[str, Any]:
+    return dict(descriptor.fields_by_name) | {json_name(field): field for field in all_fields(descriptor)}
+
+
+def _known(descriptor: Any, data: Any) -> Any:
+    """Return JSON without unknown fields. Protobuf's option for this also ignores invalid enums and messages."""
+    if descriptor is None or descriptor.full_name in JSON_TYPES:
+        return data
+    if type(data) is not dict:
+        raise ValueError(f"expected an object for {descriptor.name}, got {type(data).__name__}")
+    if descriptor.GetOptions().map_entry:
+        return {key: _known(descriptor.fields[1].message_type, value) for key, value in data.items()}
+    fields, known = _fields_by_key(descriptor), dict[str, Any]()
+    for key, value in data.items():
+        if (field := fields.get(key)) and field.is_repeated and type(value) is list:
+            known[key] = [_known(field.message_type, item) for item in value]
+        elif field:
+            known[key] = None if value is None else _known(field.message_type, value)
+    return known
