@@ -15,7 +15,7 @@ from typing import Any, Final, Literal, get_args, get_origin
 
 from rpcfw._core.codec import unions
 from rpcfw._core.codec.pydantic_types import is_encoded, reads_input, takes_input
-from rpcfw._core.codec.structure import LISTS, bare, fields_of, is_union, shape_of
+from rpcfw._core.codec.structure import LISTS, bare, is_union, shape_of
 from rpcfw._core.custom_types import custom_of, described_of
 from rpcfw._core.hints import MAPS
 from rpcfw._core.hints.shape import Field, Shape, sort_of
@@ -30,11 +30,7 @@ from rpcfw.errors import InterfaceError
 Form = Literal["value", "list", "json"]
 """How a parameter appears in a URL: as one value, as a repeated query parameter, or as JSON text."""
 
-VARIABLE: Final = re.compile(r"\{([\w.]+)(?:=([^{}?#%\s]+))?\}|\*\*?")
-"""Matches a variable or an unnamed wildcard in the path template of an `HttpRule`."""
 WITHOUT_BODY: Final = (204, 205, 304)
-_MAX_QUERY_DEPTH: Final = 3
-"""The maximum number of parts in the name of a query parameter, such as ``filter.author.name``."""
 
 
 class Route(Marker):
@@ -90,6 +86,9 @@ class Route(Marker):
     def __repr__(self) -> str:
         return f"@rpcfw.http.{self.verb.lower()}({self.path!r})"
 
+    def _operation(self, method: MethodSpec, proto_json: bool) -> Operation:
+        return _with_response(_with_aliases(_rest_operation(method, self), self), self)
+
     def _contract(self, method: MethodSpec) -> Schema:
         """Return the schema entry for all routes of a method, with the location of each parameter."""
         try:
@@ -115,21 +114,6 @@ class Route(Marker):
         return {"routes": routes}
 
 
-class HttpRule(Route):
-    """A REST route from a ``google.api.http`` annotation. It binds to the fields of the method's request message.
-
-    The path uses the annotation's syntax, as in ``/v1/{book.name=shelves/*/books/*}``. `body` is ``"*"`` for the whole
-    message, or the name of a field. The remaining fields are read from the query string.
-    """
-
-    def __post_init__(self) -> None:
-        if not self.path.startswith("/") or re.search(r"[{}?#%\s]", VARIABLE.sub("", self.path)):
-            raise InterfaceError(f"invalid path template {self.path!r}")
-
-    def __repr__(self) -> str:
-        return f"@rpcfw.grpc.HttpRule({self.verb!r}, {self.path!r})"
-
-
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class Operation:
     """One way to call a method over HTTP.
@@ -150,6 +134,9 @@ class Operation:
         form: If the body is a form, an operation that has its fields as query parameters, since both are read alike.
         is_form: Whether this is the `form` of another operation.
         events: The ``id`` and ``event`` lines of server-sent events, each with the field or function for its value.
+        rule: The `HttpRule` that declared this operation.
+        is_proto: Whether the rule uses protobuf's JSON. Descriptors then define the query string and the bodies.
+        response: The field of the result that is sent in its place.
     """
 
     method: MethodSpec
@@ -170,18 +157,17 @@ class Operation:
     other_statuses: Sequence[int] = ()
     media_type: str = ""
     events: Sequence[tuple[str, Any]] = ()
+    rule: Any = None
+    is_proto: bool = False
+    response: Parameter | None = None
 
 
-def operations_of(method: MethodSpec) -> Iterator[Operation]:
+def operations_of(method: MethodSpec, proto_json: bool = False) -> Iterator[Operation]:
     """Yield the REST operations of a method, and then ``POST /Service/method``. Raises InterfaceError if invalid."""
     check_parameters(
         method, has_body=any(isinstance(each, Route) and each.body != "" for each in method.markers)
     )
-    for marker in method.markers:
-        if isinstance(marker, HttpRule):
-            yield _rule_operation(method, marker)
-        elif isinstance(marker, Route):
-            yield _with_response(_with_aliases(_rest_operation(method, marker), marker), marker)
+    yield from (each._operation(method, proto_json) for each in method.markers if isinstance(each, Route))
     given = tuple(with_default(parameter) for parameter in method.parameters if not parameter.is_stream)
     in_query, in_body = (given, ()) if method.kind.streams_in else ((), given)
     yield Operation(
@@ -331,97 +317,6 @@ def _with_response(operation: Operation, route: Route) -> Operation:
     return dataclasses.replace(
         operation, other_statuses=route.other_statuses, media_type=route.media_type, events=events
     )
-
-
-def _rule_operation(method: MethodSpec, rule: HttpRule) -> Operation:
-    """Return an operation whose parameters are the fields of the method's only parameter, a dataclass."""
-    request = method.parameters[0] if len(method.parameters) == 1 else None
-    if request is None or request.is_stream or sort_of(request.type) != "dataclass":
-        raise InterfaceError(f"{method.path}: {rule!r} requires a single parameter that is a message")
-    in_path: list[Parameter] = []
-    variables: list[tuple[str, str, int, int]] = []  # a field, its pattern, and its range in `in_path`
-
-    def field_at(path: str) -> Parameter:
-        field = request
-        for name in path.split("."):
-            found = [each for each in _fields(field.type) if each.name == name]
-            if not found:
-                raise InterfaceError(
-                    f"{method.path}: invalid route {rule!r}: the request has no field {path!r}"
-                )
-            field = found[0]
-        return dataclasses.replace(field, name=path)
-
-    def parameter(name: str, declared: Any, wildcard: str) -> str:
-        name = name.replace(".", "_")
-        in_path.append(Parameter(f"{name}_{len(in_path) + 1}" if wildcard else name, declared))
-        return f"{{{in_path[-1].name}{':path' * (wildcard == '**')}}}"
-
-    def expand(found: re.Match[str]) -> str:
-        name, pattern, start = found[1], found[2] or "*", len(in_path)
-        if name is None:
-            return parameter("segment", str, found[0])
-        declared = field_at(name).type
-        if pattern == "*":
-            text = parameter(name, members_of(declared)[0], "")
-        else:
-            text = re.sub(r"\*\*?", lambda wildcard: parameter(name, str, wildcard[0]), pattern)
-        variables.append((name, re.sub(r"\*\*?", "{}", pattern), start, len(in_path)))
-        return text
-
-    path = VARIABLE.sub(expand, rule.path)
-    in_body = [field_at(rule.body)] if rule.body and rule.body != "*" else []
-    bound = {rule.body, *(name for name, *_ in variables)}
-    in_query = [] if rule.body == "*" else list(_query_fields(request.type, "", bound))
-    if rule.body == "*":
-        in_body = [dataclasses.replace(request, default=request.type())]
-
-    def bind(values: tuple[Any, ...]) -> Any:
-        message = values[0] if rule.body == "*" else request.type()
-        if in_body and rule.body != "*":
-            _assign(message, in_body[0].name, values[0])
-        values = values[len(in_body) :]
-        for name, pattern, start, end in variables:
-            _assign(message, name, values[start] if pattern == "{}" else pattern.format(*values[start:end]))
-        for field, value in zip(in_query, values[len(in_path) :], strict=True):
-            if value != field.default:
-                _assign(message, field.name, value)
-        return message
-
-    parts = tuple(in_path), tuple(in_query), tuple(in_body)
-    return Operation(method, rule.verb, path, rule.status, *parts, bool(in_body), is_rest=True, bind=bind)
-
-
-def _fields(declared: Any) -> list[Parameter]:
-    """Return the fields of an optional dataclass whose fields all have defaults, or nothing for any other type."""
-    cls = members_of(declared)[0]
-    if sort_of(cls) != "dataclass":
-        return []
-    empty = cls()
-    return [Parameter(field.name, field.type, getattr(empty, field.name)) for field in fields_of(cls)]
-
-
-def _query_fields(declared: Any, prefix: str, bound: set[Any]) -> Iterator[Parameter]:
-    """Yield the scalar and repeated scalar fields of a message and its nested messages, named by their paths."""
-    for field in _fields(declared):
-        name = prefix + field.name
-        if name in bound:
-            continue
-        if form_of(field.type) != "json" or members_of(field.type) == [bytes]:
-            yield dataclasses.replace(field, name=name)
-        elif name.count(".") + 1 < _MAX_QUERY_DEPTH:
-            yield from _query_fields(field.type, f"{name}.", bound)
-
-
-def _assign(message: Any, path: str, value: Any) -> None:
-    """Set a nested field, and create the messages that contain it if needed."""
-    *parents, last = path.split(".")
-    for name in parents:
-        if getattr(message, name) is None:
-            declared = next(field.type for field in fields_of(type(message)) if field.name == name)
-            setattr(message, name, members_of(declared)[0]())
-        message = getattr(message, name)
-    setattr(message, last, value)
 
 
 def members_of(declared: Any) -> list[Any]:

@@ -1,0 +1,209 @@
+"""Reads ``google.api.http`` annotations as `HttpRule` markers, and maps those to operations."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import re
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+from rpcfw._core.codec.structure import bare, fields_of
+from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.interface import MethodSpec, Parameter
+from rpcfw._protocols.http.operations import Operation, Route, form_of, members_of
+from rpcfw.errors import InterfaceError
+
+VARIABLE: Final = re.compile(r"\{([\w.]+)(?:=([^{}?#%\s]+))?\}|\*\*?")
+"""Matches a variable or an unnamed wildcard in the path template of an `HttpRule`."""
+MAX_QUERY_DEPTH: Final = 3
+"""The maximum number of parts in the name of a query parameter, such as ``filter.author.name``."""
+WRAPPERS: Final = "google/protobuf/wrappers.proto"
+SCALAR_FILES: Final = (WRAPPERS, "google/protobuf/timestamp.proto", "google/protobuf/duration.proto")
+_WILDCARD: Final = re.compile(r"\*\*?")
+
+
+class HttpRule(Route):
+    """A REST route from a ``google.api.http`` annotation. It binds to the fields of the method's request message.
+
+    The path uses the annotation's syntax, as in ``/v1/{book.name=shelves/*/books/*}``. `body` is ``"*"`` for the whole
+    message, or the name of a field. The remaining fields are read from the query string. `response_body` names a field
+    of the result to send in place of the whole message.
+    """
+
+    response_body: str = ""
+
+    def __post_init__(self) -> None:
+        if not self.path.startswith("/") or re.search(r"[{}?#%\s]", VARIABLE.sub("", self.path)):
+            raise InterfaceError(f"invalid path template {self.path!r}")
+
+    def __repr__(self) -> str:
+        return f"@rpcfw.grpc.HttpRule({self.verb!r}, {self.path!r})"
+
+    def _operation(self, method: MethodSpec, proto_json: bool) -> Operation:
+        try:
+            return _rule_operation(method, self, proto_json)
+        except InterfaceError as error:
+            raise InterfaceError(f"{method.path}: invalid route {self!r}: {error}") from None
+
+
+def rules_of(method: Any) -> list[HttpRule]:
+    """Return the routes of a `MethodDescriptor`. Raises InterfaceError if one of them cannot be served."""
+    return [rule_of(method, binding) for binding in bindings_of(method)]
+
+
+def bindings_of(method: Any) -> list[Any]:
+    """Return the ``google.api.HttpRule`` messages of a `MethodDescriptor`."""
+    from google.api import annotations_pb2
+    from google.protobuf.descriptor_pb2 import MethodOptions
+
+    options: Any = MethodOptions.FromString(method.GetOptions().SerializeToString())
+    first = options.Extensions[annotations_pb2.http]
+    return [first, *first.additional_bindings] if options.HasExtension(annotations_pb2.http) else []
+
+
+def rule_of(method: Any, binding: Any) -> HttpRule:
+    """Return the route for one of a method's bindings, with the original field names. Raises InterfaceError."""
+    verb, request = binding.WhichOneof("pattern"), method.input_type
+    if verb in (None, "custom"):
+        raise InterfaceError("only get, put, post, delete and patch are supported")
+    if request.file.package == "google.protobuf" and request.name != "Empty":
+        raise InterfaceError(f"{request.full_name} is not supported as the request")
+    path = getattr(binding, verb)
+    rule = HttpRule(verb.upper(), path, body=binding.body, response_body=binding.response_body)
+    _check_bodies(rule, method.client_streaming)
+    for name, pattern, _ in _variables(path):
+        field = _descriptor_at(request, name)
+        is_compound = field.message_type and field.message_type.file.name not in SCALAR_FILES
+        if field.is_repeated or is_compound or (pattern != "*" and field.type != field.TYPE_STRING):
+            raise InterfaceError(f"the type of {name} cannot be used in a path")
+    for message, name in (request, binding.body.strip("*")), (method.output_type, rule.response_body):
+        if name:
+            _descriptor_at(message, name)
+    return rule
+
+
+def _check_bodies(rule: HttpRule, is_stream: bool) -> None:
+    if is_stream and (rule.body != "*" or VARIABLE.search(rule.path)):
+        raise InterfaceError('a client stream requires the body "*" and a path without variables')
+    if "." in rule.response_body:
+        raise InterfaceError(f"the response_body {rule.response_body} is not a top-level field")
+
+
+def _descriptor_at(message: Any, path: str) -> Any:
+    name, _, rest = path.partition(".")
+    field = message.file.package != "google.protobuf" and message.fields_by_name.get(name)
+    if not field or (rest and (field.is_repeated or not field.message_type)):
+        raise InterfaceError(f"{message.full_name} has no field {path} that a route can use")
+    return _descriptor_at(field.message_type, rest) if rest else field
+
+
+@functools.lru_cache(maxsize=4096)
+def _variables(path: str) -> list[tuple[str, str, int]]:
+    """Return the field and the pattern of each variable, and the number of wildcards before it."""
+    variables, count = [], 0
+    for name, pattern in VARIABLE.findall(path):
+        variables += [(name, pattern or "*", count)] if name else []
+        count += len(_WILDCARD.findall(pattern or "*"))
+    return variables
+
+
+def path_fields(rule: HttpRule, values: Sequence[Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the field and the value of each variable. A slash within one segment of a resource name stays encoded."""
+    for name, pattern, start in _variables(rule.path):
+        pairs = zip(_WILDCARD.findall(pattern), values[start:], strict=False)
+        parts = (value.replace("/", "%2F") if wildcard == "*" else value for wildcard, value in pairs)
+        yield name, values[start] if pattern == "*" else _WILDCARD.sub("{}", pattern).format(*parts)
+
+
+def _rule_operation(method: MethodSpec, rule: HttpRule, proto_json: bool) -> Operation:
+    """Return an operation whose parameters are the fields of the method's only parameter."""
+    request = method.parameters[0] if len(method.parameters) == 1 else None
+    is_dataclass = request is not None and sort_of(request.type) == "dataclass"
+    if request is None or not (is_dataclass or hasattr(bare(request.type), "DESCRIPTOR")):
+        raise InterfaceError("it requires a single parameter that is a message")
+    _check_bodies(rule, request.is_stream)
+    is_proto, in_path = proto_json or not is_dataclass, list[Parameter]()
+
+    def parameter(name: str, declared: Any, wildcard: str) -> str:
+        name = name.replace(".", "_")
+        in_path.append(Parameter(f"{name}_{len(in_path) + 1}" if wildcard else name, declared))
+        return f"{{{in_path[-1].name}{':path' * (wildcard == '**')}}}"
+
+    def expand(found: re.Match[str]) -> str:
+        name, pattern = found[1], found[2] or "*"
+        if name is None:
+            return parameter("segment", str, found[0])
+        declared = str if is_proto else _field_at(request.type, name).type
+        if pattern == "*":
+            return parameter(name, members_of(declared)[0], "")
+        return _WILDCARD.sub(lambda wildcard: parameter(name, str, wildcard[0]), pattern)
+
+    route = method, rule.verb, VARIABLE.sub(expand, rule.path), rule.status, tuple(in_path)
+    operation = Operation(*route, is_rest=True, stream=method.stream_parameter, rule=rule, is_proto=is_proto)
+    if rule.response_body and not is_proto:
+        operation = dataclasses.replace(operation, response=_field_at(method.result, rule.response_body))
+    if is_proto or request.is_stream:
+        return operation
+    in_body = (_field_at(request.type, rule.body),) if rule.body and rule.body != "*" else ()
+    bound = {rule.body, *(name for name, *_ in _variables(rule.path))}
+    in_query = () if rule.body == "*" else tuple(_query_fields(request.type, "", bound))
+    if rule.body == "*":
+        in_body = (dataclasses.replace(request, default=request.type()),)
+
+    def bind(values: tuple[Any, ...]) -> Any:
+        message = values[0] if rule.body == "*" else request.type()
+        if in_body and rule.body != "*":
+            assign(message, in_body[0].name, values[0])
+        values = values[len(in_body) :]
+        for name, value in path_fields(rule, values):
+            assign(message, name, value)
+        for field, value in zip(in_query, values[len(in_path) :], strict=True):
+            if value != field.default:
+                assign(message, field.name, value)
+        return message
+
+    return dataclasses.replace(
+        operation, in_query=in_query, in_body=in_body, is_whole_body=bool(in_body), bind=bind
+    )
+
+
+def _field_at(declared: Any, path: str) -> Parameter:
+    field = Parameter(path, declared)
+    for name in path.split("."):
+        if not (found := [each for each in _fields(field.type) if each.name == name]):
+            raise InterfaceError(f"the message has no field {path!r}")
+        field = found[0]
+    return dataclasses.replace(field, name=path)
+
+
+def _fields(declared: Any) -> list[Parameter]:
+    """Return the fields of an optional dataclass whose fields all have defaults, or nothing for any other type."""
+    cls: Any = next(iter(members_of(declared)), object)
+    if sort_of(cls) != "dataclass":
+        return []
+    empty = cls()
+    return [Parameter(field.name, field.type, getattr(empty, field.name)) for field in fields_of(cls)]
+
+
+def _query_fields(declared: Any, prefix: str, bound: set[Any]) -> Iterator[Parameter]:
+    """Yield the scalar and repeated scalar fields of a message and its nested messages, named by their paths."""
+    for field in _fields(declared):
+        name = prefix + field.name
+        if name in bound:
+            continue
+        if form_of(field.type) != "json" or members_of(field.type) == [bytes]:
+            yield dataclasses.replace(field, name=name)
+        elif name.count(".") + 1 < MAX_QUERY_DEPTH:
+            yield from _query_fields(field.type, f"{name}.", bound)
+
+
+def assign(message: Any, path: str, value: Any) -> None:
+    """Set a nested field, and create the messages that contain it if needed."""
+    *parents, last = path.split(".")
+    for name in parents:
+        if getattr(message, name) is None:
+            declared = next(field.type for field in fields_of(type(message)) if field.name == name)
+            setattr(message, name, members_of(declared)[0]())
+        message = getattr(message, name)
+    setattr(message, last, value)
