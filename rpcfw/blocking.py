@@ -31,7 +31,7 @@ from rpcfw._core.call_route import CallRoute
 from rpcfw._core.checks.arguments import explains_names
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.interface import MethodSpec, ServiceSpec, spec_of, specs_of
-from rpcfw._core.metadata import MetadataChanges
+from rpcfw._core.metadata import MetadataChanges, MetadataPairs
 from rpcfw._core.observers.observer import Observer
 from rpcfw._imports import _keeper
 from rpcfw._protocols.calls.stub import Stub, bind_arguments, caller_for
@@ -229,14 +229,19 @@ class BlockingStub:
         self,
         *,
         timeout_s: float | None = None,
-        metadata: MetadataChanges | None = None,
+        metadata: MetadataChanges | MetadataPairs | None = None,
         reply_metadata: dict[str, str | bytes] | None = None,
         route: CallRoute | None = None,
+        wait_for_ready: bool | None = None,
     ) -> Self:
         """Return a copy of this stub that applies the given options to its calls. See `Stub.with_options`."""
         stub = copy.copy(self)
         stub._stub = self._stub.with_options(
-            timeout_s=timeout_s, metadata=metadata, reply_metadata=reply_metadata, route=route
+            timeout_s=timeout_s,
+            metadata=metadata,
+            reply_metadata=reply_metadata,
+            route=route,
+            wait_for_ready=wait_for_ready,
         )
         return stub
 

@@ -84,13 +84,17 @@ async def _reflect(
             # A client with several servers has no channels before its first call.
             if error.code is not Code.UNIMPLEMENTED or not _uses_grpc(client):
                 raise
+    return await grpc(_grpc_reflection(client, metadata))
+
+
+def _grpc_reflection(client: Caller, metadata: Metadata | None) -> ReflectionClient:
     from rpcfw._protocols.grpc.client.reflection import ReflectionClient
 
     def stub_of(schema: Schema) -> GenericStub:
         stub = GenericStub(client, service_from_schema(schema))
         return stub.with_options(timeout_s=client.timeout_s, metadata=metadata)
 
-    return await grpc(ReflectionClient(stub_of))
+    return ReflectionClient(stub_of)
 
 
 def _uses_grpc(client: Caller) -> bool:

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import base64
 import binascii
+import contextlib
 import datetime
 import decimal
 import math
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +27,7 @@ BASE64 = "base64:"
 _TRUE, _FALSE = ("true", "yes", "on", "1"), ("false", "no", "off", "0")
 _SECONDS = re.compile(r"-?\d+(\.\d+)?")
 _ANY: Schema = {"kind": "any"}
-_WITH_PARTS = ("array", "set", "tuple", "map", "ref")
+_WITH_PARTS = ("array", "set", "tuple", "map", "ref", "message")
 _AS_IN_SCHEMA = ("str", "enum", "decimal", "uuid", "date", "time", "datetime")
 """The types whose default values are encoded identically in a schema and in a request."""
 
@@ -81,9 +82,10 @@ class ValueReader:
             return self._typed_bytes(text, path)
         if kind == "union":
             return self._union_from_text(text, schema, path)
-        if kind == "any" or (kind == "enum" and text not in schema["values"]):
+        if kind in ("any", "message") or (kind == "enum" and text not in schema["values"]):
             return self.from_json(_json_or_text(text, path), schema, path)
-        if kind in _WITH_PARTS or kind == "null":
+        is_mask = schema.get("name") == "google.protobuf.FieldMask" and text.lstrip()[:1] not in ("{", '"')
+        if (kind in _WITH_PARTS and not is_mask) or kind == "null":
             return self.from_json(self._parsed(text, schema, path), schema, path)
         return self.from_json(text, schema, path)
 
@@ -94,6 +96,13 @@ class ValueReader:
         invalid base64.
         """
         kind = schema["kind"]
+        if kind == "message":
+            try:
+                return schema["codec"].encode(
+                    schema["codec"].from_json(_untyped(value, path), ignores_unknown=False)
+                )
+            except ValueError as error:
+                raise ValueProblem(f"{path}: {error}") from None
         if kind == "bytes" and isinstance(value, str):
             return self._bytes(value, path)
         if kind in _FROM_NUMBER and _is_number(value):
@@ -111,9 +120,30 @@ class ValueReader:
             return self._map(value, schema, path)
         if kind == "union" and (member := self._member(value, schema)) is not None:
             return self.from_json(value, member, path)
-        if kind == "ref":
+        is_packed = (
+            schema.get("name") == "google.protobuf.Any" and isinstance(value, dict) and "@type" in value
+        )
+        if kind == "ref" and not is_packed:
             return self._object(value, self._definitions[schema["name"]], path)
         return _untyped(value, path)
+
+    def shown(self, value: Any, schema: Schema) -> Any:
+        """Return a received value with its protobuf messages as JSON. A message that has no JSON remains bytes."""
+        kind = schema["kind"]
+        if kind == "message":
+            with contextlib.suppress(ValueError):
+                return schema["codec"].to_json(schema["codec"].decode(value))
+        if kind == "union" and (member := self._member(value, schema)):
+            return self.shown(value, member)
+        cls = self._definitions[schema["name"]] if kind == "ref" else {}
+        fields = {field["name"]: field["type"] for field in cls.get("fields", ())}
+        if isinstance(value, dict):
+            return {k: self.shown(v, fields.get(k) or schema.get("values", _ANY)) for k, v in value.items()}
+        if isinstance(value, list):
+            items = schema.get("items", [_ANY] * ("tag" in cls) + [*fields.values()])
+            types = items + [_ANY] * len(value) if isinstance(items, list) else [items] * len(value)
+            return [*map(self.shown, value, types)]
+        return value
 
     def _map(self, value: dict[str, Any], schema: Schema, path: str) -> dict[Any, Any]:
         keys, read = schema["keys"], dict[Any, Any]()
@@ -130,6 +160,7 @@ class ValueReader:
         fields = {field["name"]: field["type"] for field in definition["fields"]}
         tag = definition.get("tag")
         if isinstance(value, dict):
+            value = with_field_names(value, definition["fields"])
             unknown = [name for name in value if name not in fields and (tag is None or name != tag["field"])]
             if unknown:
                 known = ", ".join(fields) or "none"
@@ -229,6 +260,7 @@ class ValueReader:
             return _is_number(value) and (kind == "float" or isinstance(value, int))
         classes: dict[str, Any] = {
             "null": type(None),
+            "message": dict | list | str | bytes | int | float,
             "bool": bool,
             "map": dict,
             "array": list,
@@ -300,6 +332,15 @@ class ValueReader:
             names = [field["name"] for field in self._definitions[schema["name"]]["fields"]]
             return "{" + ", ".join(f'"{name}": ...' for name in names) + "}"
         return '{"key": ...}' if schema["kind"] == "map" else "[...]"
+
+
+def with_field_names(values: Mapping[str, Any], fields: Sequence[Schema]) -> dict[str, Any]:
+    """Replace protobuf's JSON names with the declared names. Raises ValueProblem if a field is given under both."""
+    names = {field[key]: field["name"] for key in ("json_name", "name") for field in fields if key in field}
+    for name in values:
+        if names.get(name, name) != name and names[name] in values:
+            raise ValueProblem(f"{name!r} and {names[name]!r} are the same field; remove one of them")
+    return {names.get(name, name): value for name, value in values.items()}
 
 
 def jsonable(value: Any) -> Any:

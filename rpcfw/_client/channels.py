@@ -6,7 +6,9 @@ import functools
 from collections.abc import Callable, Mapping
 
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.calls.connection import PooledConnection
+from rpcfw._protocols.calls.keepalive import Keepalive
 from rpcfw._protocols.native.client.channel import Channel
 from rpcfw._protocols.native.client.connector import Shared
 from rpcfw._protocols.native.datagram import DatagramChannel
@@ -33,6 +35,16 @@ def _grpc_factory(endpoint: Endpoint, shared: Shared) -> Callable[[Callable[[], 
     from rpcfw._protocols.grpc.client.connection import GrpcConnection
 
     options, resources = shared.options, (shared.resources.budget, shared.resources.scratch)
+    try:
+        keepalive = Keepalive({**endpoint.labels, **shared.keepalive})
+    except ValueError as error:  # a registry's entry must not make its server unreachable
+        get_logger("rpcfw").warning("ignoring the keepalive options of %s: %s", endpoint.address, error)
+        keepalive = Keepalive(shared.keepalive)
     return functools.partial(
-        GrpcConnection, endpoint, options.settings, resources, max_waiting=options.max_waiting
+        GrpcConnection,
+        endpoint,
+        options.settings,
+        resources,
+        max_waiting=options.max_waiting,
+        keepalive=keepalive,
     )

@@ -11,6 +11,7 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Self, TypeVar
+from urllib.parse import parse_qsl
 
 from msgspec import UNSET, UnsetType
 
@@ -23,7 +24,7 @@ from rpcfw._client.cluster.node_hook import NodeHook
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.replicated import ReplicatedCaller
 from rpcfw._client.rules import RuleProvider, subscribe
-from rpcfw._client.waiting_channel import MAX_BACKOFF_S, WaitingChannel
+from rpcfw._client.waiting_channel import MAX_BACKOFF_S, SoleChannel, WaitingChannel
 from rpcfw._core.call import Call, Handler, Middleware, chain, check_timeout
 from rpcfw._core.checks.arguments import (
     check_instance,
@@ -40,6 +41,7 @@ from rpcfw._core.observers.client import ClientObservers
 from rpcfw._core.observers.observation import attached, check_observers
 from rpcfw._core.observers.observer import Observer
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw._protocols.calls.keepalive import OPTIONS, Keepalive
 from rpcfw._protocols.calls.stub import make_stub, wrong_loop
 from rpcfw._protocols.native.client.channel import Channel
 from rpcfw._protocols.native.client.connector import Shared
@@ -49,7 +51,7 @@ from rpcfw.balancer import Balancer, PowerOfTwo
 from rpcfw.crash_points import around_attempts
 from rpcfw.middleware.retry import Retry, retries_in_stack
 from rpcfw.registry import Registry, is_registry_url, open_registry
-from rpcfw.registry.opening import near_scheme, registry_schemes
+from rpcfw.registry.opening import BUILT_IN, near_scheme, registry_schemes
 from rpcfw.router import ToLeader
 from rpcfw.transport import Transport, default_transports
 
@@ -118,6 +120,7 @@ class Client:
         rng = new_rng()
         self._transports = dict(transports or default_transports())
         self._own_registry: Registry | None = None
+        self._keepalive: dict[str, str] = {}
         found = self._found(source)
         self._sole: Channel | DatagramChannel | None = None
         self._cluster: Cluster | None = None
@@ -125,8 +128,9 @@ class Client:
         if wait_for_ready:
             options = dataclasses.replace(options, max_backoff_s=min(options.max_backoff_s, MAX_BACKOFF_S))
         self._shared = Shared(options, rng)
+        self._shared.keepalive = self._keepalive
         if isinstance(found, list) and len(found) == 1 and cluster is None:
-            kind = WaitingChannel if wait_for_ready else Channel
+            kind = WaitingChannel if wait_for_ready else SoleChannel
             self._sole = channel_to(found[0], self._transports, self._shared, kind=kind)
             bottom: Handler = self._sole
         else:
@@ -314,7 +318,7 @@ class Client:
                 f"{urls[0]!r} is a registry and cannot be combined with other endpoints or registries"
             )
         if urls:
-            self._own_registry = open_registry(urls[0])
+            self._own_registry = open_registry(self._take_keepalive(urls[0]))
             return self._own_registry
         if not source:
             raise ValueError(
@@ -325,6 +329,8 @@ class Client:
             _check_scheme(server)
         endpoints = [Endpoint.parse(endpoint) for endpoint in source]
         for endpoint in endpoints:
+            if endpoint.is_grpc:
+                Keepalive(endpoint.labels)
             if not has_transport(endpoint, self._transports):
                 known = ", ".join(f"{scheme}://" for scheme in sorted([*self._transports, SCHEME]))
                 raise ValueError(
@@ -332,6 +338,16 @@ class Client:
                     f"supported schemes: {known}"
                 )
         return endpoints
+
+    def _take_keepalive(self, url: str) -> str:
+        """Validate and store the gRPC keepalive options of a registry URL, and return the URL without them."""
+        base, _, query = plain_url(url).partition("?")
+        if "keepalive_" not in query or base.partition(":")[0] not in (*BUILT_IN, "rpcfw"):
+            return url  # a third-party registry may have its own options with these names
+        Keepalive(labels := dict(parse_qsl(query, keep_blank_values=True)))
+        self._keepalive = {name: labels[name] for name in OPTIONS if name in labels}
+        query = "&".join(option for option in query.split("&") if option.partition("=")[0] not in OPTIONS)
+        return f"{base}?{query}" if query else base
 
 
 def _stack(

@@ -1,4 +1,4 @@
-"""The channel of a single-endpoint client with `wait_for_ready`.
+"""The channel of a single-endpoint client, which implements `wait_for_ready`.
 
 Source: gRPC, "Wait for Ready Semantics".
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+from collections.abc import Awaitable
 
 from rpcfw._core.call import Call
 from rpcfw._core.runtime.notifier import Notifier
@@ -22,16 +23,27 @@ MAX_BACKOFF_S = 0.5
 _SHORTEST_WAIT_S = 0.001
 
 
-class WaitingChannel(Channel):
-    """A channel whose calls wait for a connection until their deadline, instead of failing after one attempt."""
+class SoleChannel(Channel):
+    """A channel whose calls can wait for a connection until their deadline, instead of failing after one attempt."""
 
     _last_failure = ""
+    _waits = False
 
     @functools.cached_property
     def _closing(self) -> Notifier:
         return Notifier()
 
     async def connected(self) -> PooledConnection:
+        """Return a connection that accepts calls, waiting for the server if that is the client's default."""
+        return await (self._when_ready() if self._waits else super().connected())
+
+    def _is_waiting(self, call: Call) -> bool:
+        return self._waits if call.wait_for_ready is None else call.wait_for_ready
+
+    def _connect_for(self, call: Call) -> Awaitable[PooledConnection]:
+        return self._when_ready() if self._is_waiting(call) else super().connected()
+
+    async def _when_ready(self) -> PooledConnection:
         """Return a connection that accepts calls, retrying for as long as the server is unavailable."""
         loop = asyncio.get_running_loop()
         while True:
@@ -47,6 +59,8 @@ class WaitingChannel(Channel):
             else:
                 self._last_failure = ""
                 return connection
+            if not self._waits:  # otherwise the client has limited the backoff
+                self._connector.retry_at = min(self.retry_at, loop.time() + MAX_BACKOFF_S)
             await self._closing.changes_before(max(self.retry_at, loop.time() + _SHORTEST_WAIT_S))
             if self._closed:
                 raise RpcError(Code.UNAVAILABLE, "this client was closed", executed=False)
@@ -55,7 +69,7 @@ class WaitingChannel(Channel):
         try:
             return await super()._connected_in_time(call)
         except RpcError as error:
-            if error.code is Code.DEADLINE_EXCEEDED and self._last_failure:
+            if error.code is Code.DEADLINE_EXCEEDED and self._last_failure and self._is_waiting(call):
                 error.message += f"; wait_for_ready is set, and the last attempt failed: {self._last_failure}"
             raise
 
@@ -63,3 +77,9 @@ class WaitingChannel(Channel):
         """Close all connections. Waiting calls and calls in progress fail with UNAVAILABLE."""
         self._closing.notify()
         await super().close()
+
+
+class WaitingChannel(SoleChannel):
+    """A channel whose calls wait for a connection by default."""
+
+    _waits = True

@@ -24,10 +24,13 @@ from rpcfw._core.interface import CallKind, MethodSpec
 from rpcfw._core.metadata import (
     Metadata,
     MetadataChanges,
+    MetadataPairs,
     SuccessOnly,
     add_metadata,
+    as_mapping,
     merge_headers,
     pack_metadata,
+    parts_of,
     unpack_metadata,
 )
 from rpcfw._core.principal import NOBODY, Principal, acting_for, replicating
@@ -37,7 +40,7 @@ from rpcfw.errors import Code, RpcError
 
 Route = CallRoute  # for programs that import it from here
 MAX_TIMEOUT_S = 42_949.0
-"""The longest timeout that the wire format can represent, in seconds (11.9 hours)."""
+"""The longest timeout that the native wire format can represent, in seconds (11.9 hours)."""
 
 
 class CallContext(Protocol):
@@ -98,6 +101,7 @@ class Call(msgspec.Struct, frozen=True, eq=False):
         exchange: An older name for `server_context`. The constructor only accepts this name.
         route: Client only. The `CallRoute` with the nodes that were tried or may be used. None for most calls.
         traffic: Client only. Counts the call's bytes if the client has observers.
+        wait_for_ready: Client only. Overrides the client's option of that name, unless it is None.
 
     Example:
         ```python
@@ -114,6 +118,7 @@ class Call(msgspec.Struct, frozen=True, eq=False):
     exchange: CallContext | None = None
     route: CallRoute | None = None
     traffic: Traffic | None = None
+    wait_for_ready: bool | None = None
 
     def __repr__(self) -> str:
         """Show all fields except the metadata, which may contain a token that must not be logged."""
@@ -127,7 +132,7 @@ class Call(msgspec.Struct, frozen=True, eq=False):
         """A copy of the call's metadata. Modifying it has no effect on the call; use `with_metadata` instead."""
         return unpack_metadata(self.metadata_bytes) if self.metadata_bytes else {}
 
-    def with_metadata(self, metadata: MetadataChanges) -> Call:
+    def with_metadata(self, metadata: MetadataChanges | MetadataPairs) -> Call:
         """Return a copy of this call with updated metadata. A value of None removes the key.
 
         Raises:
@@ -395,8 +400,28 @@ def outside_call(principals: tuple[Principal, ...] = ()) -> Iterator[None]:
         _current.reset(token)
 
 
-def set_reply_metadata(metadata: Metadata) -> None:
-    """Set metadata to send with the reply to the current call.
+def metadata_values(name: str, metadata: Metadata | None = None) -> list[str | bytes]:
+    """Return each value of a metadata key, in order. Indexing returns the joined text, or the last binary value.
+
+    Args:
+        name: The key.
+        metadata: The dict that was passed as `reply_metadata`. In a handler, omit it to read the caller's metadata.
+
+    Raises:
+        LookupError: Called without `metadata` outside a handler.
+    """
+    if metadata is None:
+        call = current_call()
+        metadata, exchange = call.metadata, getattr(call.server_context, "exchange", None)
+        if exchange is not None and name in exchange.headers and not name.endswith("-bin"):
+            raw = getattr(exchange, "raw_headers", ())
+            sent = [value.decode(errors="replace") for key, value in raw if key == name.encode()]
+            return sent or [exchange.headers[name]]
+    return [*parts_of(metadata[name])] if name in metadata else []
+
+
+def set_reply_metadata(metadata: Metadata | MetadataPairs) -> None:
+    """Set metadata to send with the reply to the current call. To repeat a key, pass a list of pairs.
 
     Raises:
         LookupError: Called outside a handler.
@@ -404,8 +429,8 @@ def set_reply_metadata(metadata: Metadata) -> None:
     """
     call = current_call()
     assert call.server_context is not None
-    pack_metadata(metadata)  # validate now, so that the traceback points at the caller
-    call.server_context.set_reply_metadata(metadata)
+    pack_metadata(entries := as_mapping(metadata))  # validate now, so that the traceback points at the caller
+    call.server_context.set_reply_metadata(entries)
 
 
 ResponseChange = tuple[int | None, Sequence[tuple[str, str]]]
@@ -436,18 +461,15 @@ def check_timeout(timeout_s: float | None, what: str, *, may_have_passed: bool =
     """Validate a timeout. Raises ValueError or TypeError if it is invalid.
 
     Args:
-        timeout_s: The timeout, or None for no limit.
+        timeout_s: The timeout, or None or `math.inf` for no limit.
         what: The option or method to name in the error message.
         may_have_passed: Whether to accept a timeout that has already expired, such as 0 or -0.013. Negative integers
             are always rejected, because -1 is often mistaken for "no limit".
     """
     if timeout_s is not None and type(timeout_s) not in (int, float):
         check_number(timeout_s, f"{what}: timeout_s")
-    if timeout_s is None or 0 < timeout_s <= MAX_TIMEOUT_S:
+    if timeout_s is None or timeout_s > 0:
         return
     has_passed = timeout_s == 0 or (-MAX_TIMEOUT_S < timeout_s < 0 and timeout_s % 1 != 0)
     if not (may_have_passed and has_passed):
-        raise ValueError(
-            f"{what}: timeout_s must be None or a positive number of at most {MAX_TIMEOUT_S:.0f} seconds, got "
-            f"{timeout_s!r}"
-        )
+        raise ValueError(f"{what}: timeout_s must be None or a positive number of seconds, got {timeout_s!r}")

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import types
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 import msgpack
 
@@ -17,6 +18,8 @@ reserved.
 MetadataChanges = Mapping[str, str | bytes | None]
 """Updates to a call's metadata. Existing keys are overwritten, and a value of None removes the key."""
 
+MetadataPairs = Sequence[tuple[str, str | bytes]]
+"""Metadata in which a key can be repeated."""
 
 NO_METADATA: Metadata = types.MappingProxyType({})
 
@@ -27,6 +30,61 @@ class SuccessOnly(str):
     __slots__ = ()
 
 
+class _Repeated:
+    """The value of a repeated key. It equals the joined text or the last bytes, and also holds each value."""
+
+    parts: Sequence[str | bytes]
+
+
+class _RepeatedText(_Repeated, str):
+    pass
+
+
+class _RepeatedBytes(_Repeated, bytes):
+    def __repr__(self) -> str:
+        return f"<last of {self.parts!r}>"
+
+
+def repeated(parts: Sequence[Any], value: str | bytes | None = None) -> Any:
+    """Return one value that holds all `parts` and equals `value`: by default, the joined text or the last part."""
+    if len(parts) == 1:
+        return parts[0]
+    if not all(isinstance(part, str | bytes) for part in parts):
+        raise RpcError(
+            Code.INVALID_ARGUMENT, f"repeated metadata values must be str or bytes, got {parts!r:.80}"
+        )
+    if value is None:
+        value = ", ".join(parts) if all(isinstance(part, str) for part in parts) else parts[-1]
+    whole = _RepeatedBytes(value) if isinstance(value, bytes) else _RepeatedText(value)
+    whole.parts = parts
+    return whole
+
+
+def parts_of(value: str | bytes) -> Sequence[str | bytes]:
+    """Return the individual values of a metadata entry."""
+    return value.parts if isinstance(value, _Repeated) else (value,)
+
+
+def grouped(pairs: Iterable[Any]) -> dict[str, list[Any]]:
+    """Return the values of each key. Raises TypeError if an item is not a pair."""
+    groups: dict[str, list[Any]] = {}
+    for pair in pairs:
+        if not isinstance(pair, tuple | list) or len(pair) != 2:
+            raise TypeError("metadata must be a mapping or a list of (key, value) pairs")
+        groups.setdefault(pair[0], []).extend(parts_of(pair[1]))
+    return groups
+
+
+def as_mapping(metadata: Any) -> Any:
+    """Convert pairs to a mapping that keeps repeated values. A mapping is returned unchanged."""
+    # grpc.aio.Metadata has the methods of a mapping, but only iteration yields its repeated values.
+    if type(metadata) is dict or (
+        hasattr(metadata, "keys") and not isinstance(next(iter(metadata), ""), tuple)
+    ):
+        return metadata
+    return {name: repeated(parts) for name, parts in grouped(metadata).items()}
+
+
 def merge_headers(old: Sequence[tuple[str, str]], new: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:
     """Return the headers of both lists. New ones replace old ones of the same name, except for cookies and Vary."""
     replaced = {name for name, _ in new} - {"set-cookie", "vary"}
@@ -35,22 +93,29 @@ def merge_headers(old: Sequence[tuple[str, str]], new: Sequence[tuple[str, str]]
 
 def pack_metadata(metadata: Metadata) -> bytes:
     """Encode metadata as a msgpack map. Raises RpcError INVALID_ARGUMENT for an invalid key or value."""
+    parts: list[tuple[str, str | bytes]] = []
     for name, value in metadata.items():
         if not isinstance(name, str) or not name or name != name.lower():
             raise RpcError(
                 Code.INVALID_ARGUMENT, f"metadata key must be a non-empty lowercase string, got {name!r}"
             )
-        if not isinstance(value, str | bytes):
+        if type(value) is str or type(value) is bytes:
+            continue
+        if isinstance(value, _Repeated):
+            parts += [(name, part) for part in value.parts]
+        elif not isinstance(value, str | bytes):
             raise RpcError(
                 Code.INVALID_ARGUMENT,
                 f"the value of metadata key {name!r} must be str or bytes, got {value!r}",
             )
+    if parts:  # older releases only keep the last entry of each key
+        return bytes(msgpack.Packer().pack_map_pairs([*parts, *metadata.items()]))
     return bytes(msgpack.packb(dict(metadata))) if metadata else b""
 
 
-def add_metadata(packed: bytes, changes: MetadataChanges) -> bytes:
+def add_metadata(packed: bytes, changes: MetadataChanges | MetadataPairs) -> bytes:
     """Apply changes to encoded metadata. Raises RpcError INVALID_ARGUMENT for an invalid key or value."""
-    merged = {**(unpack_metadata(packed) if packed else {}), **changes}
+    merged = {**(unpack_metadata(packed) if packed else {}), **as_mapping(changes)}
     return pack_metadata({name: value for name, value in merged.items() if value is not None})
 
 
@@ -65,6 +130,12 @@ def unpack_metadata(data: bytes | memoryview) -> dict[str, str | bytes]:
         for name, value in metadata.items():
             if not isinstance(name, str) or not isinstance(value, str | bytes):
                 raise ValueError(f"expected a str key and a str or bytes value, got {name!r}: {value!r}")
+        if len(metadata) != (
+            data[0] - 0x80 if data[0] < 0x90 else data[1] << 8 | data[2]
+        ):  # the encoded length
+            for name, (*parts, value) in grouped(msgpack.unpackb(data, object_pairs_hook=list)).items():
+                if len(parts) > 1:
+                    metadata[name] = repeated(parts, value)
     except (ValueError, RecursionError, msgpack.UnpackException) as error:
         raise RpcError(Code.INVALID_ARGUMENT, f"failed to decode the metadata: {error}") from None
     return metadata

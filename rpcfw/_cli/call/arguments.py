@@ -13,7 +13,7 @@ from typing import Any
 
 from rpcfw._cli.notation import parameters_of
 from rpcfw._cli.output import suggestion
-from rpcfw._cli.values import ValueProblem, ValueReader, content_of, parse_json
+from rpcfw._cli.values import ValueProblem, ValueReader, content_of, parse_json, with_field_names
 from rpcfw._core.interface import Schema
 from rpcfw._core.text.text_input import TextError, text_of
 
@@ -61,12 +61,12 @@ def read_arguments(
         named, typed = _whole(typed[0], list(parameters), path), ()
     found = {
         name: reader.from_json(value, _known(parameters, name, path)["type"], name)
-        for name, value in named.items()
+        for name, value in with_field_names(named, method["parameters"]).items()
     }
     seen: set[str] = set()
     for pair in typed:
         name, equals, text = pair.partition("=")
-        name = name.strip()
+        (name,) = with_field_names({name.strip(): text}, method["parameters"])
         if not equals:
             fix = _as_pair(pair, [name for name in parameters if name not in seen])
             raise ValueProblem(
@@ -80,6 +80,13 @@ def read_arguments(
     if missing:
         raise ValueProblem(f"missing required argument {missing[0]!r}; method signature: {path}")
     return found
+
+
+def read_data(text: str) -> str:
+    """Return the text of ``--data``, which is read from stdin for ``@`` and from a file for ``@FILE``."""
+    if not text.startswith("@"):
+        return text
+    return _decoded(sys.stdin.buffer.read() if text == "@" else content_of(text, "--data"), f"--data {text}")
 
 
 def _check_encoding(typed: Sequence[str]) -> None:

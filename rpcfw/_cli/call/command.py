@@ -8,12 +8,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from rpcfw._cli.access import Access
-from rpcfw._cli.call.arguments import read_arguments
+from rpcfw._cli.call.arguments import read_arguments, read_data
 from rpcfw._cli.call.item_input import ItemInput
+from rpcfw._cli.call.messages import with_messages
 from rpcfw._cli.call.show import callable_method
 from rpcfw._cli.output import CommandError, Exit, put, put_content, put_text, say, say_text, to_json
 from rpcfw._cli.targets import TargetServers
@@ -21,12 +22,14 @@ from rpcfw._cli.values import ValueProblem, ValueReader
 from rpcfw._client.client import DEFAULT_TIMEOUT_S
 from rpcfw._core.call_route import CallRoute, Note
 from rpcfw._core.interface import Schema
+from rpcfw._core.metadata import parts_of
 from rpcfw._core.text.method_names import declared_name
 from rpcfw._core.text.printable import as_line
 from rpcfw.errors import Code, RpcError
-from rpcfw.generic import GenericStub, service_from_schema
+from rpcfw.generic import GenericError, GenericStub, _grpc_reflection, service_from_schema
 
 _POLL_S = 0.2
+Show = Callable[[Any, Schema], Any]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -43,6 +46,7 @@ class CallOptions:
         show_metadata: Print the reply's metadata on stderr.
         why: Print the routing decisions and attempts on stderr.
         wait_for_ready: Wait for the server to start, for up to `timeout_s`.
+        data: The request in protobuf's JSON mapping, in place of the other arguments.
     """
 
     access: Access
@@ -56,6 +60,7 @@ class CallOptions:
     why: bool = False
     as_json: bool = False
     wait_for_ready: bool = False
+    data: str | None = None
 
 
 def call(options: CallOptions) -> None:
@@ -97,9 +102,12 @@ async def _call(options: CallOptions) -> None:
                 Exit.USAGE,
             )
         name = declared_name(service, name, schema["methods"])
-        method = callable_method(schema, name)
+        typed = with_messages(schema)
+        method = callable_method(typed, name)
+        show: Show = (lambda value, _: value) if typed is schema else ValueReader(typed["definitions"]).shown
         try:
-            arguments = _arguments(method, schema["definitions"], options)
+            data = _data(schema, options)
+            arguments = _arguments(method, typed["definitions"], options) if data is None else {}
         except ValueProblem as problem:
             raise CommandError(str(problem), Exit.USAGE) from None
         replied: dict[str, str | bytes] = {}
@@ -111,13 +119,35 @@ async def _call(options: CallOptions) -> None:
             route=route if options.why else None,
         )
         try:
-            await _print_reply(stub, method, arguments, options.as_json)
+            if data is None:
+                await _print_reply(stub, method, arguments, options.as_json, show)
+            else:
+                from rpcfw._cli.call.proto_json import JsonCall
+
+                reflection = _grpc_reflection(servers.client, options.access.metadata)
+                await JsonCall(stub, name, reflection).run(data, None if options.as_json else 2)
+        except GenericError as error:
+            for declared in (each for each in method["raises"] if each["name"] == type(error).__name__):
+                vars(error).update(show(vars(error), declared["type"]))
+            raise
         finally:  # the route and the metadata are most useful when the call fails
             if options.why:
                 _print_route(route, options.as_json)
             if options.show_metadata:
                 for key, value in replied.items():
-                    say(f"{key}: {value if isinstance(value, str) else to_json(value)}")
+                    say(
+                        f"{key}: {value if isinstance(value, str) else ', '.join(map(to_json, parts_of(value)))}"
+                    )
+
+
+def _data(schema: Schema, options: CallOptions) -> str | None:
+    if options.data is None:
+        return None
+    if "protobuf" not in schema:
+        raise ValueProblem("--data requires a gRPC server; use a grpc:// URL, or pass the JSON with --args")
+    if options.pairs or options.arguments or options.stdin or options.raw_input:
+        raise ValueProblem("--data is the whole request; remove the other arguments")
+    return read_data(options.data)
 
 
 def _arguments(method: Schema, definitions: Mapping[str, Schema], options: CallOptions) -> dict[str, Any]:
@@ -153,14 +183,16 @@ def _print_route(route: CallRoute, as_json: bool) -> None:
         say_text(str(sanitized) or "no routing decisions were made: the call had only one endpoint")
 
 
-async def _print_reply(stub: GenericStub, method: Schema, arguments: dict[str, Any], as_json: bool) -> None:
+async def _print_reply(
+    stub: GenericStub, method: Schema, arguments: dict[str, Any], as_json: bool, show: Show
+) -> None:
     name = method["name"]
     if stub.method(name).kind.streams_out:
         async with contextlib.aclosing(stub.stream(name, **arguments)) as items:  # type: ignore[type-var]  # a generator
             async for item in items:
-                put(to_json(item))
+                put(to_json(show(item, method["result"])))
         return
-    reply = await stub.call(name, **arguments)
+    reply = show(await stub.call(name, **arguments), method["result"])
     if method["oneway"]:
         return
     if isinstance(reply, str) and not as_json:

@@ -55,6 +55,12 @@ def call(  # noqa: PLR0913  # one parameter per option
     *,
     server: ServerOptions,
     args: ArgsOption = None,
+    data: Annotated[
+        str | None,
+        typer.Option(
+            "--data", "-d", metavar="JSON", help="A gRPC request as for grpcurl, @FILE, or @ for stdin."
+        ),
+    ] = None,
     stdin: Annotated[
         bool, typer.Option("--stdin", help="Read the JSON object of --args from stdin.")
     ] = False,
@@ -64,9 +70,7 @@ def call(  # noqa: PLR0913  # one parameter per option
     ] = False,
     timeout: Annotated[
         float | None,
-        typer.Option(
-            "--timeout", "-t", min=0.001, max=40_000, metavar="SECONDS", help="Timeout for the call."
-        ),
+        typer.Option("--timeout", "-t", min=0.001, metavar="SECONDS", help="Timeout for the call."),
     ] = None,
     wait_for_ready: Annotated[
         bool,
@@ -124,6 +128,7 @@ def call(  # noqa: PLR0913  # one parameter per option
                 why,
                 as_json=json,
                 wait_for_ready=wait_for_ready,
+                data=data,
             )
         )
 

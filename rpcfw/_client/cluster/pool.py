@@ -39,7 +39,9 @@ class Pool(KnownNodes):
         if isinstance(owner.balancer, ClockAware):
             owner.balancer.use_clock(self._loop.time)
         self._choice = Choice(service, owner.options, owner.balancer)
-        self._wait_s = math.inf if owner.wait_for_ready else owner.options.wait_s
+
+    def _waits(self, call: Call) -> bool:
+        return self._owner.wait_for_ready if call.wait_for_ready is None else call.wait_for_ready
 
     async def ready(self, count: int) -> None:
         """Wait until at least `count` nodes are available. Raise `RpcError` if the client is closed while waiting."""
@@ -92,35 +94,35 @@ class Pool(KnownNodes):
 
     async def _call_every(self, call: Call) -> Outcomes:
         """Broadcast a call, and return each node's address with its result or exception."""
-        await self._try_all(call.deadline)
+        await self._try_all(call, call.deadline)
         nodes = active_priority(self.nodes.values())
         if not call.method.oneway:
             nodes = [node for node in nodes if not node.peer.one_way] or nodes
-        if not nodes or (self._owner.wait_for_ready and not any(node.peer.up for node in nodes)):
-            raise self._no_node_error()
+        if not nodes or (self._waits(call) and not any(node.peer.up for node in nodes)):
+            raise self._no_node_error(call)
         outcomes = await asyncio.gather(*(self._at(node, call) for node in nodes), return_exceptions=True)
         return Outcomes((node.address, outcome) for node, outcome in zip(nodes, outcomes, strict=True))
 
     async def servers(self, call: Call) -> tuple[dict[str, bool], set[str]]:
         """Return whether each address is up, and those that the routers prefer. Raises RpcError if none is up."""
-        await self._try_all(self._loop.time() + self._options.wait_s)
+        await self._try_all(call, self._loop.time() + self._options.wait_s)
         servers = {node.address: node.peer.up for node in self.nodes.values() if not node.peer.one_way}
         if not any(servers.values()):
-            raise self._no_node_error()
+            raise self._no_node_error(call)
         nodes: Sequence[Any] = self._replying
         for router in self._options.routers:
             with contextlib.suppress(Exception):  # the call lacks the metadata that middleware would add
                 nodes = nodes and router.route(nodes, call)
         return servers, {node.address for node in nodes}
 
-    async def _try_all(self, deadline: float) -> None:
-        wait = Wait(self._loop, self._wait_s, deadline)
+    async def _try_all(self, call: Call, deadline: float) -> None:
+        wait = Wait(self._loop, math.inf if self._waits(call) else self._options.wait_s, deadline)
         in_time = not wait.is_over()
-        while in_time and not self._all_tried() and not self._closed:
+        while in_time and not self._all_tried(call) and not self._closed:
             in_time = await self._waiting.changes_before(wait.ends_at) or not wait.is_over()
 
-    def _all_tried(self) -> bool:
-        if self._owner.wait_for_ready and not any(node.peer.up for node in self.nodes.values()):
+    def _all_tried(self, call: Call) -> bool:
+        if self._waits(call) and not any(node.peer.up for node in self.nodes.values()):
             return False
         return bool(self.nodes) and all(node.peer.up or node.peer.attempted for node in self.nodes.values())
 
@@ -135,7 +137,7 @@ class Pool(KnownNodes):
     async def _choose(self, call: Call) -> Node:
         """Select the node for a call. Raise `RpcError` if no node becomes available before the timeout."""
         route, is_noted = call.route, False
-        wait = Wait(self._loop, self._wait_s, call.deadline)
+        wait = Wait(self._loop, math.inf if self._waits(call) else self._options.wait_s, call.deadline)
         in_time = not wait.is_over()
         while True:
             now = self._loop.time()
@@ -153,12 +155,12 @@ class Pool(KnownNodes):
             if self._closed:
                 raise unavailable("this client was closed", {"waited_s": 0.0})
             if route is not None and route.redirects and self._is_target_unreachable(route):
-                raise self._pinned_node_error(route)
+                raise self._pinned_node_error(call, route)
             if not in_time:
                 raise (
-                    self._no_node_error()
+                    self._no_node_error(call)
                     if route is None or route.pinned is None
-                    else self._pinned_node_error(route)
+                    else self._pinned_node_error(call, route)
                 )
             if route is not None and not is_noted:
                 is_noted = True
@@ -209,9 +211,9 @@ class Pool(KnownNodes):
         more = len(self.nodes) - len(reasons)
         return "; ".join(reasons) + (f"; and {more} more" if more > 0 else "")
 
-    def _no_node_error(self) -> RpcError:
+    def _no_node_error(self, call: Call) -> RpcError:
         message = f"no server is reachable for {self.service}: {self._no_node_reason()}"
-        if self._owner.wait_for_ready and not self._closed:
+        if self._waits(call) and not self._closed:
             return _waited_until_deadline(message)
         return unavailable(message, {"waited_s": self._options.wait_s})
 
@@ -220,7 +222,7 @@ class Pool(KnownNodes):
         node = self.nodes.get(route.pinned or "")
         return route.pinned is not None and (node is None or node.peer.attempted)
 
-    def _pinned_node_error(self, route: CallRoute) -> RpcError:
+    def _pinned_node_error(self, call: Call, route: CallRoute) -> RpcError:
         """Create the error for a call that is pinned to an unavailable server."""
         # The error details omit `waited_s`, which allows the `Retry` middleware to retry the call.
         if route.redirects and route.pinned not in self.nodes:
@@ -229,7 +231,7 @@ class Pool(KnownNodes):
                 f"redirect target {route.pinned} is not one of this client's nodes: {known}", {}
             )
         message = f"the call is pinned to {route.pinned}, which cannot be reached"
-        if self._owner.wait_for_ready and not route.redirects:
+        if self._waits(call) and not route.redirects:
             return _waited_until_deadline(f"{message}: {self._no_node_reason()}")
         return unavailable(message, {})
 

@@ -14,16 +14,18 @@ import math
 import sys
 from asyncio import AbstractEventLoop, get_running_loop
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, ClassVar, Protocol, Self, TypeVar
+from typing import Any, ClassVar, NamedTuple, Protocol, Self, TypeVar
+
+from msgspec.structs import replace
 
 from rpcfw._core import speedups as core
 from rpcfw._core.call import Call, Handler, check_timeout, serving
 from rpcfw._core.call_route import CallRoute
-from rpcfw._core.checks.arguments import explains_names
+from rpcfw._core.checks.arguments import check_instance, explains_names
 from rpcfw._core.hints import signature_of
 from rpcfw._core.idempotency_keys import is_replicated_service
 from rpcfw._core.interface import REQUIRED, CallKind, MethodSpec, ServiceSpec, spec_of, specs_of
-from rpcfw._core.metadata import MetadataChanges, add_metadata
+from rpcfw._core.metadata import MetadataChanges, MetadataPairs, add_metadata
 from rpcfw._core.runtime.running_loop import ASKS_SYSTEM, NO_THREAD, AskedLoop, mark_of_thread, telling
 from rpcfw._core.speedups import choice, plain
 from rpcfw._core.speedups.plain import state_of
@@ -64,6 +66,16 @@ def caller_for(service: object, client: Caller) -> Caller:
     if isinstance(service, ServiceSpec) and is_replicated_service(service):
         return getattr(client, "_replicated_caller", lambda: client)()
     return client
+
+
+class _WithWaiting(NamedTuple):
+    """A handler that sets `Call.wait_for_ready`, so that other stubs have no overhead."""
+
+    handler: Handler
+    waits: bool
+
+    def __call__(self, call: Call) -> Awaitable[Any]:
+        return self.handler(replace(call, wait_for_ready=self.waits))
 
 
 class Stub(core.Stub):
@@ -113,24 +125,29 @@ class Stub(core.Stub):
         self,
         *,
         timeout_s: float | None = None,
-        metadata: MetadataChanges | None = None,
+        metadata: MetadataChanges | MetadataPairs | None = None,
         reply_metadata: dict[str, str | bytes] | None = None,
         route: CallRoute | None = None,
+        wait_for_ready: bool | None = None,
     ) -> Self:
         """Return a copy of this stub with the given call options. Omitted options keep their values.
 
         Args:
             timeout_s: the timeout for each call in seconds, overriding the interface and the client. If the timeout has
                 already expired (for example, 0 or -0.5), the call fails with DEADLINE_EXCEEDED. Negative integers raise
-                ValueError, because -1 does not mean "no timeout".
+                ValueError, because -1 does not mean "no timeout". Use `math.inf` for that.
             metadata: added to the stub's metadata and sent with each call. Names are lowercase, and values are `str` or
-                `bytes`. An existing name is overwritten, and None removes it.
+                `bytes`. An existing name is overwritten, and None removes it. To repeat a name, pass a list of pairs.
             reply_metadata: a dict that receives the metadata of the server's reply.
             route: a `CallRoute` that records routing, load balancing, circuit breaker and retry decisions. Use a new
                 one for each call.
+            wait_for_ready: whether calls wait until their deadline for a reachable server, overriding the client.
         """
         check_timeout(timeout_s, "with_options", may_have_passed=True)
         stub = copy.copy(self)
+        if isinstance(earlier := self._handler, _WithWaiting):
+            stub._handler = earlier.handler
+            wait_for_ready = earlier.waits if wait_for_ready is None else wait_for_ready
         if timeout_s is not None:
             stub._timeout_s = timeout_s if timeout_s > 0 else _PASSED_S
             stub._handler = self._client.handler
@@ -140,6 +157,9 @@ class Stub(core.Stub):
             stub._reply_metadata = reply_metadata
         if route is not None:
             stub._route = route
+        if wait_for_ready is not None:
+            check_instance(wait_for_ready, "wait_for_ready", bool, "True, and limit the wait with timeout_s")
+            stub._handler = _WithWaiting(stub._handler, wait_for_ready)
         return stub
 
     def _call(self, method: MethodSpec, arguments: tuple[Any, ...]) -> Awaitable[T]:  # pyright: ignore[reportInvalidTypeVarUse]
@@ -193,9 +213,10 @@ def with_options(
     stub: S,
     *,
     timeout_s: float | None = None,
-    metadata: MetadataChanges | None = None,
+    metadata: MetadataChanges | MetadataPairs | None = None,
     reply_metadata: dict[str, str | bytes] | None = None,
     route: CallRoute | None = None,
+    wait_for_ready: bool | None = None,
 ) -> S:
     """Return a copy of a stub with the given call options.
 
@@ -213,6 +234,8 @@ def with_options(
     make = getattr(stub, "with_options", None)
     if make is None:
         raise TypeError(f"{stub!r} is not a stub; create a stub with `client.stub(Interface)`")
+    if wait_for_ready is not None:  # an overriding method may lack this parameter
+        make = functools.partial(make, wait_for_ready=wait_for_ready)
     copied: S = make(timeout_s=timeout_s, metadata=metadata, reply_metadata=reply_metadata, route=route)
     return copied
 

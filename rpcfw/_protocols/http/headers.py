@@ -13,7 +13,7 @@ import msgspec
 
 from rpcfw._core.call import MAX_TIMEOUT_S
 from rpcfw._core.idempotency_keys import KEY, KeyedMetadata
-from rpcfw._core.metadata import Metadata, merge_headers
+from rpcfw._core.metadata import Metadata, merge_headers, pack_metadata, parts_of, repeated
 from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.exchange import Headers
 from rpcfw.errors import Code, RpcError
@@ -54,27 +54,37 @@ _FRAMING_FIX: Final = (
 )
 _NAME: Final = re.compile(r"[0-9a-z!#$%&'*+.^_`|~-]+")
 _PRINTABLE: Final = string.punctuation + " "
+_MAX_VALUES: Final = 1000
 _pack = msgspec.msgpack.Encoder().encode
 
 
 def metadata_of(headers: Mapping[str, str], max_bytes: int) -> bytes:
     """Return the encoded call metadata for request headers. Raises HttpError if they are invalid or too large."""
     metadata: dict[str, str | bytes] = {}
+    repeats = 0  # the size of the names that the encoding repeats
     for name in headers:
         if name not in _SPECIAL:
-            is_binary = "-bin" in name and name.endswith("-bin")  # `in` is faster
-            metadata[name] = decode_binary(name, headers[name]) if is_binary else headers[name]
+            if "-bin" in name and name.endswith("-bin"):  # `in` is faster
+                if (repeats := repeats + len(name) * headers[name].count(",")) <= max_bytes:
+                    metadata[name] = decode_binary(name, headers[name])
+            else:
+                metadata[name] = headers[name]
         elif name in RESERVED_METADATA:
             metadata[RESERVED_METADATA[name]] = headers[name]
-    packed = _pack(metadata) if metadata else b""
-    if len(packed) > max_bytes:
+    packed = pack_metadata(metadata) if repeats else _pack(metadata) if metadata else b""
+    if len(packed) > max_bytes or repeats > max_bytes:
         raise HttpError(431, f"the request headers exceed the limit of {max_bytes:,} bytes")
     return KeyedMetadata(packed) if KEY in metadata else packed
 
 
 def decode_binary(name: str, value: str) -> bytes:
-    """Decode the base64 value of a header whose name ends in ``-bin``. If it has several values, use the last."""
-    value = value.rpartition(",")[2].strip()
+    """Decode the base64 value of a header whose name ends in ``-bin``. Commas separate repeated values."""
+    if count := value.count(","):
+        if count >= _MAX_VALUES:
+            raise HttpError(431, f"the header {name!r} has more than {_MAX_VALUES:,} values")
+        last: bytes = repeated([decode_binary(name, part) for part in value.split(",")])
+        return last
+    value = value.strip()
     try:
         return base64.b64decode(value.rstrip("=") + "=" * (-len(value.rstrip("=")) % 4), validate=True)
     except ValueError:
@@ -102,7 +112,7 @@ def headers_of(metadata: Metadata) -> Iterator[tuple[str, str]]:
     Raises:
         RpcError: INTERNAL if a key cannot be used as a header name.
     """
-    for name, value in metadata.items():
+    for name, value in [(name, part) for name, whole in metadata.items() for part in parts_of(whole)]:
         if not _NAME.fullmatch(name) or name in _FRAMING:
             fix = _FRAMING_FIX if name in _FRAMING else "use lowercase letters, digits and hyphens"
             raise RpcError(

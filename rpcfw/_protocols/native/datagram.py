@@ -8,11 +8,10 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Awaitable, Mapping
 from typing import Any, Final
 
-from rpcfw._core.call import Call
+from rpcfw._core.call import MAX_TIMEOUT_S, Call
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.idempotency_keys import KEY, KeyedMetadata
 from rpcfw._core.metadata import Metadata, pack_metadata, unpack_metadata
@@ -108,7 +107,7 @@ class DatagramChannel:
             call.traffic.request(self.endpoint.address, len(body))
         metadata = pack_metadata({**call.metadata, METHOD_NAME: spec.path})
         data = with_metadata(metadata, body)
-        extra = ticks_of(call.remaining_s(loop)) if call.deadline != math.inf else 0
+        extra = ticks_of(left_s) if (left_s := call.remaining_s(loop)) <= MAX_TIMEOUT_S else 0
         link.send(frame(REQUEST, END | METADATA | ONEWAY, BY_NAME, 0, extra, data))
 
     async def _opened(self) -> DatagramLink:

@@ -125,6 +125,7 @@ class Subscription:
             call.exchange,
             route,
             call.traffic,
+            call.wait_for_ready,
             rules=rules,
             draw=self._random() * 100,
         )

@@ -74,7 +74,7 @@ def test_what_is_left_of_a_time_that_is_over_is_a_passed_deadline(kind: CallKind
     scenario()
 
 
-@pytest.mark.parametrize("timeout_s", [-1, -1.0, -30, 50_000, float("nan"), float("-inf"), float("inf")])
+@pytest.mark.parametrize("timeout_s", [-1, -1.0, -30, float("nan"), float("-inf")])
 async def test_a_timeout_that_is_no_time_left_is_refused(here: Place, timeout_s: float) -> None:
     stub = here.connect(await here.serve(Service())).stub(Contract)
     with pytest.raises(ValueError, match="must be None or a positive number"):

@@ -162,7 +162,7 @@ class Peer(asyncio.BufferedProtocol):
 
 
 @contextlib.asynccontextmanager
-async def scripted(script, settings=None, **options):
+async def scripted(script, settings=None, query="", **options):
     """Yield an rpcfw client of a scripted server, and the list of that server's connections."""
     transports, peers = default_transports(), []
 
@@ -173,7 +173,9 @@ async def scripted(script, settings=None, **options):
     listener = await transports["mem"].listen(rpcfw.Endpoint.parse("mem://scripted"), accept)
     try:
         options = {"retry": None, **options}
-        async with rpcfw.connect("mem://scripted?protocol=grpc", transports=transports, **options) as client:
+        async with rpcfw.connect(
+            f"mem://scripted?protocol=grpc{query}", transports=transports, **options
+        ) as client:
             yield client, peers
     finally:
         listener.close()

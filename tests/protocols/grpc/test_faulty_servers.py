@@ -28,6 +28,7 @@ RESPONSES = {  # the headers, the body, the trailers, and the code
     "page of a proxy": ({":status": 502, "content-type": "text/html"}, b"<html>", None, Code.UNAVAILABLE),
     "page of a web server": ({":status": 200, "content-type": "text/html"}, b"<html>", None, Code.UNKNOWN),
     "status of a proxy": ({":status": 503, **NOT_FOUND}, None, None, Code.NOT_FOUND),
+    "status and page of a proxy": ({":status": 503, **NOT_FOUND}, b"<html>", None, Code.NOT_FOUND),
     "status in headers, then empty data": ({**RESPONSE, **NOT_FOUND}, b"", None, Code.NOT_FOUND),
 }
 

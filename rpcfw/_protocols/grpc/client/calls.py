@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import copy
 from collections import deque
-from collections.abc import AsyncIterable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterable, Iterator, Mapping
 from typing import Any, Final, Protocol, Self
 
 from rpcfw._core.budget import LARGE_BYTES, Budget
@@ -14,6 +14,7 @@ from rpcfw._core.call import Call
 from rpcfw._core.codec import MessageError
 from rpcfw._core.codec.containers import unchecked_bytes
 from rpcfw._core.codec.limits.costs import cost_model
+from rpcfw._core.codec.problems import MessageTooLarge
 from rpcfw._core.items import Batch, stream_start
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._protocols.calls.attempts import Unsent, source_error
@@ -22,7 +23,7 @@ from rpcfw._protocols.grpc.client.session import ClientSession
 from rpcfw._protocols.grpc.http2.link import RawHeaders, ResetCode
 from rpcfw._protocols.grpc.messages import MessageReader, send_items
 from rpcfw._protocols.grpc.status import error_from
-from rpcfw._protocols.protobuf.expansion import MessageTooLarge
+from rpcfw._protocols.http.exchange import HeaderDecoder
 from rpcfw._protocols.protobuf.method import ProtoMethod
 from rpcfw.errors import Code, Origin, RpcError
 
@@ -55,7 +56,7 @@ class CallOwner(Protocol):
     use_gzip: bool
     usual_head: tuple[RawHeaders, Mapping[str, str], MessageReader] | None
     usual_trailers: RawHeaders
-    decode_headers: Callable[[RawHeaders], dict[str, str]]
+    decoder: HeaderDecoder
 
     @property
     def session(self) -> ClientSession:
@@ -80,6 +81,7 @@ class ClientCall:
     _reader: MessageReader | None = None
     _message: bytes | None = None
     _headers: Mapping[str, str]
+    _pairs: tuple[tuple[str, str], ...] = ()
     _held = 0
     _owns_reader = False
 
@@ -98,9 +100,10 @@ class ClientCall:
                 if not is_last and (usual := owner.usual_head) and raw == usual[0]:
                     _, self._headers, self._reader = usual
                     return
-            headers = owner.decode_headers(raw)
+            headers = owner.decoder.decode(raw)
             if self.call.reply_metadata is not None:
-                self.call.reply_metadata.update(reply_metadata(headers))
+                self._pairs += tuple(owner.decoder[pair] for pair in raw)
+                self.call.reply_metadata.update(reply_metadata(headers, self._pairs))
             if is_last and "grpc-status" in headers:
                 if headers["grpc-status"] == "0":
                     owner.usual_trailers = raw
@@ -112,6 +115,9 @@ class ClientCall:
                 or headers[":status"] != "200"
                 or "application/grpc" not in headers.get("content-type", "")
             ):
+                if headers.get("grpc-status", "0") != "0":  # it takes precedence over the HTTP status
+                    self._on_status(headers)
+                    return
                 status, kind = headers[":status"], headers.get("content-type", "")
                 message = f"{self.codec.path}: {owner.peer} sent HTTP status {status} with {kind!r:.60} instead of gRPC"
                 raise RpcError(_CODE_OF_STATUS.get(status, Code.UNKNOWN), message, origin=Origin.CONNECTION)

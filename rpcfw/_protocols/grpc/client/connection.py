@@ -21,6 +21,7 @@ from rpcfw._core.runtime.deadlines import Deadlines
 from rpcfw._protocols.calls.attempts import Abandoned, Unsent, deadline_passed, unsent_error
 from rpcfw._protocols.calls.call_queue import CallQueue
 from rpcfw._protocols.calls.connection import QUIET_S, PooledConnection
+from rpcfw._protocols.calls.keepalive import Keepalive
 from rpcfw._protocols.grpc.client.calls import ClientCall, ReplyBatches, StreamingCall
 from rpcfw._protocols.grpc.client.headers import request_headers, timeout_header
 from rpcfw._protocols.grpc.client.session import ClientSession
@@ -46,6 +47,7 @@ class GrpcConnection(PooledConnection):
         resources: The client's memory budget and read buffer.
         on_closed: Called when the connection stops accepting calls, and again when it closes.
         max_waiting: The maximum number of calls to queue when the server's stream limit is reached.
+        keepalive: The endpoint's ping policy.
     """
 
     session: ClientSession
@@ -57,14 +59,15 @@ class GrpcConnection(PooledConnection):
         resources: tuple[Budget, memoryview],
         on_closed: Callable[[], None],
         max_waiting: int,
+        keepalive: Keepalive,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self.clock = clock_of(self._loop)
         self.peer = endpoint.address
         self.budget, buffer = resources
-        self.session = ClientSession(self, limits, buffer)
+        self.session = ClientSession(self, limits, buffer, keepalive)
         self.use_gzip = endpoint.labels.get("compression") == "gzip"
-        self.decode_headers: Callable[[RawHeaders], dict[str, str]] = HeaderDecoder().decode
+        self.decoder = HeaderDecoder()
         self.usual_head: Any = None
         self.usual_trailers: RawHeaders = [(b"grpc-status", b"0")]
         self._checked_at = 0.0
@@ -142,7 +145,7 @@ class GrpcConnection(PooledConnection):
         if call.deadline != math.inf:
             if call.deadline <= now:
                 raise deadline_passed(call)
-            headers.append(timeout_header(call.deadline - now))
+            headers.insert(4, timeout_header(call.deadline - now))  # directly after the pseudo-headers
         if metadata := call.metadata_bytes:
             if metadata != self._metadata[0]:
                 self._metadata = metadata, request_headers(metadata, session.max_header_bytes)

@@ -7,20 +7,28 @@ parameters of its method, unless the method takes a stream of requests.
 from __future__ import annotations
 
 import array
+import re
 from collections.abc import Mapping
 from typing import Any, Final
 
 import msgspec
+from google.protobuf import json_format
 from google.protobuf.message import DecodeError
 from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec import MessageError
+from rpcfw._core.codec.limits.expansion import parser_of
+from rpcfw._core.custom_types.message_pools import TypeFinder
 from rpcfw._protocols.protobuf import model_fields, well_known
-from rpcfw._protocols.protobuf.expansion import parser_of
 from rpcfw._protocols.protobuf.method import ProtoMethod
 
 _WRAPPED: Final = ("Bool", "Bytes", "Double", "Float", "Int32", "Int64", "String", "UInt32", "UInt64")
 WRAPPERS: Final = frozenset(f"google.protobuf.{name}Value" for name in _WRAPPED)
+_JSON_TEXT: Final = {
+    "google.protobuf.Duration": r"-?\d+(\.\d{1,9})?s",
+    "google.protobuf.Timestamp": r".*T.*\.\d{7,9}(Z|[+-]\d\d:\d\d)",  # a datetime has no nanoseconds
+    "google.protobuf.FieldMask": ".*",
+}
 _TIMES: Final[dict[str, tuple[Any, Any]]] = {
     "google.protobuf.Timestamp": (well_known.write_timestamp, well_known.read_timestamp),
     "google.protobuf.Duration": (
@@ -74,12 +82,23 @@ def _fill(message: Any, value: Any) -> None:
     name = message.DESCRIPTOR.full_name
     if name in well_known.UNTYPED:
         well_known.UNTYPED[name][0](message, value)
+    elif _is_json_form(name, value):
+        message.SetInParent()
+        finder: Any = TypeFinder(message.DESCRIPTOR.file.pool)
+        json_format.ParseDict(value, message, descriptor_pool=finder)
     elif name in _TIMES:
         _fill_fields(message, _TIMES[name][0](value))
     else:
         _fill_fields(message, {"value": value} if name in WRAPPERS else value)
         if not name.startswith("google.protobuf."):
             _list_cleared(message, value)
+
+
+def _is_json_form(name: str, value: Any) -> bool:
+    """Return whether a value is a well-known type in protobuf's JSON mapping."""
+    if isinstance(value, str):
+        return name in _JSON_TEXT and bool(re.fullmatch(_JSON_TEXT[name], value))
+    return name == "google.protobuf.Any" and isinstance(value, Mapping) and "@type" in value
 
 
 def _list_cleared(message: Any, values: Mapping[str, Any]) -> None:
@@ -115,7 +134,7 @@ def _fill_fields(message: Any, values: Any) -> None:
             raise ValueError(f"{other} and {name} are in the same oneof; pass only one of them")
         try:
             _set(message, field, value)
-        except (AttributeError, TypeError, ValueError) as error:
+        except (AttributeError, TypeError, ValueError, json_format.ParseError) as error:
             raise ValueError(f"{name}: {error}") from None
 
 
@@ -145,8 +164,10 @@ def _set(message: Any, field: Any, value: Any) -> None:
 
 
 def _scalar(field: Any, value: Any) -> Any:
-    if not (field.enum_type and isinstance(value, str)):
+    if not isinstance(value, str) or field.cpp_type in (field.CPPTYPE_STRING, field.CPPTYPE_BOOL):
         return value
+    if not field.enum_type:  # protobuf's JSON allows numbers in quotes
+        return float(value) if field.type in (field.TYPE_FLOAT, field.TYPE_DOUBLE) else int(value)
     known = field.enum_type.values_by_name
     if value not in known:
         raise ValueError(f"invalid value {value!r}; expected one of {', '.join(known)}")

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from rpcfw._core.idempotency_keys import KEY
-from rpcfw._core.metadata import unpack_metadata
+from rpcfw._core.metadata import grouped, parts_of, repeated, unpack_metadata
 from rpcfw._protocols.grpc.status import encode_base64
 from rpcfw._protocols.http.errors import EXECUTED
 from rpcfw._protocols.http.headers import RESERVED_METADATA, decode_binary
@@ -26,7 +26,7 @@ def request_headers(packed: bytes, max_bytes: int) -> list[tuple[bytes, bytes]]:
     headers, metadata = [], unpack_metadata(packed)
     if isinstance(metadata.get(KEY), bytes) and metadata.get(_HEADER_OF[KEY]):
         del metadata[KEY]  # the caller's header takes precedence over a generated key
-    for key, value in metadata.items():
+    for key, value in [(key, part) for key, whole in metadata.items() for part in parts_of(whole)]:
         name = _HEADER_OF.get(key, key)
         if name[0] == ":":
             continue  # this entry only has a meaning in the native protocol
@@ -56,19 +56,28 @@ def request_headers(packed: bytes, max_bytes: int) -> list[tuple[bytes, bytes]]:
     return headers
 
 
-def reply_metadata(headers: Mapping[str, str]) -> dict[str, str | bytes]:
-    """Return the reply metadata in response headers or trailers. Raises RpcError if a binary value is invalid."""
+def reply_metadata(headers: Mapping[str, str], pairs: Iterable[tuple[str, str]]) -> dict[str, str | bytes]:
+    """Return the reply metadata in response headers or trailers. Raises RpcError if a binary value is invalid.
+
+    `pairs` has every header and trailer of the response so far, including repeated ones.
+    """
     return {
-        name: decode_binary(name, value) if name.endswith("-bin") else value
-        for name, value in headers.items()
-        if name not in _TRANSPORT
+        name: decode_binary(name, ",".join(parts))
+        if name.endswith("-bin")
+        else repeated(parts, headers[name])
+        for name, parts in grouped(pairs).items()
+        if name in headers and name not in _TRANSPORT
     }
 
 
 def timeout_header(seconds: float) -> tuple[bytes, bytes]:
     """Return the grpc-timeout header for a positive timeout. Its value can have at most 8 digits."""
-    value = b"%du" % max(1, seconds * 1e6) if seconds < 99 else b"%dm" % min(seconds * 1e3, 99_999_999)
-    return b"grpc-timeout", value
+    if seconds < 99:
+        return b"grpc-timeout", b"%du" % max(1, seconds * 1e6)
+    for unit, count in ((b"m", seconds * 1e3), (b"S", seconds), (b"M", seconds / 60)):
+        if count < 1e8:
+            return b"grpc-timeout", b"%d%b" % (count, unit)
+    return b"grpc-timeout", b"%dH" % min(seconds / 3600, 99_999_999)
 
 
 def _invalid(message: str) -> RpcError:

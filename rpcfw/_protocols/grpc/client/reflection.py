@@ -9,11 +9,12 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any, Final
 
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
+from google.protobuf.descriptor_pool import Default
 from google.protobuf.message import DecodeError
 
 from rpcfw._core.interface import Schema
 from rpcfw._core.reflection import ServiceInfo
-from rpcfw._protocols.grpc.client.schemas import schema_of
+from rpcfw._protocols.grpc.client.schemas import pool_of, schema_of
 from rpcfw._protocols.grpc.server.standard_files import HEALTH, POOL, REFLECTIONS
 from rpcfw.errors import Code, Origin, RpcError
 
@@ -68,19 +69,40 @@ class ReflectionClient:
         return [each["name"] for each in listed if each["name"] not in STANDARD]
 
     async def _schema(self, service: str) -> Schema:
-        """Fetch a service's file and its imports. Raises KeyError if one of them is missing or invalid."""
+        return schema_of(service, await self.files_of(service))
+
+    async def files_of(self, symbol: str) -> FileDescriptorSet:
+        """Fetch a symbol's file and its imports. Raises KeyError if a required one is missing or invalid."""
+        problems: list[str] = []
         try:
-            files = await self._files("file_containing_symbol", service)
+            files = await self._files("file_containing_symbol", symbol)
             while missing := {name for file in files.values() for name in file.dependency} - files.keys():
-                files = await self._files("file_by_filename", min(missing)) | files
-                if min(missing) not in files:
-                    raise KeyError(f"it did not send {min(missing)}")
+                files = await self._imported(min(missing), problems) | files
                 if len(files) > _MAX_FILES:
                     raise ValueError(f"it imports more than {_MAX_FILES:,} files")
             order = graphlib.TopologicalSorter({name: file.dependency for name, file in files.items()})
-            return schema_of(service, FileDescriptorSet(file=[files[name] for name in order.static_order()]))
+            pool_of(found := FileDescriptorSet(file=[files[name] for name in order.static_order()]))
         except (DecodeError, TypeError, ValueError) as error:
-            raise KeyError(f"its descriptors are invalid: {error}") from None
+            raise KeyError("; ".join([*problems[:3], f"its descriptors are invalid: {error}"])) from None
+        return found
+
+    async def _imported(self, name: str, problems: list[str]) -> dict[str, FileDescriptorProto]:
+        """Fetch an import. Servers often lack files that only define options, so a missing one counts as empty."""
+        try:
+            sent = await self._files("file_by_filename", name)
+        except (KeyError, RpcError) as error:
+            if isinstance(error, RpcError) and error.code not in (Code.NOT_FOUND, Code.UNKNOWN):
+                raise
+            problems.append(f"it has no descriptor for {name}")
+            with contextlib.suppress(KeyError):  # a well-known type
+                return {name: FileDescriptorProto.FromString(Default().FindFileByName(name).serialized_pb)}
+            return {name: FileDescriptorProto(name=name)}
+        if name not in sent:  # the server may know the file by another path
+            problems.append(f"it did not send {name}")
+            sent[name] = FileDescriptorProto(
+                name=name, dependency=[*sent], public_dependency=range(len(sent))
+            )
+        return sent
 
     async def _files(self, kind: str, name: str) -> dict[str, FileDescriptorProto]:
         sent = (await self._ask(kind, name)).get("file_descriptor_response")

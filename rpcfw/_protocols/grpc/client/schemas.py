@@ -35,7 +35,7 @@ def schema_of(name: str, files: FileDescriptorSet) -> Schema:
         KeyError: The files do not define the service.
         TypeError: The files are invalid.
     """
-    service = _service(name, files)
+    service = pool_of(files).FindServiceByName(name)
     file = next(each for each in files.file if each.name == service.file.name)
     comments = {
         tuple(each.path): inspect.cleandoc(each.leading_comments) for each in file.source_code_info.location
@@ -59,15 +59,17 @@ def schema_of(name: str, files: FileDescriptorSet) -> Schema:
 
 def codecs_of(schema: Schema) -> dict[str, CustomCodec]:
     """Return a marker with the codec of each method in a schema from `schema_of`."""
-    service = _service(schema["service"], FileDescriptorSet.FromString(base64.b64decode(schema["protobuf"])))
+    pool = pool_of(FileDescriptorSet.FromString(base64.b64decode(schema["protobuf"])))
+    service = pool.FindServiceByName(schema["service"])
     return {method.name: CustomCodec(DynamicMethod(method)) for method in service.methods}
 
 
-def _service(name: str, files: FileDescriptorSet) -> Any:
+def pool_of(files: FileDescriptorSet) -> Any:
+    """Return a new descriptor pool with the files. Raises TypeError if they are invalid."""
     pool: Any = descriptor_pool.DescriptorPool()
     for file in files.file:
         pool.Add(file)
-    return pool.FindServiceByName(name)
+    return pool
 
 
 class _Types:
@@ -117,6 +119,8 @@ class _Types:
                 described = {"kind": "union", "members": [{"kind": "null"}, described]}
         default = "" if (value := default_of(field)) == b"" else value  # schemas store bytes as base64
         named = {"name": field.name, "type": described, "required": field.is_required}
+        if field.json_name != field.name:
+            named["json_name"] = field.json_name
         return named if field.is_required else {**named, "default": default}
 
     def _type(self, field: Any) -> Schema:

@@ -3,7 +3,7 @@
 By default, a gRPC server allows one ping in five minutes plus two early ones, and starts counting again whenever it
 sends headers or data (gRFC A8). The session pings only if calls are waiting and the server is silent. It uses one early
 ping for a call that started after the last ping, and leaves the other for a ping that crosses a response. While it may
-not ping, it assumes that the server is alive.
+not ping, it assumes that the server is alive. URL options describe other policies, and rpcfw servers have no limit.
 """
 
 from __future__ import annotations
@@ -15,7 +15,11 @@ from typing import Any, Final, Protocol
 
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.runtime.notifier import Notifier
-from rpcfw._protocols.grpc.http2.link import Http2Link
+from rpcfw._core.text.logs import get_logger
+from rpcfw._protocols.calls.keepalive import Keepalive
+from rpcfw._protocols.grpc.http2.link import Http2Link, ResetCode
+
+logger = get_logger("rpcfw")
 
 MIN_PING_INTERVAL_S: Final = 301.0
 _SILENCE_S: Final = 0.1
@@ -25,6 +29,8 @@ _LINGER_S: Final = 5.0
 
 class SessionEvents(Protocol):
     """The callbacks of a `ClientSession`."""
+
+    peer: str
 
     def on_settings(self, max_streams: int) -> None:
         """Handle the server's settings."""
@@ -51,14 +57,17 @@ class ClientSession(Http2Link):
         peer_load: Always empty, because gRPC servers do not report their load in heartbeats.
     """
 
-    def __init__(self, events: SessionEvents, limits: ConnectionLimits, buffer: memoryview) -> None:
+    def __init__(
+        self, events: SessionEvents, limits: ConnectionLimits, buffer: memoryview, keepalive: Keepalive
+    ) -> None:
         super().__init__(limits, buffer, is_client=True)
         self.peer_load: dict[str, Any] = {}
         self.on_pong: Callable[[], None] | None = None
         self.may_ping_at = 0.0
         self.written = self.last_stream = self._pinged_stream = 0
         self.must_write = self._may_ping_early = False
-        self._events = events
+        self._events, self._keepalive = events, keepalive
+        self._min_interval_s = keepalive.interval_s or MIN_PING_INTERVAL_S
         self._assumed_at = self._pinged_at = -math.inf
         self._is_pinging = self._has_settings = False
         self._timer: asyncio.TimerHandle | None = None
@@ -70,37 +79,45 @@ class ClientSession(Http2Link):
         return max(self.read_at, self._assumed_at)
 
     def beat(self) -> None:
-        """Ping the server if calls are waiting for it and its policy allows a ping."""
-        if not self._ping_after(_SILENCE_S):
+        """Ping the server if its policy allows a ping."""
+        if not self._ping_after(0.0 if self.allows_pings else _SILENCE_S):
             self._assumed_at = self.loop.time()
 
     def keep_alive(self, interval_s: float | None, timeout_s: float) -> None:
-        """Ping the server if calls have waited for `interval_s` seconds, and disconnect if it does not respond."""
-        if interval_s is None or self.closed:
+        """Ping the server after `interval_s` seconds of silence, and disconnect if it does not respond."""
+        if interval_s := self._keepalive.interval_s or interval_s:
+            self._check(interval_s, self._keepalive.timeout_s or timeout_s, self.loop.time())
+
+    def _check(self, interval_s: float, timeout_s: float, due: float) -> None:
+        if self.closed:
             return
-        if (
-            self._ping_after(interval_s)
-            and self.loop.time() - max(self._pinged_at, self.read_at) >= timeout_s
-        ):
-            self.abort(f"the server did not respond to a ping within {timeout_s:g} s")
-            return
-        delay_s = min(interval_s, timeout_s, _CHECK_INTERVAL_S if self.streams else math.inf)
-        self._timer = self.loop.call_later(
-            delay_s, self.keep_alive, interval_s, timeout_s, context=self.context
-        )
+        now = self.loop.time()
+        next_at = self.read_at + interval_s
+        if self._ping_after(interval_s):
+            # As natively, an unanswered heartbeat of an rpcfw server is left to the cluster's failure detector.
+            next_at = max(self._pinged_at, next_at if self.allows_pings else self.read_at) + timeout_s
+            if now >= next_at:
+                if now - due < _SILENCE_S or due > next_at:
+                    self.abort(f"the server did not respond to a ping within {timeout_s:g} s")
+                    return
+                next_at = now + _SILENCE_S  # this process was paused, so the response may be unread
+        due = now + min(interval_s, timeout_s, _CHECK_INTERVAL_S if self.streams else math.inf)
+        due = min(due, next_at) if next_at > now else due
+        self._timer = self.loop.call_at(due, self._check, interval_s, timeout_s, due, context=self.context)
 
     def _ping_after(self, silence_s: float) -> bool:
         """Send a ping if one is needed and allowed. Return whether a ping is unanswered."""
         now = self.loop.time()
-        if not self.streams or self._is_pinging or now - self.read_at < silence_s:
+        is_wanted = self.streams or self.allows_pings or self._keepalive.without_calls
+        if not is_wanted or self._is_pinging or now < self.read_at + silence_s:
             return self._is_pinging
-        if now >= self.may_ping_at:
+        if now >= self.may_ping_at or self.allows_pings:
             self._may_ping_early = self._may_ping_early or not self.may_ping_at
         elif self._may_ping_early and self.last_stream > self._pinged_stream:
             self._may_ping_early = False
         else:
             return False
-        self._is_pinging, self._pinged_at, self.may_ping_at = True, now, now + MIN_PING_INTERVAL_S
+        self._is_pinging, self._pinged_at, self.may_ping_at = True, now, now + self._min_interval_s
         self._pinged_stream = self.last_stream
         self.flush()  # a ping would overtake the requests, and a server without calls allows no pings
         self.send_ping()
@@ -147,8 +164,18 @@ class ClientSession(Http2Link):
 
     def on_ping_ack(self, data: bytes) -> None:
         self._is_pinging = False
+        if self.may_ping_at:  # the server counts from the arrival of the ping
+            self.may_ping_at = self.read_at + self._min_interval_s
 
     def on_goaway(self, code: int, text: str) -> None:
+        if code == ResetCode.ENHANCE_YOUR_CALM and text == "too_many_pings":
+            self._keepalive.interval_s = slower_s = max(
+                2 * self._min_interval_s, self._keepalive.interval_s or 0
+            )
+            message = (
+                "%s sent too_many_pings; using keepalive_s=%g from now on. Check the server's ping policy"
+            )
+            logger.warning(message, self._events.peer, slower_s)
         self._events.on_goaway(
             text or (f"HTTP/2 error code {code}" if code else "the server is closing the connection")
         )

@@ -24,6 +24,8 @@ RawHeaders = Sequence[tuple[bytes, bytes]]
 
 QUEUED_BYTES: Final = 64 * 1024
 """A sender waits while at least this much of its stream's data has not been written."""
+ALLOWS_PINGS: Final = 0xF72C
+"""A private setting by which an rpcfw server allows pings at any rate. Unlike a header, it ends at an HTTP/2 proxy."""
 _WRITE_BYTES: Final = 256 * 1024
 _DEFAULT_WINDOW: Final = 65_535
 _MAX_WINDOW: Final = 2**31 - 1
@@ -72,6 +74,7 @@ class Http2Link(asyncio.BufferedProtocol):
         closed: Whether the connection has stopped processing frames.
         reason: Why the connection closed.
         write_paused: Whether the transport's write buffer is full.
+        allows_pings: Whether the peer has sent the setting `ALLOWS_PINGS`.
     """
 
     def __init__(self, limits: ConnectionLimits, buffer: memoryview, *, is_client: bool) -> None:
@@ -87,11 +90,12 @@ class Http2Link(asyncio.BufferedProtocol):
         )
         self._engine = ngh2.Connection(ngh2.Role.CLIENT if is_client else ngh2.Role.SERVER, configuration)
         self.max_header_bytes = _MAX_WINDOW if is_client else min(4 * limits.max_metadata_bytes, _MAX_WINDOW)
-        own = {ngh2.Setting.ENABLE_PUSH: 0}
+        own: dict[Any, int] = {ngh2.Setting.ENABLE_PUSH: 0}
         if not is_client:
             own = {
                 ngh2.Setting.MAX_CONCURRENT_STREAMS: limits.max_streams,
                 ngh2.Setting.MAX_HEADER_LIST_SIZE: self.max_header_bytes,
+                ALLOWS_PINGS: 1,
             }
         self._engine.initiate_connection(
             {
@@ -108,7 +112,7 @@ class Http2Link(asyncio.BufferedProtocol):
         self.streams: dict[int, Stream] = {}
         self.read_at = self.loop.time()
         self.reason = ""
-        self.closed = self.write_paused = self._is_scheduled = self._is_lost = False
+        self.closed = self.write_paused = self.allows_pings = self._is_scheduled = self._is_lost = False
         self._buffer = buffer
         self._blocked: dict[int, Notifier] = {}
 
@@ -310,6 +314,7 @@ class Http2Link(asyncio.BufferedProtocol):
                 self.on_request(event.stream_id, event.headers, event.end_stream)
             elif kind is ngh2.SettingsReceived:
                 settings = self._engine.remote_settings
+                self.allows_pings = event.settings.get(ALLOWS_PINGS, self.allows_pings) == 1
                 self.on_settings(
                     settings.get(ngh2.Setting.MAX_CONCURRENT_STREAMS, _MAX_WINDOW),
                     settings.get(ngh2.Setting.MAX_HEADER_LIST_SIZE, _MAX_WINDOW),

@@ -144,14 +144,17 @@ class Channel(Pool, RetryableHandler):
             raise
         return connection
 
+    def _connect_for(self, call: Call) -> Awaitable[PooledConnection]:
+        return self.connected()
+
     async def _connected_in_time(self, call: Call) -> PooledConnection:
         if call.deadline == math.inf:
-            return await self.connected()
+            return await self._connect_for(call)
         if call.deadline <= asyncio.get_running_loop().time():
             raise deadline_passed(call)
         try:
             async with asyncio.timeout_at(call.deadline):
-                return await self.connected()
+                return await self._connect_for(call)
         except TimeoutError:
             message = f"{call.method.path}: no connection to {self.endpoint.address} before the deadline"
             if self._connector.is_linked:

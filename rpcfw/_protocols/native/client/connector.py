@@ -6,7 +6,7 @@ import asyncio
 import contextvars
 import math
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from rpcfw._core.budget import Budget
@@ -33,6 +33,7 @@ class Shared:
     def __init__(self, options: ConnectionOptions, rng: random.Random) -> None:
         self.options = options
         self.rng = rng
+        self.keepalive: Mapping[str, str] = {}  # the gRPC keepalive options in a registry's URL
         self.resources = Resources(
             Budget(options.max_memory_bytes), BusyPoller(options.busy_poll_turns), WritePacer()
         )

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from math import floor
 from typing import Any
 
-from rpcfw._core.call import Call
+from rpcfw._core.call import MAX_TIMEOUT_S, Call
 from rpcfw._core.codec import Encoded, size_of
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.metadata import pack_metadata
@@ -51,7 +51,6 @@ _DESCRIBE_TIMEOUT_S = 5.0
 _RETRIED = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED)
 _RETRY_WAIT_S = 5.0
 """How long the objects that a failed attempt passed by reference wait for a retry before they are cleaned up."""
-_FOREVER = math.inf
 _pack_header = HEADER.pack
 
 
@@ -84,7 +83,7 @@ class ClientRequests(PendingCalls):
             if not codec.is_plain or call.traffic is not None:
                 return None
             flags, extra, head, deadline = END, 0, None, call.deadline
-            if deadline != _FOREVER:
+            if deadline - now <= MAX_TIMEOUT_S:
                 extra = floor((deadline - now) * TICKS_PER_S)
                 if extra <= 0:
                     return None
@@ -150,7 +149,7 @@ class ClientRequests(PendingCalls):
             flags = END_METADATA
             head = self._heads.get(metadata) or self._metadata_head(call)
             body = head + body if type(body) is bytes else [head, *body]
-        if call.deadline != math.inf:
+        if call.deadline - now <= MAX_TIMEOUT_S:  # only the client enforces a longer timeout
             extra = floor((call.deadline - now) * TICKS_PER_S)
             if extra <= 0:
                 raise deadline_passed(call)

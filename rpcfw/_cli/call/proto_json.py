@@ -1,0 +1,104 @@
+"""`rpcfw call --data`: calls a gRPC method with protobuf's JSON mapping in both directions, as grpcurl does."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import Any
+
+from google.protobuf import json_format
+from google.protobuf.message import DecodeError, EncodeError
+from google.protobuf.message_factory import GetMessageClass
+
+from rpcfw._cli.output import CommandError, Exit, put, put_text, to_json
+from rpcfw._core.codec.limits.expansion import parser_of
+from rpcfw._core.custom_types.message_pools import TypeFinder
+from rpcfw._protocols.grpc.client.reflection import ReflectionClient
+from rpcfw._protocols.grpc.client.schemas import pool_of
+from rpcfw._protocols.protobuf.method import proto_method
+from rpcfw.generic import GenericStub
+
+_NOT_SPACE = re.compile(r"\S")
+
+
+class JsonCall:
+    """One call. It fetches the type of each ``Any`` from the server when `json_format` asks for it."""
+
+    def __init__(self, stub: GenericStub, name: str, reflection: ReflectionClient) -> None:
+        self._stub, self._spec, self._reflection = stub, stub.method(name), reflection
+        self._codec: Any = proto_method(self._spec)
+        self._finder = TypeFinder(self._codec.descriptor.input_type.file.pool)
+        self._fetched: dict[str, Any] = {}
+        self._missing = ""
+
+    async def run(self, text: str, indent: int | None) -> None:
+        """Send the JSON messages in `text`, and print the replies."""
+        spec, codec = self._spec, self._codec
+        new = GetMessageClass(codec.descriptor.input_type)
+        try:
+            sent = [(await self._convert(_parse, part, new)).SerializeToString() for part in _documents(text)]
+            if len(sent) > 1 and not spec.kind.streams_in:
+                raise ValueError(f"{spec.name} takes one message, got {len(sent)}")
+        except (ValueError, EncodeError, RecursionError) as error:
+            raise CommandError(f"invalid --data: {error}", Exit.USAGE) from None
+
+        async def requests() -> AsyncIterator[bytes]:
+            for data in sent:
+                yield data
+
+        codec.encode_request, codec.encode_item = lambda _: b"".join(sent), bytes
+        codec.decode_result = parser_of(codec.descriptor.output_type)
+        arguments = {each.name: requests() if spec.kind.streams_in else None for each in spec.parameters}
+        if spec.kind.streams_out:
+            replies: Any = self._stub.stream(spec.name, **arguments)
+            async with contextlib.aclosing(replies):
+                async for reply in replies:
+                    put(await self._text_of(reply, None))
+        else:
+            put_text(await self._text_of(await self._stub.call(spec.name, **arguments), indent))
+
+    def FindMessageTypeByName(self, name: str) -> Any:  # protobuf calls it
+        """Return the descriptor of a message. Raises KeyError if it has not been fetched yet."""
+        try:
+            return self._fetched.get(name) or self._finder.FindMessageTypeByName(name)
+        except KeyError:
+            self._missing = name
+            raise
+
+    async def _text_of(self, reply: Any, indent: int | None) -> str:
+        try:
+            return to_json(await self._convert(json_format.MessageToDict, reply), indent=indent)
+        except ValueError as error:
+            raise CommandError(
+                f"the call ran, but its reply has no JSON form: {error}; omit --data"
+            ) from None
+
+    async def _convert(self, convert: Callable[..., Any], *arguments: Any) -> Any:
+        while True:
+            self._missing = ""
+            try:
+                return convert(*arguments, descriptor_pool=self)
+            except (json_format.Error, TypeError, DecodeError) as error:
+                if not (name := self._missing):
+                    raise ValueError(" ".join(str(error).split())) from None
+            try:
+                self._fetched[name] = pool_of(await self._reflection.files_of(name)).FindMessageTypeByName(
+                    name
+                )
+            except KeyError:
+                raise ValueError(f"the server cannot describe the type {name!r}") from None
+
+
+def _parse(text: str, new: Any, descriptor_pool: Any) -> Any:
+    if not text.startswith("{") and not new.DESCRIPTOR.full_name.startswith("google.protobuf."):
+        raise ValueError(f"expected a JSON object, got {text!r:.40}")
+    return json_format.Parse(text, new(), descriptor_pool=descriptor_pool)
+
+
+def _documents(text: str) -> Iterator[str]:
+    end = 0
+    while found := _NOT_SPACE.search(text, end):
+        end = json.JSONDecoder().raw_decode(text, found.start())[1]
+        yield text[found.start() : end]

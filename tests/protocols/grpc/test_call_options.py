@@ -1,0 +1,134 @@
+"""Repeated metadata, long timeouts and `wait_for_ready`, over gRPC and the native protocol."""
+
+import asyncio
+import copy
+import math
+
+import msgpack
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import rpcfw
+import rpcfw.blocking
+from rpcfw import Code
+from rpcfw._core.call import metadata_values
+from rpcfw._core.metadata import add_metadata, unpack_metadata
+from rpcfw._protocols.http.headers import metadata_of
+from rpcfw.grpc import Grpc
+from rpcfw.transport import default_transports
+from tests.protocols.calls.virtual import now, virtual_time
+from tests.protocols.grpc.raw import OK, RESPONSE, framed, scripted
+from tests.protocols.grpc.service import Lab, Row, error_of, listed, served
+
+PAIRS = [("tag", "a, b"), ("id-bin", b"\xff,"), ("tag", "c"), ("id-bin", b""), ("id-bin", b"z")]
+VALUES = [["a, b", "c"], [b"\xff,", b"", b"z"], []]
+NAMES = ("tag", "id-bin", "absent")
+both_protocols = pytest.mark.parametrize("url", ["mem://lab", "mem://lab?protocol=grpc"])
+
+
+@given(st.lists(st.tuples(st.sampled_from("abc"), st.text(max_size=3) | st.binary(max_size=3)), max_size=30))
+def test_repeated_values_survive_changes_and_older_peers_read_one_value(pairs):
+    packed = add_metadata(add_metadata(b"", pairs), {"other": "1"})
+    metadata = copy.deepcopy(unpack_metadata(packed))
+    assert metadata == msgpack.unpackb(packed)
+    for name in "abc":
+        assert metadata_values(name, metadata) == [value for key, value in pairs if key == name]
+
+
+@pytest.mark.parametrize("pairs", ["ab", ["ab"], [("a",)], [("a", 1), ("a", "b")], [("a", None), ("a", "b")]])
+def test_invalid_pairs_are_rejected(pairs):
+    with pytest.raises((TypeError, rpcfw.RpcError), match="metadata"):
+        add_metadata(b"", pairs)
+
+
+@both_protocols
+@virtual_time
+async def test_repeated_metadata_travels_in_both_directions(url):
+    async def action():
+        assert [metadata_values(name) for name in NAMES] == VALUES
+        rpcfw.set_reply_metadata(PAIRS)
+        return rpcfw.current_call().metadata["tag"]
+
+    async with served(action) as setup, rpcfw.connect(url, transports=setup.transports) as client:
+        replied = {}
+        stub = rpcfw.with_options(client.stub(Lab), metadata=PAIRS, reply_metadata=replied)
+        for _ in range(2):
+            assert await stub.act() == replied["tag"] == "a, b, c"
+            assert [metadata_values(name, replied) for name in NAMES] == VALUES
+        assert await stub.echo(replied["id-bin"]) == b"z"
+        assert await stub.rows([Row(replied["tag"], [replied["tag"]])]) == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "count"), [("a-bin", 1000), ("a" * 4000 + "-bin", 900)], ids=["many", "long"]
+)
+def test_a_header_that_would_expand_too_much_is_rejected(name, count):
+    with pytest.raises(rpcfw.RpcError, match="header"):
+        metadata_of({name: "," * count}, 16_384)
+
+
+@virtual_time
+async def test_a_name_in_both_headers_and_trailers_keeps_all_values():
+    def script(peer, stream):
+        peer.respond(stream, {**RESPONSE, "a": "1", "b-bin": "YQ==, Yg"}, framed(b""), {**OK, "a": "2"})
+
+    async with scripted(script) as (client, _):
+        await rpcfw.with_options(client.stub(Lab), reply_metadata=(replied := {})).echo()
+    assert replied == {"a": "2", "b-bin": b"b"}
+    assert [metadata_values(name, replied) for name in replied] == [["1", "2"], [b"a", b"b"]]
+
+
+@pytest.mark.parametrize(
+    ("timeout_s", "header"),
+    [(100_000, "100000S"), (6e8, "10000000M"), (3.6e10, "10000000H"), (1e308, "99999999H"), (math.inf, None)],
+)
+@virtual_time
+async def test_a_long_timeout_uses_a_larger_unit(timeout_s, header):
+    async with scripted(lambda peer, stream: peer.respond(stream, RESPONSE, framed(b""), OK)) as (
+        client,
+        peers,
+    ):
+        await rpcfw.with_options(client.stub(Lab), timeout_s=timeout_s).echo()
+        assert peers[0].streams[1].headers.get("grpc-timeout") == header
+
+
+@both_protocols
+@pytest.mark.parametrize("timeout_s", [50_000, 1e308, math.inf])
+@virtual_time
+async def test_a_long_timeout_is_not_shortened(url, timeout_s):
+    async def action():
+        return str(rpcfw.current_call().deadline - now())
+
+    async with (
+        served(action) as setup,
+        rpcfw.connect(url, transports=setup.transports, timeout_s=timeout_s) as client,
+    ):
+        for stub in (client.stub(Lab), rpcfw.with_options(client.stub(Lab), timeout_s=timeout_s)):
+            assert float(await stub.act()) > 49_999
+            assert await listed(stub.produce(1))
+
+
+@both_protocols
+@pytest.mark.parametrize("cluster", [None, rpcfw.ClusterOptions()])
+@pytest.mark.parametrize("default", [False, True])
+@virtual_time
+async def test_wait_for_ready_of_a_call_overrides_the_client(url, cluster, default):
+    transports = default_transports()
+    async with rpcfw.connect(url, transports=transports, cluster=cluster, wait_for_ready=default) as client:
+        patient = rpcfw.with_options(client.stub(Lab), wait_for_ready=True).with_options(timeout_s=60)
+        calls = asyncio.gather(patient.echo(b"a"), listed(patient.produce(1)))
+        assert (await error_of(patient.with_options(wait_for_ready=False).echo())).code is Code.UNAVAILABLE
+        late = await error_of(patient.with_options(timeout_s=30).echo())
+        assert (late.code, late.executed) == (Code.DEADLINE_EXCEEDED, False)
+        async with rpcfw.serve(Lab(), listen="mem://lab", transports=transports, protocols=[Grpc()]):
+            assert await calls == [b"a", [b"\0"]]
+
+
+@both_protocols
+def test_a_blocking_call_can_wait_for_ready(url):
+    with rpcfw.blocking.connect(url, retry=None) as client:
+        with pytest.raises(rpcfw.RpcError, match="DEADLINE_EXCEEDED"):
+            rpcfw.with_options(client.stub(Lab), wait_for_ready=True, timeout_s=0.05).echo()
+        with pytest.raises(TypeError, match="wait_for_ready"):
+            rpcfw.with_options(client.stub(Lab), wait_for_ready=5)
