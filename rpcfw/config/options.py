@@ -133,6 +133,7 @@ class ServerTable(_Table):
     trusted_proxies: _Words = []
     expose: Annotated[list[str] | None, NoDecode, BeforeValidator(_list)] = None
     rest_only: bool = False
+    proto_json: bool = False
     registries: _Words = []
     advertise: _Words = []
     weight: Annotated[Count, Field(ge=0)] | None = None

@@ -84,6 +84,9 @@ def run(  # noqa: PLR0913  # one parameter per option
     rest_only: Annotated[
         bool, typer.Option("--rest-only", help="Serve REST routes, but not POST /Service/method.")
     ] = False,
+    proto_json: Annotated[
+        bool, typer.Option("--proto-json", help="Serve google.api.http routes as grpc-gateway does.")
+    ] = False,
     workers: Annotated[
         int | None,
         typer.Option("--workers", "-w", min=1, metavar="N", help="Number of worker processes. Default: 1"),
@@ -243,6 +246,7 @@ def run(  # noqa: PLR0913  # one parameter per option
             "trusted_proxies": trusted_proxy or None,
             "expose": expose or None,
             "rest_only": rest_only or None,
+            "proto_json": proto_json or None,
             "registries": register or None,
             "advertise": advertise or None,
             "weight": weight,

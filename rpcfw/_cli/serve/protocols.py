@@ -26,6 +26,7 @@ _OPTIONS = {
     "trusted_proxies": "--trusted-proxy",
     "expose": "--expose",
     "rest_only": "--rest-only",
+    "proto_json": "--proto-json",
 }
 """The command-line option for each argument of `Http` and `Grpc`."""
 
@@ -55,6 +56,7 @@ class ProtocolOptions:
     trusted_proxies: Sequence[str] = ()
     expose: Sequence[str] | None = None
     rest_only: bool = False
+    proto_json: bool = False
 
     def apply(self, server: Server, target: str) -> None:
         """Add the selected protocols to a server, unless it already has them.
@@ -94,7 +96,7 @@ class ProtocolOptions:
         has_grpc = self.grpc or self.grpc_listen is not None
         has_http = self.http or self.http_listen is not None
         has_http = has_http or (not has_grpc and bool(self.cors_origins or self.allowed_hosts))
-        shared = {key: value for key, value in given.items() if key != "rest_only"}
+        shared = {key: value for key, value in given.items() if key not in ("rest_only", "proto_json")}
         if not has_http and (unused := [key for key in given if not has_grpc or key not in shared]):
             needed = "--http or --grpc" if unused[0] in shared else "--http"
             raise CommandError(f"{_OPTIONS[unused[0]]} requires {needed}", Exit.USAGE)

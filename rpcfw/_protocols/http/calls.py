@@ -287,7 +287,10 @@ class HttpCall(ExchangeContext, eq=False):
         """Encode a result. A method can return None instead if it has set a status that needs no body."""
         if result is None and (self.status in WITHOUT_BODY or 300 <= self.status <= 399):
             return b""
-        return self.codec.encode(result, self.media_type)
+        return self._encode(result)
+
+    def _encode(self, value: Any) -> bytes:
+        return self.codec.encode(value, self.media_type)
 
     def reply(self, method: ServedMethod, result: Any, /) -> Awaitable[None] | None:
         """Send the handler's result or stream."""

@@ -119,7 +119,7 @@ class OperationCodec:
         self._decoder_at = functools.cache(
             lambda index: json_decoder(plan_of(self._parameters[index].type, reveal=True))
         )
-        given = () if operation.bind or operation.is_form else spec.parameters
+        given = () if operation.rule or operation.is_form else spec.parameters
         declared = [operation.aliases.get(name, name) for name in names]
         self._order = [declared.index(parameter.name) for parameter in given if not parameter.is_stream]
         self._escaped = {
@@ -172,7 +172,7 @@ class OperationCodec:
                 if self._is_path_only and not body and (values := self._plain_path(path_values)):
                     return values
             media_type, charset = content_type
-            texts = _parse_query(query) if query else None
+            texts = parse_query(query) if query else None
             if body and (media_type != JSON or charset or body[:1] != b"{"):
                 body = self._normalized(body, media_type, charset)
             if body == b"null" and not self.operation.in_body:  # axios sends this for a POST without data
@@ -197,13 +197,8 @@ class OperationCodec:
                         self._check_repeated(name, data, values, media_type)
         except MessageError as error:
             given = parts if parts is not None else None if content_type[0] in MSGPACK else body
-            request = (
-                self.operation,
-                path_values,
-                query,
-                None if isinstance(error, MessageTooLarge) else given,
-            )
-            raise _with_fields(self.invalid(error), *request) from None
+            given = None if isinstance(error, MessageTooLarge) else given
+            raise self.invalid_request(error, path_values, query, given) from None
         if self._is_in_order:
             return values
         bind = self.operation.bind
@@ -225,6 +220,17 @@ class OperationCodec:
         for name, identifier in self._escaped.items():
             message, field = message.replace(identifier, name), field.replace(identifier, name)
         return RpcError(Code.INVALID_ARGUMENT, message, {"field": field} if field else None)
+
+    def invalid_request(self, error: MessageError, *request: Any) -> InvalidRequest:
+        """Return the error for invalid arguments, given the values in the path, the query and the body."""
+        invalid = self.invalid(error)
+
+        def fields() -> list[Any]:
+            from rpcfw._protocols.http.failures.invalid_fields import invalid_fields
+
+            return invalid_fields(invalid, self.operation, *request)
+
+        return InvalidRequest(invalid, fields)
 
     def encode(self, value: Any, media_type: str = JSON) -> bytes:
         """Encode a result or a stream item. Raises RpcError INTERNAL if it does not match its declared type."""
@@ -355,7 +361,7 @@ class OperationCodec:
                 return (self._decode_whole(body),)
             except MessageError:  # decode it again below, so that the error names the parameter
                 pass
-            body = encode_json({_identifier(operation.in_body[0]): _checked_json(body, "the request body")})
+            body = encode_json({_identifier(operation.in_body[0]): checked_json(body, "the request body")})
         elif operation.in_query and not operation.in_body and body not in (b"", b"{}"):
             example = f"?{operation.in_query[0].name}=..."
             raise MessageError(
@@ -439,15 +445,6 @@ class OperationCodec:
         return {model.name: [encode_json(fields).decode()]} if fields or model.default is REQUIRED else {}
 
 
-def _with_fields(error: RpcError, *request: Any) -> InvalidRequest:
-    def fields() -> list[Any]:
-        from rpcfw._protocols.http.failures.invalid_fields import invalid_fields
-
-        return invalid_fields(error, *request)
-
-    return InvalidRequest(error, fields)
-
-
 def form_text_too_large() -> HttpError:
     """Return the error for a form whose text exceeds `MAX_FORM_TEXT_BYTES`."""
     return HttpError(413, f"the text of the form exceeds {MAX_FORM_TEXT_BYTES:,} bytes; send it as a file")
@@ -479,7 +476,8 @@ def _set_fields(value: Any) -> Any:
     return value.model_dump(exclude_unset=True) if hasattr(value, "model_dump") else value
 
 
-def _parse_query(query: str) -> dict[str, list[str]]:
+def parse_query(query: str) -> dict[str, list[str]]:
+    """Return the values of each parameter in a query string. Raises MessageError."""
     texts: dict[str, list[str]] = {}
     try:
         for name, text in parse_qsl(query, keep_blank_values=True, errors="strict"):
@@ -507,7 +505,7 @@ def _field_owners(parameters: Sequence[Parameter], taken: set[str]) -> dict[str,
     return {name: each.name for each in messages for name in message_fields(each.type) if name not in taken}
 
 
-def _checked_json(data: bytes, name: str) -> msgspec.Raw:
+def checked_json(data: bytes, name: str) -> msgspec.Raw:
     """Check that data is exactly one JSON value, so that it is safe to embed in a larger document."""
     check_json(data)
     try:
@@ -540,7 +538,7 @@ def _text_reader(parameter: Parameter, is_field: bool = False, is_raw: bool = Fa
             return list(map(convert, texts))
         if len(texts) > 1:
             raise MessageError(f"{name}: expected one value, got {len(texts)}")
-        return convert(texts[0]) if form == "value" or is_binary else _checked_json(texts[0].encode(), name)
+        return convert(texts[0]) if form == "value" or is_binary else checked_json(texts[0].encode(), name)
 
     return read
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final
+from typing import Any, Final
 from urllib.parse import parse_qs
 
 from rpcfw._core.interface import MethodSpec
@@ -30,6 +31,7 @@ from rpcfw._protocols.http.forms import FormCall, multipart_module
 from rpcfw._protocols.http.headers import TIMEOUT, metadata_of, timeout_of
 from rpcfw._protocols.http.operations import Operation, is_bytes
 from rpcfw._protocols.http.router import Router
+from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw.errors import Code, RpcError
 
 logger = get_logger("rpcfw")
@@ -69,12 +71,19 @@ class Gateway:
                 if operation.form:
                     multipart_module(method.path)
                 try:
-                    self._codecs[operation] = OperationCodec(operation, method, by_type)
+                    self._codecs[operation] = _codec_class(operation)(operation, method, by_type)
                 except TypeError as error:
+                    if operation.is_proto:
+                        raise
                     self._codecs[operation] = f"{method.path} is not available over HTTP: {error}"
         for reason in dict.fromkeys(each for each in self._codecs.values() if isinstance(each, str)):
             logger.warning("%s", reason)
         self._router = Router(self._codecs)
+        self._proto_calls: Any = None
+        if any(operation.is_proto for operation in self._codecs):
+            from rpcfw._protocols.http.transcoding import calls
+
+            self._proto_calls = calls
         is_rest = all(operation.is_rest for operation in self._codecs)
         self._hint = "" if is_rest else "; call a method with POST /Service/method"
 
@@ -88,6 +97,9 @@ class Gateway:
             operation, values = self._router.find(exchange.method, exchange.path)
             if exchange.raw_path:
                 operation, values = self._with_encoded_slashes(exchange, operation, values)
+            if operation is None and self._proto_calls:  # generated clients encode a whole resource name
+                found = self._router.find(exchange.method, re.sub("%2[Ff]", "/", exchange.path))
+                operation, values = found if found[0] and found[0].is_proto and found[1] else (None, ())
             if values and exchange.path in DOCS_PATHS and self._docs and exchange.method in ("GET", "HEAD"):
                 operation = None  # a literal path takes precedence over a parameter
             if operation is not None:
@@ -100,6 +112,8 @@ class Gateway:
                 operation = others[0] if others else None
                 raise _no_route(exchange, others, self._hint)
         except RpcError as error:
+            if self._proto_calls and (operation is None or operation.is_proto):
+                self._proto_calls.use_status_errors(exchange)
             method = (
                 exchange.path[:200] if operation is None else self._dispatcher.methods[operation.method.path]
             )
@@ -140,7 +154,8 @@ class Gateway:
         )
         if length > self._limits.max_message_bytes and not operation.method.kind.streams_in:
             raise body_too_large(self._limits.max_message_bytes)
-        return (HttpCall if operation.form is None else FormCall)(
+        cls: type[HttpCall] = self._proto_calls.ProtoCall if operation.is_proto else HttpCall
+        return (cls if operation.form is None else FormCall)(
             exchange,
             self._dispatcher,
             metadata,
@@ -165,6 +180,8 @@ class Gateway:
             supported: Sequence[str] = FORMS[::-1]
             if coding.lower() != "identity":
                 raise HttpError(415, "a form cannot be compressed", [("accept-encoding", "identity")])
+        elif operation.is_proto:  # grpc-gateway ignores the header, and an HttpBody receives all of it
+            supported = (media_type := content_type or BINARY,)
         elif stream is None:
             supported = self._media_types
         elif is_bytes(stream.type):
@@ -190,6 +207,10 @@ class Gateway:
         spec, offers = operation.method, self._media_types
         if operation.media_type:
             return BINARY
+        if operation.is_proto:
+            return (spec.kind.streams_out and negotiate(accept, (JSON, *_STREAM_TYPES))) or JSON
+        if operation.response:
+            offers = tuple(each for each in offers if each not in MSGPACK)
         if spec.kind.streams_out:
             if is_bytes(spec.result) and not operation.events:  # the method can set any content type
                 return negotiate(accept, (BINARY, *_STREAM_TYPES)) or BINARY
@@ -200,6 +221,14 @@ class Gateway:
         if chosen is None:
             raise HttpError(406, f"cannot respond with {accept!r:.100}; available types: {', '.join(offers)}")
         return chosen
+
+
+def _codec_class(operation: Operation) -> type[OperationCodec]:
+    if not (operation.rule or operation.method.marker(ProtoDescriptors)):
+        return OperationCodec
+    from rpcfw._protocols.http.transcoding.codec import CheckedCodec, ProtoCodec
+
+    return ProtoCodec if operation.is_proto else CheckedCodec
 
 
 def _no_route(exchange: Exchange, others: Sequence[Operation], hint: str) -> HttpError:

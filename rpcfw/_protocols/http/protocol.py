@@ -21,6 +21,7 @@ from rpcfw._protocols.http.operations import Operation, operations_of
 from rpcfw._protocols.http.policies.browsers import BrowserPolicy
 from rpcfw._protocols.http.policies.exposure import exposed_specs
 from rpcfw._protocols.http.schemas.document import document_of
+from rpcfw.errors import InterfaceError
 
 
 class Http(HttpProtocol):
@@ -43,6 +44,7 @@ class Http(HttpProtocol):
         errors: A function that returns the status and body for a `Failure`, or None to keep the default response.
         rest_only: Whether to serve only REST routes, without ``POST /Service/method``.
         trusted_proxies: The addresses or networks whose ``X-Forwarded-For`` and ``X-Forwarded-Proto`` headers apply.
+        proto_json: Whether ``google.api.http`` routes use protobuf's JSON and grpc-gateway's conventions.
 
     Raises:
         ValueError: `listen`, an origin or a host is invalid.
@@ -67,8 +69,10 @@ class Http(HttpProtocol):
         cors_credentials: bool = False,
         expose: Sequence[str | type] | None = None,
         trusted_proxies: Sequence[str] = (),
+        proto_json: bool = False,
     ) -> None:
         super().__init__(listen, expose, trusted_proxies)
+        self._proto_json = proto_json
         self.rest_only, self._errors = rest_only, None if errors is None else ErrorFormat(errors)
         for attribute in ("encode", "decode"):
             check_objects(encodings, "encodings", attribute, "Cbor()")
@@ -80,18 +84,27 @@ class Http(HttpProtocol):
     def attach(self, host: Host) -> None:
         """Build the routes for a server's methods. Raises InterfaceError if a route is invalid."""
         super().attach(host)
+        operations = (
+            each for method in host.dispatcher.methods.values() for each in self._operations(method.spec)
+        )
+        if self._proto_json and not any(each.is_proto for each in operations):
+            raise InterfaceError(
+                "proto_json applies to google.api.http routes, but no exposed method has one"
+            )
         docs = Docs(host, functools.partial(self._document, host.specs, host.middleware))
         self._gateway = Gateway(host, self._encodings, docs if self.has_docs else None, self._operations)
 
     def _operations(self, method: MethodSpec) -> list[Operation]:
-        operations = operations_of(method) if self.exposes(method) else ()
+        operations = operations_of(method, self._proto_json) if self.exposes(method) else ()
         return [each for each in operations if each.is_rest or not self.rest_only]
 
     def _document(
         self, specs: Sequence[ServiceSpec], middleware: Sequence[Any], title: str | None = None
     ) -> dict[str, Any]:
         specs = exposed_specs(specs, self._expose)
-        return document_of(specs, title or self._title, middleware, self._errors, self.rest_only)
+        return document_of(
+            specs, title or self._title, middleware, self._errors, self.rest_only, self._proto_json
+        )
 
     def accept(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol | None:
         """Return an HTTP/1.1 connection if HTTP shares the server's ports and `first` starts a request."""

@@ -102,7 +102,19 @@ def _checked(values: Sequence[str], name: str, pattern: re.Pattern[str], example
     return frozenset(value.lower().removesuffix("/") for value in values)
 
 
-def _is_forged(exchange: Exchange, origin: str, is_open: bool) -> bool:
+def check_untyped_body(exchange: Exchange) -> None:
+    """Raise HttpError if a route that ignores Content-Type gets a request that would be forged if it were a form."""
+    is_open = (
+        "access-control-allow-origin",
+        "*",
+    ) in exchange.extra_headers  # otherwise, `allows` has checked it
+    if is_open and _is_forged(exchange, exchange.headers.get("origin", "null").lower(), True, as_form=True):
+        raise HttpError(
+            403, "a cross-site request with credentials requires 'Content-Type: application/json'"
+        )
+
+
+def _is_forged(exchange: Exchange, origin: str, is_open: bool, as_form: bool = False) -> bool:
     """Return whether an untrusted site may have made a browser send a request that modifies data."""
     headers = exchange.headers
     media_type = parse_content_type(headers.get("content-type", ""))[0]
@@ -113,7 +125,8 @@ def _is_forged(exchange: Exchange, origin: str, is_open: bool) -> bool:
         or origin.partition("://")[2] == headers.get("host", "").lower()
     ):
         return False
-    is_form, scheme = media_type in FORMS, headers.get("authorization", "").partition(" ")[0].lower()
+    is_form = as_form or media_type in FORMS
+    scheme = headers.get("authorization", "").partition(" ")[0].lower()
     if scheme and scheme not in _SENT_BY_BROWSERS:
         return False  # the header required a preflight request
     if not is_form and (is_open or "origin" not in headers):

@@ -54,11 +54,14 @@ def document_of(
     middleware: Sequence[Any],
     errors: ErrorFormat | None,
     rest_only: bool,
+    proto_json: bool,
 ) -> Json:
     """Return the OpenAPI document for the services of a server. Raises InterfaceError if a route is invalid."""
     methods = [method for spec in specs for method in spec.methods.values()]
     operations = [
-        operation for method in filter(_is_available, methods) for operation in operations_of(method)
+        operation
+        for method in filter(_is_available, methods)
+        for operation in operations_of(method, proto_json)
     ]
     if rest_only:
         operations = [each for each in operations if each.is_rest]
@@ -129,7 +132,7 @@ def _operation(operation: Operation, path: str, schemas: Schemas, hook: ErrorFor
     in_query = [each for each in operation.in_query if getattr(marker_of(each)[1], "include_in_schema", True)]
     if (model := query_model(operation)) and model in in_query:
         in_query = [*query_fields(dataclasses.replace(operation, in_query=tuple(in_query)))]
-    parts = {
+    parts: Json = {
         "tags": [method.service],
         "summary": " ".join(summary.split()),
         "description": description,
@@ -137,9 +140,14 @@ def _operation(operation: Operation, path: str, schemas: Schemas, hook: ErrorFor
             *(_parameter(parameter, name, "path", schemas) for parameter, (name, _) in in_path),
             *(_parameter(parameter, parameter.name, "query", schemas) for parameter in in_query),
         ],
-        "requestBody": _request_body(operation, schemas),
-        "responses": _responses(operation, schemas, hook),
     }
+    if operation.is_proto:
+        from rpcfw._protocols.http.transcoding.schemas import proto_operation
+
+        parts |= proto_operation(operation, path, schemas, hook)
+    else:
+        parts["requestBody"] = _request_body(operation, schemas)
+        parts["responses"] = _responses(operation, schemas, hook)
     return {key: value for key, value in parts.items() if value}
 
 
@@ -232,7 +240,7 @@ def _result(operation: Operation, status: int, schemas: Schemas, hook: ErrorForm
         return {"description": "The result.", "content": {BINARY: _RAW, media_type: _RAW}}  # for generators
     if method.kind.streams_out and is_bytes(method.result) and not operation.events:
         return {"description": "A stream of bytes.", "content": {BINARY: _RAW, "*/*": _RAW}}
-    result = schemas.of(method.result, "serialization")
+    result = schemas.of(operation.response.type if operation.response else method.result, "serialization")
     if not method.kind.streams_out:
         return {"description": "The result.", "content": {JSON: {"schema": result}}}
     line = any_of(

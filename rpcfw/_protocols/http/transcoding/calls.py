@@ -1,0 +1,126 @@
+"""The headers, raw bodies and error responses that the clients of grpc-gateway expect."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import functools
+import json
+import re
+from collections.abc import Awaitable
+from typing import Any, Final, cast
+
+import msgspec
+from google.protobuf import any_pb2
+from google.rpc import error_details_pb2
+
+from rpcfw._core.call import MAX_TIMEOUT_S
+from rpcfw._core.custom_types.message_pools import TypeFinder
+from rpcfw._core.interface import MethodSpec
+from rpcfw._core.metadata import Metadata, merge_headers
+from rpcfw._protocols.dispatcher import ServedMethod
+from rpcfw._protocols.http.calls import HttpCall
+from rpcfw._protocols.http.encodings import BINARY
+from rpcfw._protocols.http.errors import HttpError, InvalidRequest, UnsafeToRetry
+from rpcfw._protocols.http.exchange import Exchange, Response
+from rpcfw._protocols.http.headers import headers_of, metadata_of
+from rpcfw._protocols.http.policies.browsers import check_untyped_body
+from rpcfw._protocols.http.transcoding.codec import ProtoCodec
+from rpcfw._protocols.http.transcoding.fields import as_json
+from rpcfw._protocols.protobuf.method import proto_method
+from rpcfw.errors import Code
+
+_PREFIX: Final = "grpc-metadata-"
+_SECONDS: Final = {"H": 3600, "M": 60, "S": 1, "m": 1e-3, "u": 1e-6, "n": 1e-9}
+
+
+class ProtoCall(HttpCall, eq=False):
+    """A call through a route that uses protobuf's JSON."""
+
+    def begin(self) -> None:
+        """Read grpc-gateway's headers, and start receiving the request body."""
+        exchange, headers = self.exchange, dict[str, str]()
+        use_status_errors(exchange)
+        try:
+            check_untyped_body(exchange)
+            for name, value in exchange.headers.items():  # a proxy may vouch for either spelling
+                if headers.setdefault(key := name.removeprefix(_PREFIX), value) != value:
+                    raise HttpError(400, f"the headers {key!r} and {_PREFIX + key!r} differ; send only one")
+            if headers.keys() != exchange.headers.keys():
+                self.metadata = metadata_of(headers, self.dispatcher.settings.max_metadata_bytes)
+            if text := headers.get("grpc-timeout"):
+                if not re.fullmatch("[0-9]{1,20}[HMSmun]", text):
+                    raise HttpError(400, f"expected a Grpc-Timeout such as 5S or 250m, got {text!r:.40}")
+                self.timeout_s = min(max(int(text[:-1]) * _SECONDS[text[-1]], 1e-9), MAX_TIMEOUT_S)
+        except HttpError as error:
+            self.reject(self.codec.method, error)
+            return
+        if cast("ProtoCodec", self.codec).binding.writes_raw:
+            self.media_type = BINARY
+        HttpCall.begin(self)
+
+    def set_reply_metadata(self, metadata: Metadata) -> None:
+        """Add ``Grpc-Metadata-`` headers, or ``Grpc-Trailer-`` trailers once a stream has started."""
+        prefix = "grpc-trailer-" if self.exchange.started else _PREFIX
+        self._add_headers(headers := [(prefix + name, value) for name, value in headers_of(metadata)])
+        self.error_headers = merge_headers(self.error_headers, headers)
+
+    def reply(self, method: ServedMethod, result: Any, /) -> Awaitable[None] | None:
+        """Send the handler's result or stream."""
+        if self.media_type == BINARY:  # with a status, the result is passed to `prepare_reply`
+            self.status = self.status or self.codec.operation.status
+        return HttpCall.reply(self, method, result)
+
+    def announce_stream(self) -> None:
+        """Send the response headers, unless the first item has to provide the content type."""
+        if self.media_type != BINARY:
+            HttpCall.announce_stream(self)
+
+    def _encode(self, value: Any) -> bytes:
+        if self.media_type != BINARY:
+            return HttpCall._encode(self, value)
+        body = cast("ProtoCodec", self.codec).http_body(value)
+        if body.content_type and not self.exchange.started:
+            self._add_headers([*headers_of({"content-type": body.content_type})])
+        return bytes(body.data)
+
+    def _frame(self, item: Any) -> bytes:
+        return self._encode(item) if self.media_type == BINARY else HttpCall._frame(self, item)
+
+    def _error_response(self, method: ServedMethod | None, error: Exception) -> Response:
+        status, headers, body = HttpCall._error_response(self, method, error)
+        is_line = self.codec.method.spec.kind.streams_out and not isinstance(error, InvalidRequest)
+        return status, headers, b'{"error":%b}\n' % body if is_line and not self.exchange.started else body
+
+
+def use_status_errors(exchange: Exchange) -> None:
+    """Send the errors of a request as ``google.rpc.Status``, unless the error hook replaces them."""
+    exchange.error_format = functools.partial(_status_response, exchange.error_format)
+
+
+def _status_response(hook: Any, default: Response, error: Exception, spec: MethodSpec | None) -> Response:
+    if hook and (own := hook(default, error, spec)) is not default:
+        return cast("Response", own)
+    status, shown = default[0], msgspec.json.decode(default[2])  # reveal no more than the default response
+    code, plain = Code.UNKNOWN if isinstance(error, UnsafeToRetry) else Code[shown["code"]], shown["details"]
+    if isinstance(error, HttpError) and status in (404, 405):
+        code, status = (Code.NOT_FOUND, 404) if status == 404 else (code, 501)
+    pool = TypeFinder((proto_method(spec).descriptor.input_type.file if spec else any_pb2.DESCRIPTOR).pool)
+    details = []
+    with contextlib.suppress(KeyError, TypeError, ValueError):  # other values become part of the ErrorInfo
+        details = [_detail(name, base64.b64decode(data), pool) for name, data in plain["grpc_details"]]
+        del plain["grpc_details"]
+    if plain or shown["reason"] != shown["code"]:
+        values = {name: json.dumps(value) for name, value in plain.items()}
+        info = error_details_pb2.ErrorInfo(reason=shown["reason"], domain="rpcfw", metadata=values)
+        details.append(_detail(info.DESCRIPTOR.full_name, info.SerializeToString(), pool))
+    body = {"code": code.value, "message": shown["message"], "details": details}
+    return status, default[1], msgspec.json.encode(body)
+
+
+def _detail(name: str, data: bytes, pool: TypeFinder) -> Any:
+    packed = any_pb2.Any(type_url=f"type.googleapis.com/{name}", value=data)
+    try:
+        return as_json(packed, pool)
+    except Exception:  # a detail of an unknown type must not hide the error
+        return {"@type": packed.type_url, "value": data}

@@ -1,0 +1,252 @@
+"""The codecs of operations whose messages come from .proto files, for rpcfw's JSON and for protobuf's."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+from urllib.parse import urlencode
+
+import msgspec
+from google.protobuf.message import EncodeError
+from google.protobuf.message_factory import GetMessageClass
+
+from rpcfw._core.codec import MessageError
+from rpcfw._core.codec.limits.expansion import json_costs
+from rpcfw._core.codec.limits.json_limits import check_json
+from rpcfw._core.codec.structure import bare
+from rpcfw._core.custom_types.message_pools import TypeFinder
+from rpcfw._protocols.dispatcher import ServedMethod
+from rpcfw._protocols.dispatcher.result_error import result_error
+from rpcfw._protocols.http.codec import OperationCodec, checked_json, parse_query
+from rpcfw._protocols.http.encodings import JSON, Encoding, parse_content_type
+from rpcfw._protocols.http.operations import Operation, message_fields
+from rpcfw._protocols.http.transcoding.fields import (
+    FIELD_MASK,
+    as_json,
+    mask_paths,
+    populate,
+    resolve,
+    type_name,
+    value_at,
+)
+from rpcfw._protocols.http.transcoding.rules import VARIABLE, assign, path_fields
+from rpcfw._protocols.protobuf.json_messages import parse_json
+from rpcfw._protocols.protobuf.messages import ProtoDescriptors
+from rpcfw._protocols.protobuf.method import proto_method
+from rpcfw.errors import InterfaceError
+
+_HTTP_BODY: Final = "google.api.HttpBody"
+_MAX_MASK_BYTES: Final = 1024 * 1024
+
+
+class Binding:
+    """The descriptors of the fields that an operation's `HttpRule` names. Raises InterfaceError if there are none."""
+
+    def __init__(self, operation: Operation) -> None:
+        spec, rule = operation.method, operation.rule
+        self.cls = bare(spec.parameters[0].type)
+        if not (spec.marker(ProtoDescriptors) or hasattr(self.cls, "DESCRIPTOR")):
+            raise InterfaceError(f"{spec.path}: proto_json requires messages from a .proto file for {rule!r}")
+        self.proto, self._declared = proto_method(spec), {each.name for each in operation.in_query}
+        self.request, self.response = self.proto._request, self.proto._response
+        self.new, self.pool = GetMessageClass(self.request), TypeFinder(self.request.file.pool)
+
+        def find(path: str, descriptor: Any = self.request, cls: Any = self.cls) -> list[Any]:
+            with contextlib.suppress(MessageError):
+                if found := resolve(descriptor, cls, path)[0]:
+                    return found
+            raise InterfaceError(f"{spec.path}: invalid route {rule!r}: the message has no field {path!r}")
+
+        self.in_path = {name: find(name) for name, _ in VARIABLE.findall(rule.path) if name}
+        self.body = find(rule.body) if rule.body and rule.body != "*" else []
+        self.result = find(rule.response_body, self.response, bare(spec.result)) if rule.response_body else []
+        self._bound = [*self.in_path.values(), *[self.body] * bool(rule.body)]
+        body_type = type_name(self.body[-1]) if self.body else rule.body and self.request.full_name
+        self.reads_raw = body_type == _HTTP_BODY and not operation.stream
+        self.writes_raw = (
+            type_name(self.result[0]) if self.result else self.response.full_name
+        ) == _HTTP_BODY
+        masks = [
+            each
+            for each in self.request.fields
+            if type_name(each) == FIELD_MASK and not self.is_bound([each])
+        ]
+        is_patch = rule.verb == "PATCH" and self.body and body_type and not self.reads_raw
+        self.mask = masks[0].name if is_patch and len(masks) == 1 else ""
+
+    def is_bound(self, fields: list[Any]) -> bool:
+        """Return whether a nested field belongs in the path or the body."""
+        return any(fields[: len(bound)] == bound for bound in self._bound)
+
+    def query(self, query: str) -> Iterator[tuple[list[Any], str, list[str]]]:
+        """Yield the fields, the Python name and the values of each query parameter. Raises MessageError."""
+        found: dict[str, tuple[list[Any], str, list[str]]] = {}
+        for key, texts in parse_query(query).items():
+            path, bracket, rest = key.partition("[")
+            fields, path = ([], path) if key in self._declared else resolve(self.request, self.cls, path)
+            found.setdefault(name := path + bracket + rest, (fields, name, []))[2].extend(texts)
+        yield from found.values()
+
+    def apply(self, message: Any, fields: list[Any], name: str, texts: list[str]) -> None:
+        """Set a field from the query string, which can only repeat the path and the body. Raises MessageError."""
+        target = self.new() if self.is_bound(fields) else message
+        populate(target, fields, name, texts)
+        if target is not message and value_at(target, fields) != value_at(message, fields):
+            place = "path" if fields in self.in_path.values() else "body"
+            raise MessageError(f"{name:.200}: pass this field in the {place}")
+
+
+class CheckedCodec(OperationCodec):
+    """Uses rpcfw's JSON, and rejects the values that the method's .proto file does not allow."""
+
+    def __init__(self, operation: Operation, method: ServedMethod, encodings: Mapping[str, Encoding]) -> None:
+        super().__init__(operation, method, encodings)
+        self._proto, self._binding = None, None
+        with contextlib.suppress(InterfaceError):  # the method is not in a .proto file
+            self._binding = Binding(operation) if operation.rule else None
+            self._proto = proto_method(method.spec)
+        if (item := self.decode_item) is not None:
+            self.decode_item = lambda data: self._checked(item(data))
+        if (array := self.decode_array) is not None:
+            self.decode_array = lambda data: [*map(self._checked, array(data))]
+        if operation.response:
+            whole, name = self._encode, operation.response.name
+            self._encode = lambda value: bytes(
+                msgspec.json.decode(whole(value), type=dict[str, msgspec.Raw])[name]
+            )
+
+    def _checked(self, request: Any) -> Any:
+        if self._proto is not None:
+            self._proto.encode_item(request)
+        return request
+
+    def arguments(
+        self,
+        path_values: Sequence[str],
+        query: str,
+        body: bytes,
+        content_type: tuple[str, str],
+        parts: Any = None,
+    ) -> tuple[Any, ...]:
+        """Return the arguments of a request. Raises RpcError INVALID_ARGUMENT."""
+        try:
+            own, others = self._split(query) if query else (query, [])
+            arguments = super().arguments(path_values, own, body, content_type, parts)
+            if others and self._binding:
+                self._add(self._binding, arguments[0], others)
+            return tuple(map(self._checked, arguments))
+        except MessageError as error:
+            raise self.invalid_request(error, path_values, query, None) from None
+
+    def _split(self, query: str) -> tuple[str, list[Any]]:
+        """Return the query for the operation's parameters, and the other fields, such as masks and maps."""
+        if self._binding is None or self.stream:
+            known = {*message_fields(self.method.spec.parameters[0].type)}
+            for field in self._proto._request.fields if self._proto else ():
+                known |= {field.name, field.json_name}
+            for key in parse_query(query):
+                if key not in self._query_types and key.partition("[")[0].partition(".")[0] in known:
+                    raise MessageError(f"{key:.200}: this route cannot read the field from the query string")
+            return query, []
+        own, others = {}, []
+        for fields, name, texts in self._binding.query(query):
+            if not fields or name in self._names:
+                own[name] = texts
+            else:
+                others.append((fields, name, texts))
+        return urlencode(own, doseq=True), others
+
+    def _add(self, binding: Binding, request: Any, parameters: list[Any]) -> None:
+        message = binding.new.FromString(binding.proto.encode_item(request))
+        for each in parameters:
+            binding.apply(message, *each)
+        decoded = binding.proto.decode_item(message.SerializePartialToString())
+        for fields, name, _ in parameters:  # other fields keep their time zones and their precision
+            path = name.partition("[")[0]
+            if not binding.is_bound(fields):
+                assign(request, path, functools.reduce(getattr, path.split("."), decoded))
+
+
+class ProtoCodec(OperationCodec):
+    """Uses protobuf's JSON. Values pass through the method's gRPC codec, so both protocols agree."""
+
+    def __init__(self, operation: Operation, method: ServedMethod, encodings: Mapping[str, Encoding]) -> None:
+        super().__init__(operation, method, encodings)
+        self.binding = Binding(operation)
+        self._costs = json_costs((self.binding.request, self.binding.cls))
+        self._encode = self._result_as_json
+        self.decode_item, self.decode_array = lambda data: self._decoded(self._parsed(data)), None
+        self.is_text = False
+
+    def arguments(
+        self,
+        path_values: Sequence[str],
+        query: str,
+        body: bytes,
+        content_type: tuple[str, str],
+        parts: Any = None,
+    ) -> tuple[Any, ...]:
+        """Return the arguments of a request. `content_type` starts with the whole header. Raises RpcError."""
+        binding, message = self.binding, self.binding.new()
+        try:
+            if binding.reads_raw:
+                raw = value_at(message, binding.body)
+                raw.content_type, raw.data = content_type[0], body
+            elif body := self._normalized(body, JSON, parse_content_type(content_type[0])[1]).strip():
+                message = message if body == b"null" else self._parsed(body)
+            for name, text in path_fields(self.operation.rule, path_values):
+                populate(message, binding.in_path[name], name, [text])
+            for fields, name, texts in binding.query(query):
+                if fields:
+                    binding.apply(message, fields, name, texts)
+            if binding.mask and not (mask := getattr(message, binding.mask)).paths:
+                mask.paths[:] = sorted(self._mask(body))
+            return () if self.stream else (self._decoded(message),)
+        except MessageError as error:
+            raise self.invalid_request(error, path_values, query, None) from None
+
+    def _parsed(self, body: bytes) -> Any:
+        if not self.operation.rule.body and body != b"{}":
+            raise MessageError("this route has no request body; pass the fields in the URL")
+        for field in reversed(self.binding.body):
+            body = msgspec.json.encode({field.json_name: checked_json(body, "the request body")})
+        check_json(body, self._costs)
+        try:
+            return parse_json(self.binding.request, body)
+        except Exception as error:
+            raise MessageError(f"{error!s:.500}") from None
+
+    def _decoded(self, message: Any) -> Any:
+        try:
+            return self.binding.proto.decode_item(message.SerializeToString())
+        except EncodeError as error:  # a required field is missing
+            raise MessageError(str(error)) from None
+
+    def _mask(self, body: bytes) -> Iterator[str]:
+        size = 0
+        for path in mask_paths(self.binding.body[-1].message_type, json.loads(body or b"{}")):
+            if (size := size + len(path)) > _MAX_MASK_BYTES:  # each path repeats the keys of its parents
+                raise MessageError(
+                    f"the body has too many fields to derive a mask; pass ?{self.binding.mask}="
+                )
+            yield path
+
+    def _result(self, value: Any) -> Any:
+        return GetMessageClass(self.binding.response).FromString(self.binding.proto.encode_result(value))
+
+    def _result_as_json(self, value: Any) -> bytes:
+        message, fields = self._result(value), self.binding.result
+        if fields and type_name(fields[0]):
+            message, fields = value_at(message, fields), []
+        document = as_json(message, self.binding.pool)
+        return msgspec.json.encode(document.get(fields[0].json_name) if fields else document)
+
+    def http_body(self, value: Any) -> Any:
+        """Return the ``google.api.HttpBody`` of a result. Raises RpcError INTERNAL if the result is invalid."""
+        try:
+            return value_at(self._result(value), self.binding.result)
+        except MessageError as error:
+            raise result_error(self.method.codec, self.method.written, error, value) from None

@@ -1,0 +1,168 @@
+"""Reads the fields of protobuf messages from URLs, and writes messages as JSON, with grpc-gateway's conventions."""
+
+from __future__ import annotations
+
+import base64
+import dataclasses
+import functools
+import json
+import re
+from collections.abc import Iterator, Sequence
+from decimal import Decimal
+from typing import Any, Final
+
+from google.protobuf import json_format
+
+from rpcfw._core.codec import MessageError
+from rpcfw._core.codec.structure import fields_of
+from rpcfw._core.custom_types.message_pools import TypeFinder
+from rpcfw._core.custom_types.messages import JSON_TYPES
+from rpcfw._protocols.http.operations import members_of
+from rpcfw._protocols.http.transcoding.rules import SCALAR_FILES, WRAPPERS
+
+FIELD_MASK: Final = "google.protobuf.FieldMask"
+_MAX_DEPTH: Final = 32
+_BOOLEANS: Final = {"true": True, "t": True, "1": True, "false": False, "f": False, "0": False}
+_NANOSECONDS: Final = {"ns": 1, "us": 1e3, "µs": 1e3, "ms": 1e6, "s": 1e9, "m": 60e9, "h": 3600e9}
+_DURATION: Final = re.compile(rf"([0-9]{{1,20}}(?:\.[0-9]*)?|\.[0-9]+)({'|'.join(_NANOSECONDS)})")
+
+
+def type_name(field: Any) -> str:
+    """Return the full name of a field's type if it holds a single message, or else an empty string."""
+    return field.message_type.full_name if field.message_type and not field.is_repeated else ""
+
+
+def is_map(field: Any) -> bool:
+    """Return whether a field is a map."""
+    return bool(field.message_type and field.message_type.GetOptions().map_entry)
+
+
+@functools.lru_cache(maxsize=4096)
+def _by_name(descriptor: Any, cls: Any) -> dict[str, tuple[Any, str, Any]]:
+    """Return each field with its attribute and its class, by its JSON, Python and original names."""
+    entries = [(field, field.name, None) for field in descriptor.fields]
+    if isinstance(cls, type) and dataclasses.is_dataclass(cls):
+        pairs = zip(descriptor.fields, fields_of(cls), strict=False)
+        entries = [(field, own.name, next(iter(members_of(own.type)), None)) for field, own in pairs]
+    aliases = {name: each for each in entries for name in (each[0].json_name, each[1])}
+    return aliases | {each[0].name: each for each in entries}
+
+
+def resolve(descriptor: Any, cls: Any, path: str) -> tuple[list[Any], str]:
+    """Return the fields along a dotted path and its Python spelling, or no fields if unknown. Raises MessageError."""
+    fields, attributes = list[Any](), list[str]()
+    for name in path.split("."):
+        if fields and (not type_name(fields[-1]) or len(fields) == _MAX_DEPTH):
+            raise MessageError(f"{path:.200}: a URL cannot set the fields of {fields[-1].name!r}")
+        if descriptor.full_name in JSON_TYPES and (descriptor.full_name, name) != (FIELD_MASK, "paths"):
+            raise MessageError(f"{path:.200}: pass the whole {descriptor.name} as one parameter")
+        if (found := _by_name(descriptor, cls).get(name)) is None:
+            return [], path
+        descriptor, cls = found[0].message_type, found[2]
+        fields.append(found[0])
+        attributes.append(found[1])
+    return fields, ".".join(attributes)
+
+
+def value_at(message: Any, fields: Sequence[Any]) -> Any:
+    """Return the value of a nested field."""
+    return functools.reduce(getattr, (field.name for field in fields), message)
+
+
+def populate(message: Any, fields: Sequence[Any], key: str, texts: Sequence[str]) -> None:
+    """Set a nested field to the values of the URL parameter `key`, such as ``labels[env]``. Raises MessageError."""
+    try:
+        for depth, field in enumerate(fields):
+            oneof = field.containing_oneof
+            if oneof and (other := value_at(message, fields[:depth]).WhichOneof(oneof.name)) not in (
+                None,
+                field.name,
+            ):
+                raise ValueError(f"{other!r} is also set, but {oneof.name!r} allows only one field")
+        _set(value_at(message, fields[:-1]), fields[-1], key, texts)
+    except Exception as error:
+        raise MessageError(f"{key:.200}: {error!s:.300}") from None
+
+
+def _set(message: Any, field: Any, key: str, texts: Sequence[str]) -> None:
+    if is_map(field) != key.endswith("]") or is_map(field) != ("[" in key):
+        raise ValueError(f"pass this field as {field.json_name}{'[key]' * is_map(field)}=value")
+    mask = getattr(message, field.name) if type_name(field) == FIELD_MASK else message
+    if mask.DESCRIPTOR.full_name == FIELD_MASK:  # protobuf's JSON would reject the original names of fields
+        mask.paths.extend([path for text in texts for path in text.split(",") if path])
+        return
+    if len(texts) > 1 and (is_map(field) or not field.is_repeated):
+        raise ValueError(f"expected one value, got {len(texts)}")
+    if is_map(field):
+        value: Any = {key.partition("[")[2][:-1]: _from_text(field.message_type.fields[1], texts[0])}
+    else:
+        value = (
+            [_from_text(field, text) for text in texts] if field.is_repeated else _from_text(field, texts[0])
+        )
+    if not field.is_repeated:
+        message.ClearField(field.name)
+    pool: Any = TypeFinder(field.file.pool)
+    message.MergeFrom(json_format.ParseDict({field.json_name: value}, type(message)(), descriptor_pool=pool))
+
+
+def _from_text(field: Any, text: str) -> Any:
+    """Return the JSON value for the text of a URL parameter."""
+    if (inner := field.message_type) is None:
+        if field.type == field.TYPE_BYTES:  # json_format skips invalid characters
+            base64.b64decode(text + "=" * (-len(text) % 4), b"-_", validate=True)
+        if field.type in (field.TYPE_FLOAT, field.TYPE_DOUBLE) and text[-1:].isdigit():
+            return float(text)  # json_format only checks the range of numbers
+        return _BOOLEANS.get(text.lower(), text) if field.type == field.TYPE_BOOL else text
+    if inner.file.name == WRAPPERS:
+        return _from_text(inner.fields[0], text)
+    if inner.full_name == "google.protobuf.Duration" and re.fullmatch(f"[+-]?({_DURATION.pattern})+|0", text):
+        total = sum(Decimal(number) * int(_NANOSECONDS[unit]) for number, unit in _DURATION.findall(text))
+        return f"{'-' * text.startswith('-')}{total / Decimal(10**9):.9f}s"  # Go's format, such as 1h30m
+    if inner.full_name not in JSON_TYPES:
+        raise ValueError(
+            f"a {inner.name} cannot be a URL parameter; pass its fields, or use a route with a body"
+        )
+    return text if inner.file.name in SCALAR_FILES or inner.full_name == FIELD_MASK else json.loads(text)
+
+
+def mask_paths(descriptor: Any, document: Any, path: str = "") -> Iterator[str]:
+    """Yield the paths that a JSON value sets. Within a Struct, `descriptor` is None. Raises MessageError."""
+    if not (isinstance(document, dict) and document):
+        yield path  # even for an empty body, since a mask without paths would replace every field
+        return
+    for key, value in document.items():
+        name, inner, is_leaf = key, None, False
+        if descriptor and descriptor.full_name not in JSON_TYPES:
+            if (found := _by_name(descriptor, None).get(key)) is None:
+                raise MessageError(f"{descriptor.full_name} has no field {key!r:.100} to update")
+            name, inner = found[0].name, found[0].message_type
+            is_leaf = type_name(found[0]) in ("", "google.protobuf.Any")
+        yield from mask_paths(inner, None if is_leaf else value, f"{path}.{name}" if path else name)
+
+
+def is_nullable(field: Any) -> bool:
+    """Return whether a field is written as null if it is not set."""
+    return field.has_presence and not field.containing_oneof
+
+
+def as_json(message: Any, pool: Any) -> Any:
+    """Return the JSON value of a message, including its unpopulated fields. `pool` is a `TypeFinder`."""
+    document = json_format.MessageToDict(
+        message, always_print_fields_with_no_presence=True, descriptor_pool=pool
+    )
+    _add_nulls(message.DESCRIPTOR, document, pool)
+    return document
+
+
+def _add_nulls(descriptor: Any, document: Any, pool: Any) -> None:
+    if descriptor.full_name == "google.protobuf.Any" and document:
+        descriptor = pool.FindMessageTypeByName(document["@type"].rpartition("/")[2])
+    for field in () if descriptor.full_name in JSON_TYPES else descriptor.fields:
+        value, inner = document.get(field.json_name), field.message_type
+        if value is None and is_nullable(field):
+            document[field.json_name] = None
+        elif value is not None and inner:
+            if is_map(field):
+                value, inner = value.values(), inner.fields[1].message_type
+            for item in (value if field.is_repeated else [value]) if inner else ():
+                _add_nulls(inner, item, pool)
