@@ -41,6 +41,11 @@ def origin_of(thing: Any, homes: Homes) -> Origin:
         candidates = [".".join(parents[: count + 1]) for count in range(len(parents))] + candidates
         if not parents:
             candidates = [module.lstrip("_"), module]
+    if file := getattr(getattr(thing, "DESCRIPTOR", None), "file", None):
+        # A protobuf class knows neither its outer classes nor the package that its module was moved to.
+        name = thing.DESCRIPTOR.full_name.removeprefix(f"{file.package}.")
+        loaded = sorted(each for each in sys.modules if each.endswith("_pb2"))
+        candidates = [each for each in loaded if globals_of(each).get("DESCRIPTOR") is file]
     for candidate in candidates:
         if candidate and _resolve(candidate, name) is thing:
             return Origin(candidate, name)

@@ -256,7 +256,7 @@ def _deep_copy(rules: Copier, found: Found, value: Any) -> Any:
 
 
 def _is_standard(cls: type) -> bool:
-    return cls.__module__.partition(".")[0] in sys.stdlib_module_names
+    return str(cls.__module__).partition(".")[0] in sys.stdlib_module_names
 
 
 def _copy_container(rules: Copier, found: Found, value: Any) -> Any:

@@ -5,6 +5,7 @@ A service has a protobuf schema if it has a lock file or was generated from a .p
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterator
 from typing import Any
 
@@ -26,29 +27,11 @@ def protobuf_schema(service: ServiceSpec) -> dict[str, Any]:
     if not (path and path.exists()) and not any(method.marker(ProtoDescriptors) for method in methods):
         return {}
     require_protobuf()
-    from google.protobuf.descriptor_pb2 import FieldDescriptorProto
-
     from rpcfw._protocols.protobuf.descriptors import describe
     from rpcfw._protocols.protobuf.layout import available
 
     types: dict[str, dict[str, Any]] = {}
-
-    def define(descriptor: Any) -> str:
-        if descriptor.full_name not in types:
-            entries = types[descriptor.full_name] = {}
-            for value in getattr(descriptor, "values", ()):
-                entries[value.name] = {"number": value.number}
-            for field in getattr(descriptor, "fields", ()):
-                inner = field.message_type or field.enum_type
-                kind = FieldDescriptorProto.Type.Name(field.type).removeprefix("TYPE_").lower()
-                entries[field.name] = {
-                    "number": field.number,
-                    "kind": "repeated " * field.is_repeated + kind,
-                    "optional": field.has_presence,
-                    **({"type": define(inner)} if inner else {}),
-                }
-        return str(descriptor.full_name)
-
+    define = functools.partial(_define, types)
     roots: dict[str, dict[str, str]] = {}
     for method in available(methods):
         descriptor, errors = describe(method)
@@ -63,9 +46,51 @@ def protobuf_schema(service: ServiceSpec) -> dict[str, Any]:
     return {"protobuf": {"methods": sorted_roots, "types": dict(sorted(types.items()))}}
 
 
+def _define(types: dict[str, Any], descriptor: Any) -> str:
+    """Add a message or enum, and the types in it, to `types`. Return its name."""
+    from google.protobuf.descriptor_pb2 import FieldDescriptorProto
+
+    if descriptor.full_name not in types:
+        entries = types[descriptor.full_name] = {}
+        for value in getattr(descriptor, "values", ()):
+            entries[value.name] = {"number": value.number}
+        for field in getattr(descriptor, "fields", ()):
+            inner = field.message_type or field.enum_type
+            kind = FieldDescriptorProto.Type.Name(field.type).removeprefix("TYPE_").lower()
+            entries[field.name] = {
+                "number": field.number,
+                "kind": "repeated " * field.is_repeated + kind,
+                "optional": field.has_presence,
+                **({"type": _define(types, inner)} if inner else {}),
+            }
+    return str(descriptor.full_name)
+
+
 def protobuf_changes(old: Schema | None, new: Schema | None) -> Iterator[Change]:
     """Yield the changes to the numbers and types of fields and enum values. Messages are paired by their use."""
-    if old is None or new is None or not is_numbered(old):
+    if old is not None and new is not None:
+        yield from dict.fromkeys([*_service_changes(old, new), *_message_changes(old, new)])
+
+
+def _message_changes(old: Schema, new: Schema) -> Iterator[Change]:
+    """Yield the changes inside ``_pb2`` classes, which also affect native calls."""
+    if names := sorted({*old.get("proto_messages", ())} & {*new.get("proto_messages", ())}):
+        require_protobuf()
+        from rpcfw._protocols.protobuf.descriptors import messages_in_schema
+
+        was, now, before, after = (
+            messages_in_schema(old),
+            messages_in_schema(new),
+            dict[str, Any](),
+            dict[str, Any](),
+        )
+        yield from _compared(
+            before, after, [(_define(before, was[n]), _define(after, now[n])) for n in names]
+        )
+
+
+def _service_changes(old: Schema, new: Schema) -> Iterator[Change]:
+    if not is_numbered(old):
         return
     if not is_numbered(new):
         problem = "the protobuf lock file is missing, so field numbers may have changed; restore it"
@@ -82,11 +107,14 @@ def protobuf_changes(old: Schema | None, new: Schema | None) -> Iterator[Change]
         for role, name in roots.items()
         if role in after["methods"].get(method, ())
     ]
-    pairs = list(dict.fromkeys(pairs))
+    yield from _compared(before["types"], after["types"], list(dict.fromkeys(pairs)))
+
+
+def _compared(before: Schema, after: Schema, pairs: list[tuple[str, str]]) -> Iterator[Change]:
     for old_type, new_type in pairs:  # nested types are appended
-        entries = after["types"][new_type]
+        entries = after[new_type]
         by_number = {entry["number"]: name for name, entry in entries.items()}
-        for name, was in before["types"][old_type].items():
+        for name, was in before[old_type].items():
             successor = name if name in entries else by_number.get(was["number"])
             if successor is None:
                 continue

@@ -48,6 +48,10 @@ def _texts(
         layout = Layout(f"{name}.proto", [service.name for service in members])
         for service in members:
             layout.add(list(service.methods.values()), locks[lock_path(service.interface)], service.doc)
+        for own, file in layout.redefined.items():
+            raise CodegenError(
+                f"{file} already defines the service {own}; use that file, or rename the service"
+            )
         pool_of(layout)  # validates the file
         texts[output / layout.file.name] = "\n".join(_FileWriter(layout).lines(command)) + "\n"
     return texts

@@ -19,6 +19,7 @@ from rpcfw._cli.bench.load import Plan
 from rpcfw._cli.bench.report import BenchReport, time_in_words
 from rpcfw._cli.bench.results import Results
 from rpcfw._cli.call.arguments import read_arguments
+from rpcfw._cli.call.messages import with_messages
 from rpcfw._cli.call.show import callable_method
 from rpcfw._cli.output import CommandError, Exit, put_rendered, to_json
 from rpcfw._cli.progress import ProgressLine
@@ -117,7 +118,10 @@ async def _resolved(options: BenchOptions) -> BenchTarget:
     method = callable_method(schema, name)
     _check_method_supported(schema, method)
     try:
-        arguments = read_arguments(method, schema["definitions"], options.pairs, document=options.arguments)
+        typed = with_messages(schema)
+        arguments = read_arguments(
+            typed["methods"][name], typed["definitions"], options.pairs, document=options.arguments
+        )
     except ValueProblem as problem:
         raise CommandError(str(problem), Exit.USAGE) from None
     if options.interface is not None:

@@ -15,6 +15,7 @@ from rpcfw._core.codec.containers import unchecked_bytes
 from rpcfw._core.codec.json_literals import COARSE, Literals
 from rpcfw._core.codec.json_writer import check_representable, encode_json
 from rpcfw._core.codec.limits.costs import cost_model
+from rpcfw._core.codec.limits.expansion import counting_messages
 from rpcfw._core.codec.limits.fail_fast import json_validator
 from rpcfw._core.codec.limits.json_limits import MAX_DEPTH, check_json, checking_copies
 from rpcfw._core.codec.plan import ArgumentsPlan, Plan
@@ -89,4 +90,4 @@ def json_decoder(plan: Plan) -> Callable[[bytes], Any]:
                 raise MessageError(problem.summary) if has_secrets else problem from None
         return value
 
-    return decode
+    return counting_messages(parts, decode)

@@ -28,7 +28,7 @@ from rpcfw._core.codec.pydantic_types import (
 )
 from rpcfw._core.codec.structure import LISTS, SCALARS, bare, fields_of, is_native, is_union, parts_of
 from rpcfw._core.codec.unset import PREFIX, marked_name, sources_of, with_marks, with_prefixes
-from rpcfw._core.custom_types import custom_of, described_of
+from rpcfw._core.custom_types import MessageType, custom_of, described_of
 from rpcfw._core.hints import MAPS, annotations_of
 from rpcfw._core.hints.shape import REQUIRED, sort_of
 from rpcfw._core.speedups.choice import records
@@ -48,7 +48,9 @@ def _custom_writer(cls: type) -> Callable[[Any], Any] | None:
     """Return the function that converts an instance of a custom type if there is no annotation, or None."""
     if described := described_of(cls):
         return functools.partial(dump, adapter_of(cls).serializer, mode=described.mode)
-    return next((custom.encode for custom in map(custom_of, cls.__mro__) if custom), None)
+    custom = next(filter(None, map(custom_of, cls.__mro__)), None)
+    # The receiver could not tell a protobuf message from bytes.
+    return None if custom is None or isinstance(custom, MessageType) else custom.encode
 
 
 def _hook(

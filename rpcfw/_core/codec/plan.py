@@ -32,6 +32,7 @@ from rpcfw._core.codec.encoders import (
 )
 from rpcfw._core.codec.instances import revealing
 from rpcfw._core.codec.limits.costs import cost_model, holds_models
+from rpcfw._core.codec.limits.expansion import counting_messages
 from rpcfw._core.codec.problems import MessageError, explain_decoding, explain_encoding
 from rpcfw._core.codec.projection import Purpose, projection_of, reduced
 from rpcfw._core.codec.pydantic_types import holds_arrays, holds_secrets
@@ -365,6 +366,7 @@ def _decoders(
         return _without_values_in_errors(declared, quick) if any(map(holds_secrets, parts)) else quick
 
     limited = guarded(declared, decode, small=True)  # the C decoder needs no guard: it requires every field
+    limited = counting_messages(parts, limited)
     small = finished(limited)
     large = guarded(declared, small)
     unlimited = small if limited is decode else finished(decode)

@@ -24,7 +24,7 @@ from rpcfw._core.codec.structure import (
     is_union,
     remembered,
 )
-from rpcfw._core.custom_types import ArrayType, custom_of, described_of
+from rpcfw._core.custom_types import ArrayType, MessageType, custom_of, described_of
 from rpcfw._core.custom_types.classes import unwrapped
 from rpcfw._core.hints import MAPS, aliased, is_alias, parts_of
 from rpcfw._core.hints.shape import Sort, sort_of
@@ -46,7 +46,7 @@ _TEXT_LIKE = (
 def _pydantic_names(cls: Any) -> set[str]:
     """Return the names of all classes in `cls.__mro__` that are defined by pydantic."""
     bases = cls.__mro__ if isinstance(cls, type) else ()
-    return {base.__name__ for base in bases if base.__module__.startswith("pydantic.")}
+    return {base.__name__ for base in bases if str(base.__module__).startswith("pydantic.")}
 
 
 def is_secret(cls: Any) -> bool:
@@ -290,6 +290,13 @@ def holds_classes(declared: Any) -> bool:
 def is_open(declared: Any) -> bool:
     """Return whether a type contains `Any` or a collection without an item type, outside of any class."""
     return any(bare(part) in (Any, object, tuple, *LISTS, *MAPS) for part in nested_types(declared, ()))
+
+
+def protobuf_types(declared: Any) -> list[MessageType]:
+    """Return the ``_pb2`` classes in a type, including those in the wire types of registered classes."""
+    customs = map(custom_of, nested_types(declared)) if holds_custom(declared) else ()
+    inner = [each for wire in wire_types(declared) for each in protobuf_types(wire)]
+    return [each for each in customs if isinstance(each, MessageType)] + inner
 
 
 def wire_types(declared: Any) -> list[Any]:

@@ -14,6 +14,7 @@ import msgspec
 from rpcfw._core.codec.array_data import unpack_array
 from rpcfw._core.codec.constraints import has_constraints
 from rpcfw._core.codec.json_literals import exact_encoder
+from rpcfw._core.codec.limits.expansion import count_message
 from rpcfw._core.codec.limits.fail_fast import json_validator, python_validator
 from rpcfw._core.codec.model_inputs import Aliases, UnsetFields, needs_aliases
 from rpcfw._core.codec.models import custom_mode
@@ -75,12 +76,15 @@ def read_custom(custom: Conversion, value: Any, dialect: Dialect) -> Any:
     if isinstance(custom, ArrayType):
         return unpack_array(custom, value)
     if isinstance(custom, MessageType) and dialect.is_json:
+        count_message(custom.descriptor, value, is_json=True)
         return custom.from_json(value)
     try:
         wire = _wire_converter(custom.cls, dialect)(value)
     except ValueError as error:
         summary = explain_conversion(error, value, custom.wire_type).summary
         raise ValueError(f"invalid {custom.name}: {summary.removeprefix('the value: ')}") from None
+    if isinstance(custom, MessageType):
+        count_message(custom.descriptor, wire, is_json=False)
     return custom.decode(wire)
 
 

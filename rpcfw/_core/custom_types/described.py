@@ -40,7 +40,7 @@ def described_of(declared: Any) -> Described | None:
     cls = get_origin(inner) or inner
     if not isinstance(cls, type) or not (hasattr(cls, _HOOK) or _define_schema(notes)):
         return None
-    is_known = any(base.__module__.partition(".")[0] in ("pydantic", "rpcfw") for base in cls.__mro__)
+    is_known = any(str(base.__module__).partition(".")[0] in ("pydantic", "rpcfw") for base in cls.__mro__)
     if is_known or has_wire_format(cls) or issubclass(cls, TEXT_LIKE):
         return None
     try:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 import importlib
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from rpcfw._core.custom_types.message_pools import TypeFinder
@@ -83,7 +83,7 @@ class MessageType:
         return self.checked(message)
 
 
-message_type = functools.lru_cache(maxsize=4096)(MessageType)
+message_type: Callable[[Any], MessageType] = functools.lru_cache(maxsize=4096)(MessageType)
 
 
 def is_message(cls: Any) -> bool:
@@ -108,7 +108,7 @@ def nested_fields(descriptor: Any) -> set[Any]:
     return fields
 
 
-def files_of(descriptors: Iterable[Any]) -> dict[str, bytes]:
+def files_of(descriptors: Iterable[Any], *others: Any) -> dict[str, bytes]:
     """Return the serialized files that define some messages and their extensions. Each follows its imports."""
     files: dict[str, bytes] = {}
 
@@ -121,6 +121,8 @@ def files_of(descriptors: Iterable[Any]) -> dict[str, bytes]:
     for descriptor in descriptors:
         for part in sorted([descriptor, *nested_fields(descriptor)], key=lambda each: each.full_name):
             add(part.file)
+    for other in others:
+        add(other)
     return files
 
 

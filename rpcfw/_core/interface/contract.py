@@ -5,10 +5,12 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import typing
 from typing import Any
 
+from rpcfw._core.custom_types.messages import files_of
 from rpcfw._core.interface.declare import spec_of
 from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.http_mapping import status_of_declared
@@ -33,6 +35,9 @@ def contract_schema(spec: ServiceSpec) -> Schema:
         for method in spec.methods.values():
             method_schema(method, describer)
         schema["definitions"] = schema["definitions"] | _definitions(describer)
+    if files := files_of(describer.messages.values()):
+        schema["proto_messages"] = sorted(describer.messages)
+        schema["proto_files"] = [base64.b64encode(file).decode() for file in files.values()]
     return {**schema, "methods": schema["methods"] | methods, "declared": declared, "full_contract": True}
 
 

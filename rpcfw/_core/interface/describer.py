@@ -13,7 +13,7 @@ import typing
 from collections.abc import Sequence
 from typing import Any, get_args, get_origin
 
-from rpcfw._core.custom_types import Conversion, custom_of, described_of
+from rpcfw._core.custom_types import Conversion, MessageType, custom_of, described_of
 from rpcfw._core.hints import ARRAYS, MAPS, SETS, Namespace, UnresolvedAnnotation, aliased, is_alias
 from rpcfw._core.hints.shape import REQUIRED, Shape, if_loaded, read_shape, sort_of
 from rpcfw._core.interface.choices import describe_enum, describe_literal, with_one_literal
@@ -42,6 +42,7 @@ class Describer:
     def __init__(self, namespace: Namespace, *, in_model: bool = False) -> None:
         self.definitions: dict[str, Schema] = {}
         self.references: list[ReferenceType] = []
+        self.messages: dict[str, Any] = {}
         self._namespace = namespace
         self.classes: dict[str, tuple[type, tuple[Any, ...]]] = {}
         self._sorts: dict[str, str] = {}
@@ -154,6 +155,9 @@ class Describer:
 
     def _custom(self, custom: Conversion, path: str) -> Schema:
         """Return the schema of the wire type of a registered class or an array, with the custom type's name."""
+        if isinstance(custom, MessageType):
+            self.messages[custom.name] = custom.descriptor
+            return {"kind": "bytes", "custom": custom.name, "message": custom.name}
         if custom in self._converting:
             raise InterfaceError(
                 f"{_at(path)}the wire type of {custom.name} contains {custom.name}; use a recursive dataclass instead"

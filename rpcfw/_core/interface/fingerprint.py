@@ -115,7 +115,7 @@ class Fingerprints:
             return [f'{{"{kind}": ', *self._type(schema["items"], seen, in_class=in_class), "}"]
         if kind == "enum":
             return [json.dumps({"flags" if schema.get("flags") else "enum": schema["values"]})]
-        return ['"reference"' if "reference" in schema else f'"{kind}"']
+        return ['"reference"' if "reference" in schema else f'"{schema.get("message", kind)}"']
 
     def _shared(self, key: str | int, write: Callable[[], _Parts], seen: dict[str, int]) -> _Parts:
         fragments = self._fragments.setdefault(key, [])

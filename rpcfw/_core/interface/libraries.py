@@ -41,7 +41,7 @@ def kind_in_model(declared: type) -> str | None:
 
 def kind_of_pydantic(declared: type) -> str | None:
     """Return the schema type name for one of pydantic's own types, or None for any other type."""
-    names = [base.__name__ for base in declared.__mro__ if base.__module__.startswith("pydantic.")]
+    names = [base.__name__ for base in declared.__mro__ if str(base.__module__).startswith("pydantic.")]
     return next((_KINDS[name] for name in names if name in _KINDS), None)
 
 

@@ -86,7 +86,7 @@ def fix_for(declared: Any) -> str:
         return "functions cannot be sent; send data instead, or expose the function as a service method"
     if issubclass(target, BaseException):
         return "declare the exception in raises=[...], or send its message as a str"
-    root = target.__module__.partition(".")[0]
+    root = str(target.__module__).partition(".")[0]
     if root == "pydantic":
         return "use str or another built-in type, and check the format with a validator"
     if target is collections.deque:

@@ -16,6 +16,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec import MessageError, Plan
 from rpcfw._core.codec.choices import types_at
+from rpcfw._core.codec.limits.expansion import parser_of
 from rpcfw._core.codec.models import data_converter
 from rpcfw._core.codec.problems import explain_conversion
 from rpcfw._core.codec.pydantic_types import holds_secrets
@@ -24,7 +25,6 @@ from rpcfw._core.codec.unset import with_prefixes, without_marks
 from rpcfw._core.codec.validators import BUILT_IN, MARKED
 from rpcfw._core.custom_types import MessageType
 from rpcfw._protocols.protobuf.converter import Converter, located
-from rpcfw._protocols.protobuf.expansion import parser_of
 from rpcfw._protocols.protobuf.forms import Form
 from rpcfw._protocols.protobuf.records import ABSENT, Convert
 

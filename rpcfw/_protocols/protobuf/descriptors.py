@@ -15,8 +15,8 @@ from typing import Any, Final
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
-from rpcfw._core.custom_types.messages import files_of
-from rpcfw._core.interface import MethodSpec, ServiceSpec
+from rpcfw._core.custom_types import MessageType, custom_of
+from rpcfw._core.interface import MethodSpec, Schema, ServiceSpec
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._core.text.method_names import pascal_case
 from rpcfw._core.text.module_files import LOCK_SUFFIX, lock_path
@@ -51,10 +51,16 @@ def describe(method: MethodSpec, *, extends_models: bool = False) -> tuple[Any, 
 def pool_of(layout: Layout) -> Any:
     """Return a new descriptor pool with a layout's file. Raises InterfaceError if protobuf rejects the file."""
     try:
-        return _pool([*map(FileDescriptorProto.FromString, files_of(layout.imported).values()), layout.file])
+        return _pool([*layout.imported.values(), layout.file])
     except TypeError as error:
         names = ", ".join(service.name for service in layout.file.service)
         raise InterfaceError(f"{names} cannot be represented in protobuf: {error}") from error
+
+
+def messages_in_schema(schema: Schema) -> dict[str, Any]:
+    """Return the descriptors of the ``_pb2`` classes in a service's full schema, by name."""
+    pool = _pool(FileDescriptorProto.FromString(base64.b64decode(file)) for file in schema["proto_files"])
+    return {name: pool.FindMessageTypeByName(name) for name in schema["proto_messages"]}
 
 
 @functools.lru_cache(maxsize=1024)
@@ -115,14 +121,21 @@ def _service_of(method: MethodSpec) -> ServiceSpec | None:
     return _services.get(key)
 
 
+def _is_numbered(method: MethodSpec) -> bool:
+    """Return whether .proto files define all of a method's messages."""
+    types = [method.result, *method.raises, *(each.type for each in method.parameters)]
+    is_whole = len(types) == 2 and all(isinstance(custom_of(each), MessageType) for each in types)
+    return is_whole or method.marker(ProtoDescriptors) is not None
+
+
 def missing_locks(services: Iterable[ServiceSpec]) -> str:
     """Return a warning about the Python interfaces that have no lock file, or an empty string if there are none."""
     names: list[str] = []
     commands: dict[str, None] = {}
     for service in services:
         path, module = lock_path(service.interface), service.interface.__module__
-        is_generated = any(method.marker(ProtoDescriptors) for method in service.methods.values())
-        if path and not path.exists() and not is_generated and not module.startswith("rpcfw."):
+        is_numbered = all(map(_is_numbered, service.methods.values()))
+        if path and not path.exists() and not is_numbered and not module.startswith("rpcfw."):
             is_script = module in ("__main__", "__mp_main__")
             target = shlex.quote(f"{str(path).removesuffix(LOCK_SUFFIX)}.py") if is_script else module
             names.append(service.name)

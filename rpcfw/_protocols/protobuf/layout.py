@@ -11,6 +11,8 @@ from typing import Any, Final
 
 from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto
 
+from rpcfw._core.codec.pydantic_types import protobuf_types
+from rpcfw._core.custom_types.messages import files_of
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.method_codec import codec_of
 from rpcfw._core.text.method_names import pascal_case as pascal_case  # noqa: PLC0414  # for the generator
@@ -54,7 +56,8 @@ class Layout:
         file: The descriptor.
         comments: The docstrings of services, messages, enums and methods (``Service.Method``), by protobuf name.
         errors: The full message names of the declared errors.
-        imported: The descriptors of the ``_pb2`` classes that the file uses.
+        imported: The files of the ``_pb2`` classes that the services use, by name. Each follows its imports.
+        redefined: The imported file that also defines a service, by the service's name.
     """
 
     def __init__(self, name: str, services: Iterable[str], *, extends_models: bool = False) -> None:
@@ -63,7 +66,8 @@ class Layout:
         self.file = FileDescriptorProto(name=name, package=parts[0][0] or None, syntax="proto3")
         self.comments: dict[str, str] = {}
         self.errors: dict[type[Exception], str] = {}
-        self.imported: list[Any] = []
+        self.imported: dict[str, FileDescriptorProto] = {}
+        self.redefined: dict[str, str] = {}
         self._prefix = f".{self.file.package}." if self.file.package else "."
         self._taken = {service for _, _, service in parts}
         self._forms = Forms()
@@ -78,6 +82,7 @@ class Layout:
         self._lock, self._service = lock, methods[0].service.rpartition(".")[2]
         service = self.file.service.add(name=self._service)
         included = available(methods)
+        self._import(included)
         if omitted := [method for method in methods if method not in included]:
             names = ", ".join(method.name for method in omitted)
             doc = f"{doc}\n\nMethods that pass objects by reference are not available over gRPC: {names}".strip()
@@ -96,6 +101,23 @@ class Layout:
                 raise InterfaceError(f"{method.path}: {error}") from None
             raises = f"Errors: {', '.join(each.__name__ for each in method.raises)}" if method.raises else ""
             self.comments[f"{service.name}.{name}"] = f"{method.doc}\n\n{raises}".strip()
+
+    def _import(self, methods: Sequence[MethodSpec]) -> None:
+        """Add the files of the ``_pb2`` classes that some methods use, and avoid the names in them."""
+        types = [part for m in methods for part in (m.result, *m.raises, *(p.type for p in m.parameters))]
+        used = dict.fromkeys(each.descriptor for part in types for each in protobuf_types(part))
+        for name, data in files_of(used).items():
+            self.imported.setdefault(name, FileDescriptorProto.FromString(data))
+        own = {service.name for service in self.file.service}
+        for file in (each for each in self.imported.values() if each.package == self.file.package):
+            values = [value for enum in file.enum_type for value in enum.value]
+            named: list[Any] = [*file.message_type, *file.enum_type, *file.service, *values]
+            self._taken.update(each.name for each in named)
+            for service in [each for each in file.service if each.name in own]:
+                self.redefined[service.name] = file.name
+                file.service.remove(service)
+        while self.file.name in self.imported:
+            self.file.name = f"{self.file.name.removesuffix('.proto')}_services.proto"
 
     def _signature(self, method: MethodSpec, name: str) -> dict[str, Any]:
         self._lock.use("methods", method.path)
@@ -120,12 +142,11 @@ class Layout:
             return _SCALARS[form.kind]
         if form.kind in _WELL_KNOWN:
             return self._imported(*_WELL_KNOWN[form.kind])
-        self._lock.use(key, form.name)
         if form.kind == "message":
-            self.imported.append(form.cls.DESCRIPTOR)
             if (file := form.cls.DESCRIPTOR.file.name) not in self.file.dependency:
                 self.file.dependency.append(file)
             return f".{form.name}"
+        self._lock.use(key, form.name)
         if (form, self._lock) not in self._defined:
             key, name = form.name or key, self._unique(pascal_case(form.name) or name)
             self._defined[form, self._lock] = self._prefix + name
@@ -167,7 +188,7 @@ class Layout:
             message.oneof_decl.add(name="kind")
             members = _alternatives(form)
             for member in members:
-                self._lock.use(key, member.form.name)
+                self._lock.use(key, "" if member.form.kind == "message" else member.form.name)
         entries = []
         for member in members:
             if not _IDENTIFIER.fullmatch(member.name):

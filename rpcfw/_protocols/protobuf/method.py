@@ -12,6 +12,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.budget import LARGE_BYTES
 from rpcfw._core.codec import MessageError, Plan, plan_of
+from rpcfw._core.codec.limits.expansion import json_costs
 from rpcfw._core.codec.limits.json_limits import check_json
 from rpcfw._core.codec.problems import MessageTooLarge
 from rpcfw._core.custom_types.message_pools import TypeFinder
@@ -21,7 +22,6 @@ from rpcfw._core.method_codec import ERROR_ARGS, ErrorCodec, codec_of
 from rpcfw._protocols.protobuf.codec import Codec, Direction, message_codec, passing_codec
 from rpcfw._protocols.protobuf.converter import Converter
 from rpcfw._protocols.protobuf.descriptors import describe
-from rpcfw._protocols.protobuf.expansion import json_costs
 from rpcfw._protocols.protobuf.forms import Form, Forms
 from rpcfw._protocols.protobuf.json_messages import parse_json
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
@@ -58,6 +58,8 @@ class ProtoMethod:
     """
 
     described: ProtoMethod | None = None
+    _request: Any = None
+    _response: Any = None
     path: str
     descriptor: Any
     has_header: bool
@@ -129,11 +131,11 @@ class ProtoMethod:
 
     def request_from_json(self, data: bytes) -> bytes:
         """Convert a request from protobuf's JSON format to the binary format. Raises MessageError."""
-        return _from_json(self._request, self._types, data)
+        return _from_json(self._request or self.descriptor.input_type, self._types, data)
 
     def result_to_json(self, data: bytes) -> bytes:
         """Convert a response from protobuf's binary format to the JSON format. Raises MessageError."""
-        descriptor = self._response
+        descriptor = self._response or self.descriptor.output_type
         try:
             message = GetMessageClass(descriptor).FromString(data)
             return json_format.MessageToJson(

@@ -63,6 +63,6 @@ def _members(hint: Any) -> list[Any]:
         return [each for part in (parts[:1] if origin is Annotated else parts) for each in _members(part)]
     if origin is Literal:
         return [*map(type, parts)]
-    if getattr(hint, "__module__", "").startswith("pydantic."):  # the value of an `EmailStr` is a `str`
+    if str(getattr(hint, "__module__", "")).startswith("pydantic."):  # the value of an `EmailStr` is a `str`
         return [Any]
     return [NoneType if hint is None else hint]

@@ -147,7 +147,10 @@ class Comparison:
             # The message can still be decoded. The methods are compared when the reference is called.
             text = f"{self._was(old, new)}: calls on it fail unless both are the same service; add a new field instead"
             found.add(Drift(path, "reference changed", text, at_least="breaking"), always)
-        if kinds[0] == kinds[1] and old.get("custom") != new.get("custom"):
+        if (was := old.get("message")) and (now := new.get("message")) and was != now:
+            text = f"{self._was(old, new)}: the receiver would misread its fields; add a new field or method instead"
+            found.add(Drift(path, "type changed", text, _expecting(now, was), _expecting(was, now)), always)
+        elif kinds[0] == kinds[1] and old.get("custom") != new.get("custom"):
             text = f"{self._was(old, new)}: the wire type is the same, but the receiver may reject or misread values"
             found.add(Drift(path, "custom type changed", text, at_least="warning"), always)
         if kinds[0] == kinds[1] and self._has_constraints:

@@ -23,10 +23,11 @@ import msgspec
 from rpcfw._core.codec.json_writer import encode_json
 from rpcfw._core.codec.pydantic_types import is_foreign, serializers_of, serializing_type
 from rpcfw._core.codec.structure import LISTS, bare, is_union, shape_of
-from rpcfw._core.custom_types import custom_of
+from rpcfw._core.custom_types import MessageType, custom_of
 from rpcfw._core.hints import MAPS, QUALIFIERS, SETS, aliased, is_alias
 from rpcfw._core.hints.shape import REQUIRED, UNKNOWN, sort_of
 from rpcfw._core.interface.constraints import constraints_in
+from rpcfw._protocols.http.schemas.proto_schema import message_schema
 
 Json = dict[str, Any]
 Mode = Literal["validation", "serialization"]
@@ -103,6 +104,8 @@ class Schemas:
                 schema = self._discriminated(schema, getattr(name, "discriminator", name))
             return _annotated(schema, arguments[1:])
         if custom := custom_of(declared):
+            if isinstance(custom, MessageType):
+                return message_schema(custom.descriptor, self.define_proto)
             return self.of(custom.json_type or Any, mode)
         if isinstance(declared, NewType):
             return self.of(declared.__supertype__, mode)
@@ -145,6 +148,10 @@ class Schemas:
             definition = self._definitions[reference] = _Definition(_name_of(declared), mode, {})
             definition.schema = build()
         return {"$ref": self._references[key]}
+
+    def define_proto(self, descriptor: Any, build: Callable[[], Json]) -> Json:
+        """Return a reference to the definition of a protobuf message or enum. See `proto_schema`."""
+        return self.define(descriptor, "serialization", build)
 
     def resolve(self, document: Json) -> tuple[Json, Json]:
         """Name the definitions. Return a copy of `document` with valid references, and the definitions by name.
@@ -320,7 +327,9 @@ def _constrained(schema: Json, constraints: Json) -> Json:
 
 def _name_of(declared: Any) -> str:
     """Return a valid component name for a type, such as ``Page_Order`` for ``Page[Order]``."""
-    own = getattr(get_origin(declared) or declared, "__name__", "Value")
+    own = getattr(get_origin(declared) or declared, "__name__", None) or getattr(
+        declared, "full_name", "Value"
+    )
     return "_".join([re.sub(r"[^A-Za-z0-9_.-]", "_", own), *map(_name_of, get_args(declared))])
 
 

@@ -1,21 +1,20 @@
-"""A guard against messages that are small on the wire but huge in memory, such as a long list of empty messages.
+"""A guard against protobuf messages that are small on the wire but huge in memory, such as a list of empty messages.
 
 Before such a message is parsed, its fields are counted and priced. To do so without creating them, protobuf splits the
-message one level at a time, with a descriptor that declares the nested messages as `bytes`.
+message one level at a time, with a descriptor that declares the nested messages as `bytes`. Protobuf is optional, so
+the functions import it.
 """
 
 from __future__ import annotations
 
 import collections
+import contextvars
 import copy
+import dataclasses
 import functools
 from collections.abc import Callable, Iterable, Iterator
 from types import GenericAlias
 from typing import Any
-
-from google.protobuf import descriptor_pool
-from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto
-from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec.containers import (
     LIMITS,
@@ -27,9 +26,9 @@ from rpcfw._core.codec.containers import (
 )
 from rpcfw._core.codec.limits.costs import FIELD_BYTES, RETRY_BYTES, Cost, CostModel, cost_model
 from rpcfw._core.codec.problems import MessageTooLarge
+from rpcfw._core.codec.pydantic_types import protobuf_types
 from rpcfw._core.codec.structure import remembered
-
-__all__ = ["MessageTooLarge", "json_costs", "parser_of"]
+from rpcfw._core.custom_types.messages import all_fields, json_name
 
 _COLLECTION_BYTES = 128
 _MIN_MESSAGE_BYTES = 2
@@ -42,7 +41,9 @@ _JSON_FIELD_BYTES = 2 * FIELD_BYTES
 _JSON_SCALAR_BYTES = 128
 """The price of a list item or map value in JSON, which that parser also visits."""
 _JSON_VALUE_BYTES = 1024
-_UNTYPED = ("google.protobuf.Value", "google.protobuf.Struct", "google.protobuf.ListValue")
+_UNTYPED = tuple(f"google.protobuf.{name}" for name in ("Value", "Struct", "ListValue", "Any"))
+_ANY_JSON = Cost(_JSON_VALUE_BYTES)
+_ANY_JSON.members = (Cost(items=_ANY_JSON), Cost(entries=(Cost(), _ANY_JSON)))
 
 
 def parser_of(descriptor: Any, declared: Any = Any) -> Callable[[bytes], Any]:
@@ -50,38 +51,118 @@ def parser_of(descriptor: Any, declared: Any = Any) -> Callable[[bytes], Any]:
 
     `declared` is the type that the message, or its only field, is converted to.
     """
-    parse: Callable[[bytes], Any] = GetMessageClass(descriptor).FromString
-    fields, level, model = _all_nested(descriptor), {descriptor}, copy.copy(cost_model(declared))
-    for _ in range(_SHALLOW_DEPTH):
-        level = {field.message_type for each in level for field in _nested(each)}
-    has_lists = bool(level) or any(field.is_repeated for field in fields)
-    if not (has_lists or model.has_models or model.per_value or model.enums):
-        return parse
-    model.per_container = max(model.per_container, _widest(fields) * FIELD_BYTES) + _most_collections(fields)
-    unchecked, has_groups = unchecked_bytes(model), any(field.type == field.TYPE_GROUP for field in fields)
-    # Groups cannot be split, so the bytes that could start a tag are counted instead.
-    # A tag's first byte has the low four bits of the number, and the wire type. A sender may pad the tag.
-    starts = {(field.number & 15) << 3 | (3 if field.type == field.TYPE_GROUP else 2) for field in fields}
-    tags = bytes(starts | {start | 0x80 for start in starts})
+    from google.protobuf.message_factory import GetMessageClass
 
-    root = functools.cache(lambda: _Layout(FIELD_BYTES).cost(descriptor, _contents([model.root])))
+    parse: Callable[[bytes], Any] = GetMessageClass(descriptor).FromString
+    guard = _Guard(descriptor, declared)
+    if not (guard.has_lists or guard.model.has_models or guard.model.per_value or guard.model.enums):
+        return parse
+    unchecked = unchecked_bytes(guard.model)
 
     def parse_guarded(data: bytes) -> Any:
-        if (size := len(data)) > unchecked and (
-            (has_lists and size > LIMITS.max_containers * _MIN_MESSAGE_BYTES)
-            or (model.has_models and size > LIMITS.max_values)
-            or is_too_expensive(model.at_most(size // _MIN_MESSAGE_BYTES, size))
-        ):
-            suspects = size - len(bytes(data).translate(None, tags)) if has_groups else 0
+        if len(data) > unchecked and guard.is_suspect(len(data)):
             try:
-                _check_messages(suspects, size)
-                check_prices([suspects * model.per_container])
-                check_prices(_prices(model, root(), descriptor, data))
+                guard.check(data, _Totals())
             except ContainersError as error:
                 raise MessageTooLarge(str(error)) from None
         return parse(data)
 
     return parse_guarded
+
+
+@dataclasses.dataclass(slots=True)
+class _Totals:
+    """The counts for all protobuf messages in one request or reply. The suspects are those of `_Guard.check`."""
+
+    messages: int = 0
+    price: int = 0
+    suspects: int = 0
+    problem: str = ""
+
+    def add(self, prices: Iterable[int]) -> None:
+        before = self.price
+        for price in prices:
+            self.price += price
+            if self.price > LIMITS.decoded_bytes:
+                break
+        # Reading the free memory is too slow to repeat for each of many small messages.
+        if self.price > LIMITS.decoded_bytes or self.price >> 20 > before >> 20:
+            check_prices([self.price])
+
+
+class _Guard:
+    """Checks the serialized messages of one type."""
+
+    def __init__(self, descriptor: Any, declared: Any = Any) -> None:
+        fields, level, model = _all_nested(descriptor), {descriptor}, copy.copy(cost_model(declared))
+        for _ in range(_SHALLOW_DEPTH):
+            level = {field.message_type for each in level for field in _nested(each)}
+        self.has_lists = bool(level) or any(field.is_repeated for field in fields)
+        model.per_container = max(model.per_container, _widest(fields) * FIELD_BYTES) + _most_collections(
+            fields
+        )
+        # Groups cannot be split, so the bytes that could start a tag are counted instead.
+        # A tag's first byte has the low four bits of the number, and the wire type. A sender may pad the tag.
+        starts = {(field.number & 15) << 3 | (3 if field.type == field.TYPE_GROUP else 2) for field in fields}
+        has_groups = any(field.type == field.TYPE_GROUP for field in fields)
+        self._tags = bytes(starts | {start | 0x80 for start in starts}) if has_groups else b""
+        self._root = functools.cache(lambda: _Layout(FIELD_BYTES).cost(descriptor, _contents([model.root])))
+        self.model, self._descriptor = model, descriptor
+
+    def is_suspect(self, size: int) -> bool:
+        return (
+            (self.has_lists and size > LIMITS.max_containers * _MIN_MESSAGE_BYTES)
+            or (self.model.has_models and size > LIMITS.max_values)
+            or is_too_expensive(self.model.at_most(size // _MIN_MESSAGE_BYTES, size))
+        )
+
+    def check(self, data: bytes, totals: _Totals) -> None:
+        if self._tags:
+            totals.suspects += len(data) - len(bytes(data).translate(None, self._tags))
+            _check_messages(totals.suspects, len(data))
+            check_prices([totals.suspects * self.model.per_container])
+        totals.add(_prices(self.model, self._root(), self._descriptor, data, totals))
+
+
+_guard_of = functools.lru_cache(maxsize=4096)(_Guard)
+_totals: contextvars.ContextVar[_Totals | None] = contextvars.ContextVar("totals", default=None)
+
+
+def counting_messages(types: Iterable[Any], decode: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Wrap a msgpack or JSON decoder, so that the limits apply to all ``_pb2`` messages in its input together."""
+    descriptors = {each.descriptor for declared in types for each in protobuf_types(declared)}
+    if not descriptors:
+        return decode
+    unchecked = min(unchecked_bytes(json_costs((each,))) for each in descriptors)
+
+    def decode_counting(data: Any) -> Any:
+        if len(data) <= unchecked:
+            return decode(data)
+        token = _totals.set(totals := _Totals())
+        try:
+            return decode(data)
+        finally:
+            _totals.reset(token)
+            if totals.problem:  # msgspec and pydantic report it as an invalid value
+                raise MessageTooLarge(totals.problem) from None
+
+    return decode_counting
+
+
+def count_message(descriptor: Any, data: Any, *, is_json: bool) -> None:
+    """Count a message for `counting_messages` before it is parsed. Raises ValueError."""
+    if (totals := _totals.get()) is None:
+        return
+    try:
+        if is_json:
+            totals.add(json_costs((descriptor,)).prices(data))
+        else:
+            _guard_of(descriptor).check(data, totals)
+    except ContainersError as error:
+        totals.problem = str(error)
+        raise
+    except Exception:
+        raise ValueError(f"the data is not a valid {descriptor.full_name} message") from None
 
 
 @remembered
@@ -90,14 +171,20 @@ def json_costs(types: tuple[Any, ...]) -> CostModel:
     descriptor, *declared = types
     model, fields = copy.copy(cost_model(GenericAlias(tuple, tuple(declared)))), _all_nested(descriptor)
     held = _contents(cost for cost, _ in model.root.fields.values())
-    model.root = _Layout(_JSON_FIELD_BYTES).cost(descriptor, held)
+    is_untyped = descriptor.full_name in _UNTYPED
+    model.root = _ANY_JSON if is_untyped else _Layout(_JSON_FIELD_BYTES).cost(descriptor, held)
     model.per_container = max(model.per_container, _widest(fields) * _JSON_FIELD_BYTES) + _most_collections(
         fields
     )
     model.per_value = max(model.per_value, _JSON_SCALAR_BYTES)
-    if any(field.message_type.full_name in _UNTYPED for field in fields):
+    if is_untyped or any(field.message_type.full_name in _UNTYPED for field in fields):
         model.per_value = max(model.per_value, _JSON_VALUE_BYTES)
     return model
+
+
+@functools.lru_cache(maxsize=4096)
+def _by_number(descriptor: Any) -> dict[int, Any]:
+    return {field.number: field for field in all_fields(descriptor)}
 
 
 def _widest(fields: set[Any]) -> int:
@@ -110,11 +197,12 @@ def _most_collections(fields: set[Any]) -> int:
     return max(counts, default=0) * _COLLECTION_BYTES
 
 
+@functools.lru_cache(maxsize=4096)
 def _nested(descriptor: Any) -> list[Any]:
     """Return the fields that hold messages, except for maps of scalars."""
     return [
         field
-        for field in descriptor.fields
+        for field in _by_number(descriptor).values()
         if (inner := field.message_type)
         and not (inner.GetOptions().map_entry and not inner.fields[1].message_type)
     ]
@@ -132,9 +220,13 @@ def _all_nested(descriptor: Any) -> set[Any]:
 @functools.lru_cache(maxsize=4096)
 def _splitter(descriptor: Any) -> Any:
     """Return a message class in which every field is repeated, and nested messages are `bytes`."""
+    from google.protobuf import descriptor_pool
+    from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto
+    from google.protobuf.message_factory import GetMessageClass
+
     file = FileDescriptorProto(name="split.proto", syntax="proto3")
     message = file.message_type.add(name="Split")
-    for field in descriptor.fields:
+    for field in _by_number(descriptor).values():
         is_bytes = field.message_type or field.type == field.TYPE_STRING
         message.field.add(
             name=f"f{field.number}",
@@ -182,7 +274,7 @@ class _Layout:
         cost.size, cost.fields = max(cost.size, width * self._field_bytes), {}
         cost.branches = max([1, *(each.branches for each in expected if records)])
         self._known[descriptor, expected] = cost
-        for field in descriptor.fields:
+        for field in _by_number(descriptor).values():
             own = [fields[field.number] for fields in records.values() if field.number in fields]
             inner = _contents([each for each, _ in own] or expected - records.keys())
             saved = min((saved for _, saved in own), default=0)
@@ -197,15 +289,14 @@ class _Layout:
                 is_item = field.is_repeated or descriptor.GetOptions().map_entry
                 in_json = Cost(max(part.size, _JSON_SCALAR_BYTES * is_item), part.enum)
             if field.message_type and field.message_type.full_name in _UNTYPED:
-                in_json = Cost(_JSON_VALUE_BYTES)
-                in_json.members = (Cost(items=in_json), Cost(entries=(Cost(), in_json)))
+                in_json = _ANY_JSON
             if field.message_type and field.message_type.GetOptions().map_entry:
                 in_json = Cost(entries=(Cost(), part.fields.get("value", (Cost(), 0))[0]))
             elif field.is_repeated:
                 in_json = Cost(items=in_json)
             cost.fields[field.number] = part, saved
             cost.fields |= dict.fromkeys(
-                (field.name, field.json_name), (in_json, saved * (field.name == field.json_name))
+                (field.name, json_name(field)), (in_json, saved * (field.name == field.json_name))
             )
         return cost
 
@@ -221,9 +312,9 @@ def _fields_of(descriptor: Any, cost: Cost) -> dict[int, tuple[Cost, int]] | Non
     return {a.number: cost.fields[b.name] for a, b in pairs}
 
 
-def _prices(model: CostModel, root: Cost, descriptor: Any, data: bytes) -> Iterator[int]:
+def _prices(model: CostModel, root: Cost, descriptor: Any, data: bytes, totals: _Totals) -> Iterator[int]:
     """Yield the price of a message in parts. Raises ContainersError if it has too many messages or values."""
-    messages = values = 0
+    values = 0
     level = {(descriptor, root, 1): [data]}  # messages with the same cost and depth are priced together
     for _ in range(_MAX_DEPTH):
         below: dict[tuple[Any, Cost, int], list[bytes]] = collections.defaultdict(list)
@@ -232,10 +323,10 @@ def _prices(model: CostModel, root: Cost, descriptor: Any, data: bytes) -> Itera
             values += len(group) * bool(cost.shape)
             yield len(group) * (tries * cost.size + (tries - 1) * RETRY_BYTES)
             for each, items in split(b"".join(group)).ListFields():  # this merges them
-                field, (part, _) = descriptor.fields_by_number[each.number], cost.fields[each.number]
-                messages += len(items) * (field in nested)
+                field, (part, _) = _by_number(descriptor)[each.number], cost.fields[each.number]
+                totals.messages += len(items) * (field in nested)
                 values += len(items) * (field.message_type is None)
-                _check_messages(messages, len(data))
+                _check_messages(totals.messages, len(data))
                 check_values(model, values)
                 if field.message_type:
                     yield len(items) * FIELD_BYTES
@@ -251,4 +342,5 @@ def _prices(model: CostModel, root: Cost, descriptor: Any, data: bytes) -> Itera
             for message in group:  # only the omitted fields get their defaults
                 present = split(message).ListFields()
                 yield cost.defaults - sum(cost.fields[each.number][1] for each, _ in present)
-        level = below
+        if not (level := below):
+            return
