@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Iterable, Iterator
 from typing import Any, Final
 
 from rpcfw._core.codec import MessageError
+from rpcfw._core.codec.problems import MessageTooLarge
 from rpcfw._core.metadata import Metadata, SuccessOnly, merge_headers
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.result_error import no_stream_error, result_error
@@ -26,7 +27,6 @@ from rpcfw._protocols.http.exchange import Headers
 from rpcfw._protocols.http.headers import headers_of
 from rpcfw._protocols.http.misplaced import check_connect_query
 from rpcfw._protocols.http.uploads import YIELD_TO_LOOP, Upload
-from rpcfw._protocols.protobuf.expansion import MessageTooLarge
 from rpcfw._protocols.protobuf.method import NO_ITEM, ProtoMethod
 from rpcfw.errors import Code, RpcError
 
