@@ -85,7 +85,10 @@ def test_wrong_options_exit_with_2(rpcfw: Rpcfw, arguments: list[str]) -> None:
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["call", "--metdata", "a=b", "A.b"], "no such option: --metdata (Possible options: --metadata, "),
+        (
+            ["call", "--metdata", "a=b", "A.b"],
+            "no such option: --metdata (Possible options: --data, --metadata, ",
+        ),
         (["clal", "A.b"], "no such command 'clal'. Did you mean 'call'?"),
         (["call"], "missing argument '[URL] SERVICE.METHOD'"),
         (["list", "--timeout", "x"], "'--timeout': 'x': "),

@@ -6,7 +6,7 @@ import contextlib
 import json
 import re
 from collections.abc import AsyncIterator, Callable, Iterator
-from typing import Any
+from typing import Any, Literal
 
 from google.protobuf import json_format
 from google.protobuf.message import DecodeError, EncodeError
@@ -33,7 +33,7 @@ class JsonCall:
         self._fetched: dict[str, Any] = {}
         self._missing = ""
 
-    async def run(self, text: str, indent: int | None) -> None:
+    async def run(self, text: str, indent: Literal[2] | None) -> None:
         """Send the JSON messages in `text`, and print the replies."""
         spec, codec = self._spec, self._codec
         new = GetMessageClass(codec.descriptor.input_type)
@@ -67,7 +67,7 @@ class JsonCall:
             self._missing = name
             raise
 
-    async def _text_of(self, reply: Any, indent: int | None) -> str:
+    async def _text_of(self, reply: Any, indent: Literal[2] | None) -> str:
         try:
             return to_json(await self._convert(json_format.MessageToDict, reply), indent=indent)
         except ValueError as error:

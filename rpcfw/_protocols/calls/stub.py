@@ -14,8 +14,9 @@ import math
 import sys
 from asyncio import AbstractEventLoop, get_running_loop
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, ClassVar, NamedTuple, Protocol, Self, TypeVar
+from typing import Any, ClassVar, Protocol, Self, TypeVar
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from rpcfw._core import speedups as core
@@ -68,7 +69,7 @@ def caller_for(service: object, client: Caller) -> Caller:
     return client
 
 
-class _WithWaiting(NamedTuple):
+class _WithWaiting(Struct, frozen=True):
     """A handler that sets `Call.wait_for_ready`, so that other stubs have no overhead."""
 
     handler: Handler

@@ -45,3 +45,6 @@ def unpackb(
     max_map_len: int = -1,
     max_ext_len: int = -1,
 ) -> Any: ...
+
+class Packer:
+    def pack_map_pairs(self, pairs: list[tuple[Any, Any]]) -> bytes: ...
