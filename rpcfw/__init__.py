@@ -24,7 +24,15 @@ if TYPE_CHECKING:
     from rpcfw._client.cluster.events import ClusterEvent, Event, EventKind
     from rpcfw._client.cluster.options import ClusterOptions
     from rpcfw._client.started_streams import mark_started, wait_started
-    from rpcfw._core.call import Call, Handler, Middleware, current_call, detached, set_reply_metadata
+    from rpcfw._core.call import (
+        Call,
+        Handler,
+        Middleware,
+        current_call,
+        detached,
+        metadata_values,
+        set_reply_metadata,
+    )
     from rpcfw._core.call_route import CallRoute, Route
     from rpcfw._core.codec.containers import set_message_limits
     from rpcfw._core.custom_types import register_type
@@ -135,6 +143,7 @@ __all__ = [
     "local",
     "lookup",
     "mark_started",
+    "metadata_values",
     "method",
     "naming",
     "on_process_start",
@@ -158,7 +167,7 @@ _SOURCES = {
     "rpcfw._client.cluster.events": "ClusterEvent Event EventKind",
     "rpcfw._client.cluster.options": "ClusterOptions",
     "rpcfw._client.started_streams": "mark_started wait_started",
-    "rpcfw._core.call": "Call Handler Middleware current_call detached set_reply_metadata",
+    "rpcfw._core.call": "Call Handler Middleware current_call detached metadata_values set_reply_metadata",
     "rpcfw._core.call_route": "CallRoute Route",
     "rpcfw._core.codec.containers": "set_message_limits",
     "rpcfw._core.custom_types": "register_type",

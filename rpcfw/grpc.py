@@ -6,12 +6,16 @@ Example:
     ```
 """
 
+from rpcfw._core.call import metadata_values
 from rpcfw._imports import _keeper
-from rpcfw._protocols.grpc.server.metadata import add_trailers, metadata_values, send_headers
+from rpcfw._protocols.grpc.existing import interface_of
+from rpcfw._protocols.grpc.server.metadata import add_trailers, send_headers
 from rpcfw._protocols.grpc.server.protocol import Grpc
 from rpcfw._protocols.grpc.status import details_of, error_with_details
 from rpcfw._protocols.http.markers import HttpRule
 from rpcfw._protocols.protobuf.messages import AnyMessage, Empty, FieldMask, ProtoDescriptors, ProtoEnum
+from rpcfw._protocols.protobuf.packing import pack, parse, serialize, unpack
+from rpcfw._server.servicers.adapter import from_servicer
 
 __all__ = [
     "AnyMessage",
@@ -24,8 +28,14 @@ __all__ = [
     "add_trailers",
     "details_of",
     "error_with_details",
+    "from_servicer",
+    "interface_of",
     "metadata_values",
+    "pack",
+    "parse",
     "send_headers",
+    "serialize",
+    "unpack",
 ]
 
 _keeper.keep(__name__)

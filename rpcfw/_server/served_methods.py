@@ -100,6 +100,13 @@ def serve_methods(
             if code is not None:
                 codes[code] = method.path
         check_start_hooks(implementation)
+        if getattr(implementation, "_grpcio_interceptors", None) and any(
+            isinstance(wrap, IdempotencyCache) and wrap._scope is None for wrap in middleware
+        ):
+            raise ValueError(
+                f"IdempotencyCache would return stored results of {spec.name} without running its interceptors; pass "
+                "IdempotencyCache(scope=...) a function that checks and identifies the caller"
+            )
         services[spec.name] = (spec.version, methods)
     _check_idempotency_cache(middleware)
     for cache in (wrap for wrap in middleware if isinstance(wrap, IdempotencyCache)):

@@ -174,7 +174,7 @@ class Server:
         methods = serve_methods([*served, *own], middleware, self._executors, self.limits.connection)
         self._methods = methods
         self._dispatcher.methods = methods.by_name
-        self._dispatcher.gate = Gate(middleware)
+        self._dispatcher.gate, self._dispatcher.executors = Gate(middleware), self._executors
         self._dispatcher.has_cache = any(isinstance(wrap, IdempotencyCache) for wrap in middleware)
         self._host = Host(
             self._dispatcher,

@@ -70,6 +70,7 @@ class _Module:
         self._comments = _comments(protos[file.name])
         self._imports: set[str] = set()
         self._hidden: dict[str, str] = {}
+        self._bound: list[str] = []
 
     def text(self) -> str:
         file = self._file
@@ -77,13 +78,16 @@ class _Module:
         blocks += [self._message(each) for each in file.message_types_by_name.values()]
         services = [self._service(each) for each in file.services_by_name.values() if each.methods]
         blocks.append([f"{alias} = {name}" for name, alias in sorted(self._hidden.items())])
-        if services:
+        if services or self._bound:
+            self._imports.add("rpcfw.grpc")
             lines = textwrap.wrap(self._descriptors(), _WIDTH - 6)
             marker = [
                 "_DESCRIPTORS = rpcfw.grpc.ProtoDescriptors(",
                 *(f'    "{line}"' for line in lines),
                 ")",
             ]
+            if self._bound:
+                marker += ["_DESCRIPTORS.bind(", "    {", *self._bound, "    }", ")"]
             blocks += [marker, *services]
         made = f"Made by `rpcfw gen --from-proto {file.name}`."
         head = [
@@ -124,6 +128,7 @@ class _Module:
 
     def _message(self, message: Any) -> list[str]:
         attributes = names.attribute_names(message)
+        self._bound.append(f'        "{message.full_name}": {".".join(names.class_path(message))},')
         nested = [self._enum(each) for each in message.enum_types]
         nested += [self._message(each) for each in message.nested_types if not each.GetOptions().map_entry]
         fields: list[str] = []

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import importlib
+import re
 import sys
 from collections.abc import Callable, Iterable
 from typing import Any, Final
@@ -143,11 +144,21 @@ def _known(descriptor: Any, data: Any) -> Any:
     if type(data) is not dict:
         raise ValueError(f"expected an object for {descriptor.name}, got {type(data).__name__}")
     if descriptor.GetOptions().map_entry:
-        return {key: _known(descriptor.fields[1].message_type, value) for key, value in data.items()}
+        return {key: _known_value(descriptor.fields[1], value) for key, value in data.items()}
     fields, known = _fields_by_key(descriptor), dict[str, Any]()
     for key, value in data.items():
         if (field := fields.get(key)) and field.is_repeated and type(value) is list:
-            known[key] = [_known(field.message_type, item) for item in value]
+            known[key] = [_known_value(field, item) for item in value]
         elif field:
-            known[key] = None if value is None else _known(field.message_type, value)
+            known[key] = None if value is None else _known_value(field, value)
     return known
+
+
+def _known_value(field: Any, value: Any) -> Any:
+    is_bytes = (
+        field.type == field.TYPE_BYTES
+        or getattr(field.message_type, "full_name", "") == "google.protobuf.BytesValue"
+    )
+    if is_bytes and type(value) is str and not re.fullmatch(r"[\w+/\r\n-]*+[=\r\n]*", value, re.ASCII):
+        raise ValueError(f"{field.name} is not valid base64")  # json_format skips invalid characters
+    return _known(field.message_type, value)

@@ -55,6 +55,7 @@ class Dispatcher(Counts):
         methods: the served methods by path, such as `shop.Orders/get`.
         gate: decides which callers may see why a request was rejected.
         background: runs the work of `rpcfw.after_reply`. None on a client.
+        executors: the server's thread and process pools. None on a client.
         objects: the objects that this end has passed by reference.
         has_cache: whether the middleware includes an `IdempotencyCache`.
         draining: whether the server is shutting down. New calls are still served.
@@ -64,7 +65,7 @@ class Dispatcher(Counts):
         refused: the number of calls rejected before their handler ran.
     """
 
-    __slots__ = ("_calls", "_deadlines", "_loop", "background", "budget", "dev", "draining", "gate",
+    __slots__ = ("_calls", "_deadlines", "_loop", "background", "budget", "dev", "draining", "executors", "gate",
                  "has_cache", "methods", "objects", "observers", "refused", "settings", "stopped")  # fmt: skip
 
     def __init__(
@@ -89,6 +90,7 @@ class Dispatcher(Counts):
         self._deadlines: Deadlines | None = None
         self._loop = asyncio._get_running_loop()
         self.background: object = None
+        self.executors: object = None
         self.objects: object = None
         self.has_cache = False
 

@@ -19,13 +19,14 @@ from rpcfw._core.codec import MessageError
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.outcomes import unreadable_exception, unsendable
 from rpcfw._protocols.http.errors import EXECUTED, UnsafeToRetry
+from rpcfw._protocols.protobuf.messages import AnyMessage
 from rpcfw._protocols.protobuf.method import ProtoMethod
+from rpcfw._protocols.protobuf.packing import TYPE_PREFIX, pack
 from rpcfw.errors import REDIRECT_TO, Code, Origin, RpcError, error_info
 
 DETAILS: Final = "grpc_details"
 """The key in `RpcError.details` for protobuf messages, which are stored as pairs of a type name and bytes."""
 
-_TYPE_PREFIX: Final = "type.googleapis.com/"
 _DOMAIN: Final = "rpcfw"
 _UNESCAPED: Final = string.punctuation.replace("%", "") + " "
 _MAX_MESSAGE_BYTES: Final = 2048
@@ -47,7 +48,7 @@ class Status(NamedTuple):
 
     def trailers(self) -> list[tuple[str, str]]:
         """Return the gRPC trailers for this status."""
-        if sum(len(_TYPE_PREFIX + name) + len(data) for name, data in self.details) > _MAX_DETAILS_BYTES:
+        if sum(len(TYPE_PREFIX + name) + len(data) for name, data in self.details) > _MAX_DETAILS_BYTES:
             note = f"the error details are too large for gRPC, which allows {_MAX_DETAILS_BYTES:,} bytes"
             return Status(self.code, f"{self.message[:200]} ({note})").trailers()
         message = self.message.encode(errors="backslashreplace")[:_MAX_MESSAGE_BYTES].decode(errors="ignore")
@@ -145,8 +146,10 @@ def _add_detail(error: RpcError, name: str, data: bytes) -> None:
     details.setdefault(DETAILS, []).append([name, data])
 
 
-def error_with_details(code: Code, message: str, *details: Message) -> RpcError:
+def error_with_details(code: Code, message: str, *details: object) -> RpcError:
     """Create an `RpcError` that sends protobuf messages to gRPC callers as its status details.
+
+    A detail is a ``_pb2`` message, a generated dataclass, or an ``Any`` that holds one.
 
     Example:
         ```python
@@ -157,13 +160,16 @@ def error_with_details(code: Code, message: str, *details: Message) -> RpcError:
 
 
 def details_of(error: RpcError) -> list[any_pb2.Any]:
-    """Return the status details that a gRPC server sent with an error. Use `Unpack` to read each one."""
+    """Return the status details that a gRPC server sent with an error. Use `unpack` to read each one."""
     return [_as_any(detail) for detail in error.details.get(DETAILS, ())]
 
 
-def _packed(message: Message) -> tuple[str, bytes]:
-    return message.DESCRIPTOR.full_name, message.SerializeToString(deterministic=True)
+def _packed(message: object) -> tuple[str, bytes]:
+    if isinstance(message, Message) and not isinstance(message, any_pb2.Any):
+        return message.DESCRIPTOR.full_name, message.SerializeToString(deterministic=True)
+    packed = message if isinstance(message, AnyMessage | any_pb2.Any) else pack(message)
+    return packed.type_url.rpartition("/")[2], packed.value
 
 
 def _as_any(detail: Sequence[Any]) -> any_pb2.Any:
-    return any_pb2.Any(type_url=_TYPE_PREFIX + detail[0], value=detail[1])
+    return any_pb2.Any(type_url=TYPE_PREFIX + detail[0], value=detail[1])

@@ -15,6 +15,8 @@ from google.protobuf import json_format
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
+from rpcfw._core.custom_types.message_pools import TypeFinder
+from rpcfw._core.custom_types.messages import _known
 from rpcfw._protocols.protobuf.converter import located
 from rpcfw._protocols.protobuf.records import Convert, FieldError, check_oneofs, oneofs_of
 
@@ -34,7 +36,7 @@ class _UncommonError(Exception):
 def parse_json(descriptor: Any, data: bytes) -> Any:
     """Return the message in a JSON document. Unknown fields are ignored."""
     document, cls = json.loads(data.decode(), object_pairs_hook=_unique), GetMessageClass(descriptor)
-    if type(document) is not dict or _is_well_known(descriptor):
+    if type(document) is not dict or _is_uncommon(descriptor):
         return _parsed(descriptor, document)
     fields = _reader(descriptor)(document)
     try:
@@ -52,12 +54,15 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _parsed(descriptor: Any, document: Any) -> Any:
-    message, pool = GetMessageClass(descriptor)(), descriptor.file.pool
-    return json_format.ParseDict(document, message, ignore_unknown_fields=True, descriptor_pool=pool)
+    message = GetMessageClass(descriptor)()
+    pool: Any = TypeFinder(descriptor.file.pool)
+    return json_format.ParseDict(
+        _known(descriptor, document), message, ignore_unknown_fields=True, descriptor_pool=pool
+    )
 
 
-def _is_well_known(descriptor: Any) -> bool:
-    return bool(descriptor.full_name.startswith("google.protobuf."))
+def _is_uncommon(descriptor: Any) -> bool:
+    return bool(descriptor.full_name.startswith("google.protobuf.") or descriptor.extension_ranges)
 
 
 @functools.lru_cache(maxsize=4096)
@@ -97,7 +102,7 @@ def _field_reader(field: Any) -> Convert:
 
 def _value_reader(field: Any) -> Convert:
     if inner := field.message_type:
-        is_special = _is_well_known(inner) or inner.GetOptions().map_entry
+        is_special = _is_uncommon(inner) or inner.GetOptions().map_entry
         return _uncommon if is_special else lambda value: _reader(inner)(value)  # noqa: PLW0108  # it may be recursive
     if field.enum_type:
         numbers = {key: each.number for each in field.enum_type.values for key in (each.name, each.number)}

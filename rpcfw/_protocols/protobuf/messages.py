@@ -4,9 +4,16 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-from typing import Self
+import functools
+from collections.abc import Callable, Mapping
+from typing import Any, Final, Self
 
+from rpcfw._core.custom_types.message_pools import GENERATED
 from rpcfw._core.interface import Marker, MethodSpec, Schema
+from rpcfw._imports import import_module
+
+BOUND: Final[dict[type, Callable[[], Any]]] = {}
+"""A function that returns the descriptor, for each generated dataclass."""
 
 
 class ProtoEnum(enum.IntEnum):
@@ -29,6 +36,18 @@ class ProtoDescriptors(Marker):
     """
 
     data: str = dataclasses.field(repr=False)
+
+    def bind(self, classes: Mapping[str, type]) -> None:
+        """Record the generated dataclass of each of the file's messages, by full name. Generated code calls this."""
+        for name, cls in classes.items():
+            BOUND[cls] = GENERATED[name] = functools.partial(self._find, name)
+
+    def _find(self, name: str) -> Any:
+        return (
+            import_module("rpcfw._protocols.protobuf.descriptors")
+            ._embedded(self.data)
+            .FindMessageTypeByName(name)
+        )
 
     def _contract(self, _: MethodSpec) -> Schema:
         return {"numbered": True}

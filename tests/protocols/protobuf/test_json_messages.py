@@ -83,6 +83,22 @@ def draw(rng, descriptor, depth=0):
     return document
 
 
+def is_well_formed(descriptor, value):
+    """`json_format` reads a string or a list as an empty message, and skips invalid characters in base64."""
+    if descriptor is None or descriptor.file is not DESCRIPTOR.file or value is None:
+        return True
+    if type(value) is not dict or ":" in str(value.get("data")):
+        return False
+    if descriptor.GetOptions().map_entry:
+        return all(is_well_formed(descriptor.fields[1].message_type, each) for each in value.values())
+    found = [(field, value.get(key)) for field in descriptor.fields for key in (field.name, field.json_name)]
+    return all(
+        is_well_formed(field.message_type, each)
+        for field, part in found
+        for each in (part if field.is_repeated and type(part) is list else [part])
+    )
+
+
 def outcome(parse):
     try:
         return parse().SerializeToString(deterministic=True)
@@ -95,6 +111,7 @@ def test_random_documents_are_accepted_and_rejected_as_by_json_format():
     for _ in range(5_000):
         text = json.dumps(draw(rng, DESCRIPTOR)).encode()
         expected = outcome(lambda text=text: json_format.Parse(text, cls(), ignore_unknown_fields=True))
+        expected = expected if is_well_formed(DESCRIPTOR, json.loads(text)) else None
         assert outcome(lambda text=text: parse_json(DESCRIPTOR, text)) == expected, text
         accepted += bool(expected)
     assert accepted > 500

@@ -1,0 +1,1 @@
+"""Serves the servicers and interceptors that were written for grpcio."""

@@ -1,0 +1,228 @@
+"""`from_servicer` wraps a grpcio servicer and its interceptors in an rpcfw service."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import functools
+import inspect
+import types
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Sequence
+from typing import Any, NamedTuple
+
+from rpcfw._core.interface import MethodSpec, blocking_of, is_async, spec_of
+from rpcfw._core.interface.dependencies import dependencies_of
+from rpcfw._core.interface.markers import markers_of
+from rpcfw._core.interface.options import NO_OPTIONS, attach, options_of
+from rpcfw._core.items import aclosing
+from rpcfw._imports import import_module
+from rpcfw._protocols.grpc.existing import interface_of, services_in
+from rpcfw._server.executors import Executors, wait_for_abandoned
+from rpcfw._server.offload import run_in_thread, thread_items
+from rpcfw._server.servicers.context import ServicerContext, logger
+from rpcfw.errors import Code, InterfaceError, RpcError
+
+Send = Callable[[Any], Awaitable[None]]
+
+
+def from_servicer(
+    servicer: object, module: types.ModuleType, name: str | None = None, *, interceptors: Sequence[Any] = ()
+) -> Any:
+    """Return a service that runs an unchanged grpcio servicer, whose methods take a request and a context.
+
+    Args:
+        servicer: The object that you would pass to ``add_GreeterServicer_to_server``. Sync methods run in threads.
+        module: The module with the service's descriptor, such as ``greeter_pb2``.
+        name: The name of the service, if neither the module nor the servicer's base class identifies it.
+        interceptors: grpcio's server interceptors. They run for this service's calls over every protocol.
+
+    Raises:
+        InterfaceError: The servicer does not match the service.
+
+    Example:
+        ```python
+        server = rpcfw.serve(rpcfw.grpc.from_servicer(Greeter(), greeter_pb2), protocols=[rpcfw.grpc.Grpc()])
+        ```
+    """
+    if isinstance(servicer, type):
+        raise InterfaceError(f"expected a servicer, got its class; pass {servicer.__name__}() instead")
+    interceptors = tuple(interceptors or ())
+    for each in interceptors:
+        if isinstance(each, type) or not hasattr(each, "intercept_service"):
+            raise TypeError(
+                f"{each!r} is not a server interceptor; pass an object that has intercept_service()"
+            )
+    if len({is_async(each.intercept_service) for each in interceptors}) > 1:
+        raise TypeError(
+            "the interceptors mix sync and async code; define every intercept_service() in the same way"
+        )
+    bases = {cls.__name__ for cls in type(servicer).__mro__}
+    inherited = [each.name for each in services_in(module) if f"{each.name}Servicer" in bases]
+    interface = interface_of(module, name or (inherited[0] if len(inherited) == 1 else None))
+    methods = {
+        each.attribute: _implementation(servicer, each, interceptors)
+        for each in spec_of(interface).methods.values()
+    }
+    body = {**methods, "__module__": type(servicer).__module__, "_grpcio_interceptors": interceptors}
+    return type(type(servicer).__name__, (interface,), body)()
+
+
+def _implementation(servicer: object, spec: MethodSpec, interceptors: Sequence[Any]) -> Any:
+    """Return the method that runs a servicer's method, with the same rpcfw decorators."""
+    label, written = f"{type(servicer).__name__}.{spec.name}", getattr(servicer, spec.name, None)
+    if not callable(written):
+        raise InterfaceError(
+            f"{label} is missing; define it, or subclass the generated servicer of {spec.service}"
+        )
+    options = options_of(written) or NO_OPTIONS
+    if dependencies_of(written, []) or blocking_of(written) or options.offload:
+        raise InterfaceError(
+            f"{label} is a grpcio method, so it cannot have dependencies or choose where it runs; subclass "
+            "rpcfw.grpc.interface_of(...) instead of the servicer"
+        )
+    method = _Method(spec, written, interceptors)
+
+    async def unary(self: Any, request: Any) -> Any:
+        return await method.run(request, _refuse_write)
+
+    def stream(self: Any, request: Any) -> AsyncIterator[Any]:
+        return _sent_items(functools.partial(method.run, request))
+
+    function: Any = stream if spec.kind.streams_out else unary
+    function.__name__, function.__qualname__, function.__annotations__ = spec.attribute, label, {}
+    attach(function, options)
+    for marker in reversed(markers_of(spec.name, type(servicer))):
+        function = marker(function)
+    return function
+
+
+class _Method:
+    """Runs the calls of one method as grpcio does: the interceptors choose a handler, which receives a context."""
+
+    def __init__(self, spec: MethodSpec, written: Callable[..., Any], interceptors: Sequence[Any]) -> None:
+        self._grpc: Any = import_module("grpc")
+        self._spec, self._interceptors = spec, interceptors
+        create = getattr(
+            self._grpc, f"{_kind(spec.kind.streams_in, spec.kind.streams_out)}_rpc_method_handler"
+        )
+        self._handler = create(written, spec.parameters[0].type.FromString, spec.result.SerializeToString)
+
+    async def run(self, request: Any, send: Send) -> Any:
+        """Return the response, or pass each response of a stream to `send`."""
+        context = ServicerContext(self._grpc, request if self._spec.kind.streams_in else _only(request), send)
+        # Cancellation waits for a thread, and the thread may wait for the context to end, so it needs its own task.
+        task = asyncio.create_task(self._handle(context))
+        try:
+            await asyncio.wait([task])
+        finally:
+            context._end(is_cancelled=not task.done())
+            await _stop(task)
+        failure, status = task.exception(), context._conclude()
+        if status is None:
+            return task.result()
+        if failure and not isinstance(failure, self._grpc.aio.BaseError | NotImplementedError):
+            logger.error("%s: the servicer raised an exception", self._spec.path, exc_info=failure)
+        raise status
+
+    async def _handle(self, context: ServicerContext) -> Any:
+        server_context: Any = context._call.server_context
+        executors: Executors = server_context.locate()[1].executors
+        handler = await self._intercept(context, executors) if self._interceptors else self._handler
+        if handler is None:
+            raise RpcError(Code.UNIMPLEMENTED, f"{self._spec.path} is not available")
+        for name in ("request_deserializer", "response_serializer"):
+            if getattr(handler, name) not in (None, getattr(self._handler, name)):
+                raise TypeError(
+                    f"an interceptor replaced the {name}, which rpcfw does not run; wrap the handler instead"
+                )
+        function = getattr(handler, _kind(handler.request_streaming, handler.response_streaming))
+        is_blocking = not (is_async(function) or inspect.isasyncgenfunction(function))
+        if handler.request_streaming:
+            request: Any = context._blocking_requests() if is_blocking else context._requests
+        else:
+            request = await anext(context._requests, None)
+        start = functools.partial(function, request, context)
+        if is_blocking and handler.response_streaming:
+            async with executors.reserve_thread() as thread:
+                return await _write_all(thread_items(thread, lambda: start() or ()), context)
+        result = await _in_thread(executors, start) if is_blocking else start()
+        if inspect.isawaitable(result):
+            result = await result
+        return await _write_all(aiter(result), context) if isinstance(result, AsyncIterable) else result
+
+    async def _intercept(self, context: ServicerContext, executors: Executors) -> Any:
+        path = f"/{self._spec.service}/{self._spec.name}"
+
+        def find(details: Any) -> Any:
+            return self._handler if details.method == path else None
+
+        async def find_async(details: Any) -> Any:
+            return find(details)
+
+        is_blocking = not is_async(self._interceptors[0].intercept_service)
+        proceed: Any = find if is_blocking else find_async
+        for each in reversed(self._interceptors):
+            proceed = functools.partial(each.intercept_service, proceed)
+        start = functools.partial(proceed, _CallDetails(path, context.invocation_metadata()))
+        return await (_in_thread(executors, start) if is_blocking else start())
+
+
+class _CallDetails(NamedTuple):
+    method: str
+    invocation_metadata: Any
+
+
+def _kind(*streams: bool) -> str:
+    return "_".join("stream" if each else "unary" for each in streams)
+
+
+async def _in_thread(executors: Executors, work: Callable[[], Any]) -> Any:
+    """Run `work` in a thread, and keep the context variables that it sets."""
+    variables = contextvars.copy_context()
+    result = await run_in_thread(executors.threads(), functools.partial(variables.run, work))
+    for variable, value in variables.items():
+        variable.set(value)
+    return result
+
+
+async def _only(request: Any) -> AsyncIterator[Any]:
+    yield request
+
+
+async def _refuse_write(_: Any) -> None:
+    raise TypeError("this method has one response; return it instead of writing or yielding it")
+
+
+async def _write_all(responses: AsyncIterator[Any], context: ServicerContext) -> None:
+    async with aclosing(responses) as items:
+        async for item in items:
+            await context.write(item)
+
+
+async def _sent_items(run: Callable[[Send], Any]) -> AsyncIterator[Any]:
+    """Yield what `run` sends. It waits until each item is encoded, because it may then modify the message."""
+    queue: asyncio.Queue[Any] = asyncio.Queue()
+
+    async def send(item: Any) -> None:
+        queue.put_nowait(item)
+        await queue.join()
+
+    task = asyncio.create_task(run(send))
+    task.add_done_callback(queue.put_nowait)
+    try:
+        while (item := await queue.get()) is not task:
+            yield item
+            queue.task_done()
+        task.result()
+    finally:
+        await _stop(task)
+        with contextlib.suppress(ValueError):  # release other tasks that are writing
+            while True:
+                queue.task_done()
+
+
+async def _stop(task: asyncio.Task[Any]) -> None:
+    task.add_done_callback(lambda done: done.cancelled() or done.exception())
+    if task.cancel():
+        await wait_for_abandoned(task)

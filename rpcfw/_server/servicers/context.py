@@ -1,0 +1,212 @@
+"""`ServicerContext`, the `context` argument of a grpcio servicer's methods."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from typing import Any, Final, NamedTuple, NoReturn
+
+from google.rpc import status_pb2
+
+from rpcfw._core.call import current_call
+from rpcfw._core.metadata import grouped, parts_of
+from rpcfw._core.text.logs import get_logger
+from rpcfw._protocols.grpc.server.calls import GrpcCall
+from rpcfw._protocols.grpc.server.metadata import _pairs, add_trailers, send_headers
+from rpcfw._protocols.grpc.status import error_with_details
+from rpcfw._protocols.http.headers import RESERVED_METADATA
+from rpcfw.errors import Code, RpcError
+
+logger = get_logger("rpcfw")
+
+_DETAILS: Final = "grpc-status-details-bin"
+_HEADERS: Final = {key: header for header, key in RESERVED_METADATA.items()}
+_NAMES: Final = ("x509_subject_alternative_name", "x509_common_name")
+
+
+class Metadatum(NamedTuple):
+    """One header of a request."""
+
+    key: str
+    value: str | bytes
+
+
+class ServicerContext:
+    """The methods of both `grpc.ServicerContext` and `grpc.aio.ServicerContext`, for a call over any protocol."""
+
+    def __init__(
+        self, grpc: Any, requests: AsyncIterator[Any], send: Callable[[Any], Awaitable[None]]
+    ) -> None:
+        self._grpc, self._requests, self._send = grpc, requests, send
+        self._call, self._loop, self._thread = (
+            current_call(),
+            asyncio.get_running_loop(),
+            threading.get_ident(),
+        )
+        self._code: Any = None
+        self._details = ""
+        self._trailers: Any = ()
+        self._aborted: tuple[Any, str, Any] | None = None
+        self._callbacks: list[Callable[[], object]] = []
+        self._waiting: set[Any] = set()
+        self._is_done = self._is_cancelled = False
+
+    # The request
+
+    def invocation_metadata(self) -> tuple[Metadatum, ...]:
+        raw = getattr(getattr(self._call.server_context, "exchange", None), "raw_headers", ())
+        sent = grouped((key.decode(errors="replace"), value.decode(errors="replace")) for key, value in raw)
+        return tuple(
+            Metadatum(_HEADERS.get(key, key), part)
+            for key, value in self._call.metadata.items()  # middleware may have replaced a header
+            for part in (sent[key] if key in sent and ", ".join(sent[key]) == value else parts_of(value))
+        )
+
+    def peer(self) -> str:
+        host, _, port = self._call.peer.partition(" ")[0].rpartition(":")
+        if not port.isdigit():
+            return "unix:"
+        return f"ipv6:%5B{host}%5D:{port}" if ":" in host else f"ipv4:{host}:{port}"
+
+    def auth_context(self) -> dict[str, list[bytes]]:
+        certificate = getattr(self._call.server_context, "certificate", {})
+        subject = [pair for part in certificate.get("subject", ()) for pair in part]
+        found = {
+            "transport_security_type": ["ssl"] * bool(certificate),
+            _NAMES[0]: [name for _, name in certificate.get("subjectAltName", ()) if isinstance(name, str)],
+            _NAMES[1]: [name for key, name in subject if key == "commonName"],
+        }
+        return {key: [value.encode() for value in values] for key, values in found.items() if values}
+
+    def peer_identity_key(self) -> str | None:
+        return next((key for key in _NAMES if key in self.auth_context()), None)
+
+    def peer_identities(self) -> list[bytes] | None:
+        return self.auth_context().get(self.peer_identity_key() or "")
+
+    def time_remaining(self) -> float | None:
+        if self._call.deadline == math.inf:  # grpcio's blocking server returns a large number
+            return None if threading.get_ident() == self._thread else 2.0**63
+        return max(self._call.remaining_s(self._loop), 0.0)
+
+    async def read(self) -> Any:
+        return await anext(self._requests, self._grpc.aio.EOF)
+
+    # The response
+
+    async def write(self, message: Any) -> None:
+        if not self.is_active():
+            raise self._grpc.aio.UsageError("the call has ended")
+        await self._send(message)
+
+    def send_initial_metadata(self, initial_metadata: Any) -> Awaitable[None] | None:
+        async def send() -> None:
+            send_headers(initial_metadata or ())
+
+        if threading.get_ident() == self._thread:
+            return send()
+        self._wait(send())
+        return None
+
+    def set_trailing_metadata(self, trailing_metadata: Any) -> None:
+        self._trailers = trailing_metadata
+
+    def trailing_metadata(self) -> Any:
+        return self._trailers
+
+    def set_code(self, code: Any) -> None:
+        self._code = code
+
+    def code(self) -> Any:
+        return self._code
+
+    def set_details(self, details: str | bytes) -> None:
+        self._details = details.decode(errors="replace") if isinstance(details, bytes) else details
+
+    def details(self) -> str:
+        return self._details
+
+    def abort(self, code: Any, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
+        """Raise at once, so that the call fails with or without `await`, even if the servicer catches the error."""
+        self._code, self._trailers = code, trailing_metadata or self._trailers
+        self.set_details(details or self._details)
+        self._aborted = self._aborted or (code, self._details, self._trailers)
+        raise self._grpc.aio.AbortError("the servicer aborted the call")
+
+    def abort_with_status(self, status: Any) -> NoReturn:
+        self.abort(status.code, status.details, status.trailing_metadata)
+
+    def set_compression(self, compression: Any) -> None:
+        if isinstance(call := self._call.server_context, GrpcCall) and not (compression and call.has_headers):
+            call.use_gzip = bool(compression) and "gzip" in call.exchange.headers.get(
+                "grpc-accept-encoding", ""
+            )
+
+    def disable_next_message_compression(self) -> None:
+        self.set_compression(None)
+
+    # The end of the call
+
+    def cancel(self) -> None:
+        self._aborted = self._aborted or (Code.CANCELLED, "the servicer cancelled the call", ())
+
+    def is_active(self) -> bool:
+        return not (self._is_done or self._aborted)
+
+    def done(self) -> bool:
+        return not self.is_active()
+
+    def cancelled(self) -> bool:
+        return self._is_cancelled
+
+    def add_callback(self, callback: Callable[[], object]) -> bool:
+        self._callbacks.append(callback)
+        return not self._is_done
+
+    def add_done_callback(self, callback: Callable[[Any], object]) -> None:
+        self.add_callback(lambda: callback(self))
+
+    def _blocking_requests(self) -> Iterator[Any]:
+        while (request := self._wait(self.read())) is not self._grpc.aio.EOF:
+            yield request
+
+    def _wait(self, work: Coroutine[Any, Any, Any]) -> Any:
+        """Run a coroutine on the event loop from another thread. Raises `grpc.RpcError` if the call ends first."""
+        future = asyncio.run_coroutine_threadsafe(work, self._loop)
+        self._waiting.add(future)
+        try:
+            if self._is_done:
+                future.cancel()
+            return future.result()
+        except Exception:
+            if future.cancelled():
+                raise self._grpc.RpcError("the call has ended") from None
+            raise
+        finally:
+            self._waiting.discard(future)
+
+    def _end(self, *, is_cancelled: bool) -> None:
+        """Wake the threads that wait for the caller, and run the callbacks."""
+        self._is_done, self._is_cancelled = True, is_cancelled
+        for future in [*self._waiting]:
+            future.cancel()
+        for callback in self._callbacks:
+            try:
+                callback()
+            except Exception:
+                logger.exception("%s: a callback of the servicer's context failed", self._call.method.path)
+
+    def _conclude(self) -> RpcError | None:
+        """Add the trailers to the response, and return the error for the status that the servicer has set."""
+        given, message, trailers = self._aborted or (self._code, self._details, self._trailers)
+        pairs: list[Any] = list(_pairs(trailers or ()))
+        if own := [pair for pair in pairs if pair[0] != _DETAILS]:
+            add_trailers(own)
+        number = given.value[0] if isinstance(given, self._grpc.StatusCode) else given
+        if not (number or self._aborted):
+            return None
+        details = status_pb2.Status.FromString(dict(pairs).get(_DETAILS, b"")).details
+        code = Code(number or Code.UNKNOWN)
+        return error_with_details(code, message, *details) if details else RpcError(code, message)
