@@ -7,9 +7,13 @@ later.
 
 from __future__ import annotations
 
+import contextlib
+import difflib
 import enum
 from collections.abc import AsyncIterator, Iterable
+from typing import Any
 
+from rpcfw._core.call import current_call
 from rpcfw._core.interface import idempotent, local, service
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._imports import _keeper
@@ -18,9 +22,12 @@ from rpcfw.errors import Code, RpcError
 __all__ = ["Health", "Status"]
 
 HEALTH = "rpcfw.Health"
+WATCH = f"{HEALTH}/watch"
+_PROBES = ("liveness", "readiness", "startup")
+_MAX_NAME = 1024
 _RAFT_PEER = "raft.Peer"
 MAX_WATCHES = 1000
-"""The maximum number of open `Health.watch` streams per server, so that clients cannot exhaust its resources."""
+"""The lowest limit on open `Health.watch` streams. A server allows two for each connection that it can accept."""
 
 
 class Status(enum.StrEnum):
@@ -49,7 +56,9 @@ class Health:
         self.ended = False
         self._unready: frozenset[str] = frozenset()  # the Raft members without a majority
         self._failing: dict[object, str] = {}  # the names of the readiness checks that fail
-        self._watches = 0
+        self._custom: dict[str, Status] = {}  # the names that are not services
+        self._watches, self._max_watches = 0, MAX_WATCHES
+        self._dispatcher: Any = None
         self._changed = Notifier()
 
     @idempotent
@@ -67,13 +76,21 @@ class Health:
 
     async def watch(self, service: str = "") -> AsyncIterator[Status]:
         """Stream the current status of a service and every change to it, until the server shuts down."""
-        if self._watches >= MAX_WATCHES:
+        if len(service) > _MAX_NAME:
+            raise RpcError(
+                Code.INVALID_ARGUMENT, f"the name {service!r:.40} exceeds {_MAX_NAME:,} characters"
+            )
+        if self._watches >= self._max_watches:
             raise RpcError(
                 Code.RESOURCE_EXHAUSTED,
-                f"too many open health watch streams (limit: {MAX_WATCHES:,}); poll with check() instead",
+                f"too many open health watch streams (limit: {self._max_watches:,}); poll with check() instead",
                 executed=False,
             )
         self._watches += 1
+        counts = None
+        with contextlib.suppress(LookupError):
+            if current_call().method.path == WATCH and (counts := self._dispatcher):
+                counts.running -= 1  # a watch has its own limit, and adds no load
         try:
             last_sent: Status | None = None
             while True:
@@ -87,10 +104,14 @@ class Health:
                     await self.changed()
         finally:
             self._watches -= 1
+            if counts:
+                counts.running += 1
 
     @local
     def status(self, service: str = "") -> Status:
         """Return the status of a service, or SERVICE_UNKNOWN if there is no such service."""
+        if service in self._custom:
+            return Status.NOT_SERVING if self.ended else self._custom[service]
         if service:
             known = self._statuses.get(service, Status.SERVICE_UNKNOWN)
             is_down = self.ended or ((self._unready or self._failing) and service != _RAFT_PEER)
@@ -107,16 +128,23 @@ class Health:
         Call this on the server's event loop. Clients receive the status through heartbeats, and send their calls to
         other servers while the service is NOT_SERVING.
 
+        You can also set a name that is not a service, such as ``liveness``. It does not affect the server's status.
+
         Raises:
-            KeyError: The server has no such service.
+            KeyError: The name looks like that of a service, but the server has no such service.
             ValueError: The status is neither SERVING nor NOT_SERVING.
         """
         if status not in (Status.SERVING, Status.NOT_SERVING):
             raise ValueError(f"status must be Status.SERVING or Status.NOT_SERVING, got {status!r}")
-        if service and service not in self._statuses:
-            raise KeyError(f"unknown service {service!r} on this server; available services: {self._known()}")
-        for name in [service] if service else [*self._statuses]:
-            self._statuses[name] = Status(status)
+        if not service or service in self._statuses:
+            self._statuses |= dict.fromkeys([service] if service else self._statuses, Status(status))
+        elif service in self._custom or self._is_custom(service):
+            self._custom[service] = Status(status)
+        else:
+            raise KeyError(
+                f"unknown service {service!r} on this server; available services: {self._known()}; "
+                "for a status of your own, use a lowercase name that resembles none of them"
+            )
         self._changed.notify()
 
     @local
@@ -158,6 +186,13 @@ class Health:
     def _to_avoid(self) -> list[str]:
         """Return the services that heartbeats report. Checks do not hide a Raft member, which may be the leader."""
         return self.unhealthy() if _RAFT_PEER in self._statuses else self._not_ready()
+
+    def _is_custom(self, name: str) -> bool:
+        """Return whether a name is unlikely to be a misspelled service."""
+        last = name.rpartition(".")[2]
+        known = [each.rpartition(".")[2].lower() for each in self._statuses]
+        is_service = last[:1].isupper() or difflib.get_close_matches(last.lower(), known, cutoff=0.8)
+        return not is_service or last.lower() in _PROBES or name.startswith("grpc.")
 
     def _known(self) -> str:
         return ", ".join(sorted(self._statuses)) or "none"

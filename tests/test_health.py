@@ -11,9 +11,12 @@ import pytest
 import rpcfw
 from rpcfw._protocols.native.client.channel import Channel
 from rpcfw.generic import services_of
+from rpcfw.grpc import Grpc
 from rpcfw.health import MAX_WATCHES, Health, Status
-from tests.protocols.calls.place import Place, until
+from rpcfw.middleware import Bulkhead, ConcurrencyLimit
+from tests.protocols.calls.place import Place, limits, until
 from tests.protocols.calls.virtual import now, virtual_time
+from tests.protocols.grpc.raw import Peer
 
 
 @rpcfw.service("shop.Orders")
@@ -139,8 +142,8 @@ async def test_a_watch_whose_reader_goes_away_is_over_at_the_server_too(place: P
     await until(lambda: server.health._changed)
     watcher.cancel()
     await asyncio.wait([watcher])
-    await until(lambda: server.running == 0)
-    assert server.health._watches == 0
+    await until(lambda: server._dispatcher.served == 1)
+    assert server.health._watches == server.running == 0
     assert not server.health._changed
 
 
@@ -160,3 +163,56 @@ async def test_heartbeats_name_the_unhealthy_services(place: Place) -> None:
 async def test_a_server_lists_its_own_services_and_not_those_every_server_has(place: Place) -> None:
     server = await place.serve(Orders())
     assert [service.name for service in await services_of(place.connect(server))] == ["shop.Orders"]
+
+
+@pytest.mark.parametrize("is_grpc", [False, True])
+async def test_watches_use_no_call_capacity(place: Place, is_grpc: bool) -> None:
+    middleware = [ConcurrencyLimit(1), Bulkhead(1)]
+    server = await place.serve(
+        Orders(), middleware=middleware, limits=limits(max_running=1), protocols=[Grpc()]
+    )
+    if is_grpc:
+        peer = await Peer.open(server.endpoint, place.transports)
+    client, watches = place.connect(server), []
+    for count in (1, 2, 3):
+        if is_grpc:
+            peer.start("/grpc.health.v1.Health/Watch", bytes(5))
+            peer.flush()
+        else:
+            watches.append(await watching(client.stub(Health), ""))
+        await until(lambda count=count: server.health._watches == count)
+    watches.append(await watching(server.health, ""))
+    assert (server.running, server.health._max_watches) == (0, 2 * server.limits.max_connections)
+    assert await client.stub(Orders).get() == 1
+    with pytest.raises(rpcfw.RpcError, match="exceeds 1,024 characters"):
+        await watching(client.stub(Health), "a" * 1025)
+    server.health.end()
+    for watch, _ in watches:
+        assert [status async for status in watch] == [Status.NOT_SERVING]
+    if is_grpc:
+        peer.close()
+
+
+@pytest.mark.parametrize("name", ["liveness", "readiness", "shop.database", "grpc.health.v1.Health"])
+async def test_a_custom_name_is_independent_of_the_services_until_shutdown(name: str) -> None:
+    health = Health(["shop.Readings"])
+    watch, first = await watching(health, name)
+    health.set(name, Status.NOT_SERVING)
+    assert [*first, await anext(watch)] == [Status.SERVICE_UNKNOWN, Status.NOT_SERVING]
+    assert (health.status(), health.services(), health._not_ready()) == (
+        Status.SERVING,
+        ["shop.Readings"],
+        [],
+    )
+    health.set(name, Status.SERVING)
+    health.set("", Status.NOT_SERVING)
+    health._failing[0] = "database"
+    assert await health.check(name) is await anext(watch) is Status.SERVING
+    health.end()
+    assert [status async for status in watch] == [Status.NOT_SERVING]
+
+
+@pytest.mark.parametrize("name", ["Orders", "orders", "shop.order", "shp.Orders", "billing.Invoices"])
+def test_a_misspelled_service_is_not_a_custom_name(name: str) -> None:
+    with pytest.raises(KeyError, match="unknown service"):
+        Health(["shop.Orders"]).set(name, Status.NOT_SERVING)

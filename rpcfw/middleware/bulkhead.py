@@ -9,6 +9,7 @@ from typing import Any
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.checks.arguments import check_mapping, check_number
 from rpcfw._core.items import WatchedItems, through
+from rpcfw.health import WATCH
 from rpcfw.limiter.concurrency import Concurrency
 from rpcfw.limiter.priority import Priority, priority_of
 from rpcfw.limiter.refusal import refusal
@@ -87,7 +88,7 @@ class Bulkhead:
             except BaseException:
                 slots.leave()
                 raise
-            if call.method.kind.streams_out:
+            if call.method.kind.streams_out and (call.method.path != WATCH or service in self._shares):
                 return through(result, lambda items: WatchedItems(items, lambda _: slots.leave()))
             slots.leave()
             return result

@@ -11,6 +11,7 @@ from rpcfw._core.call import Call, Handler
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.items import WatchedItems, through
 from rpcfw.errors import RpcError
+from rpcfw.health import WATCH
 from rpcfw.limiter.concurrency import Concurrency
 from rpcfw.limiter.priority import Priority, priority_of
 from rpcfw.limiter.refusal import refusal
@@ -29,7 +30,7 @@ class ConcurrencyLimit:
     `executed=False`.
 
     Sheddable calls may use at most 80% of the slots. Once a critical call has been seen, 10% of the slots are reserved
-    for critical calls. A streaming reply holds its slot until the stream ends.
+    for critical calls. A streaming reply holds its slot until the stream ends, unless it is a health watch.
 
     Args:
         max_running: The maximum number of concurrent calls. Must be at least 1.
@@ -70,13 +71,15 @@ class ConcurrencyLimit:
         async def limited(call: Call) -> Any:
             priority = priority_of(call) if call.metadata_bytes else _NORMAL
             if not slots.enter(priority):
+                if call.method.path == WATCH:
+                    return await handler(call)
                 await self._wait(call, priority)
             try:
                 result = await handler(call)
             except BaseException:
                 release()
                 raise
-            if call.method.kind.streams_out:
+            if call.method.kind.streams_out and call.method.path != WATCH:
                 return through(result, lambda items: WatchedItems(items, lambda _: release()))
             release()
             return result

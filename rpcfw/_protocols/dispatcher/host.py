@@ -13,7 +13,7 @@ from rpcfw._core.endpoint import ALPN, Endpoint
 from rpcfw._core.interface import ServiceSpec
 from rpcfw._protocols.dispatcher.connection_set import ConnectionSet
 from rpcfw._protocols.dispatcher.dispatcher import Dispatcher
-from rpcfw.health import Health
+from rpcfw.health import MAX_WATCHES, Health
 from rpcfw.transport import Transport, is_among_last
 
 _DETECTION_BYTES = 4
@@ -113,6 +113,10 @@ class Host:
     shares_ports: bool = False
     protocols: list[BuiltinProtocol] = dataclasses.field(default_factory=list)
     connections: ConnectionSet = dataclasses.field(default_factory=ConnectionSet)
+
+    def __post_init__(self) -> None:
+        self.health._dispatcher = self.dispatcher
+        self.health._max_watches = max(MAX_WATCHES, 2 * self.limits.max_connections)
 
     @property
     def free_connections(self) -> int:
