@@ -164,6 +164,11 @@ def test_a_registration_is_published_as_a_triple_url():
         ("tri://h:1/s?version=1&group=a", {"version": "*", "group": "a"}, True),
         ("tri://h:1/s?enabled=false", {}, False),
         ("tri://h:1/s?disabled=true", {}, False),
+        ("tri://h:1/s?enabled=FALSE", {}, False),
+        ("tri://h:1/s?disabled=True", {}, False),
+        ("tri://h:1/s?default.version=1", {}, False),
+        ("tri://h:1/s?default.version=1&default.group=a", {"version": "1", "group": "a"}, True),
+        ("tri://h:1/s?version=2&default.version=1", {"version": "2"}, True),
         ("tri://[/s", {}, False),
         ("not a URL", {}, False),
     ],
@@ -192,3 +197,15 @@ async def test_a_registration_that_dubbo_cannot_use_is_rejected(options, endpoin
         with pytest.raises(RpcError, match=message) as caught:
             await enter(registry, Registration(SERVICE, Endpoint.parse(endpoint)))
     assert caught.value.code is Code.INVALID_ARGUMENT
+
+
+def test_parameters_are_read_and_written_as_in_java():
+    layout, url = (
+        DubboLayout("/dubbo"),
+        "tri://h:1/s?default.version=1&weight=-1&revision=1+b%41&ssl-enabled=TRUE",
+    )
+    found = layout.read(SERVICE, quote(url, safe=""), b"")
+    assert (str(found.endpoint), found.version) == ("grpcs://h:1?weight=0&tri-service-version=1", "1+b%41")
+    name = layout.name(Registration(SERVICE, Endpoint.parse("tcp://h:1?tag=灰度"), "1+b&c"), "a1")
+    assert "&dubbo.tag=灰度&" in unquote(name)
+    assert layout.read(SERVICE, name, b"").version == "1+b&c"

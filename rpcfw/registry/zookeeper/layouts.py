@@ -7,6 +7,7 @@ a server can delete its own node without the risk of deleting its successor's.
 from __future__ import annotations
 
 import dataclasses
+import re
 from typing import Protocol
 from urllib.parse import parse_qsl, quote, unquote, unquote_plus, urlencode, urlsplit
 
@@ -16,6 +17,7 @@ from rpcfw.registry.registration import Registration, from_network
 _USES_TLS = {"tcp": False, "grpc": False, "tls": True, "grpcs": True}
 _SHARED_LABELS = {"zone": "zone", "tag": "dubbo.tag"}
 """Maps endpoint labels to the parameters of a Dubbo URL."""
+_ESCAPES = {ord(each): quote(each) for each in "%&+#;=?\t\r\n"}
 _HEADER_LABELS = {"tri-service-version": "version", "tri-service-group": "group"}
 
 
@@ -106,7 +108,7 @@ class DubboLayout:
             "rpcfw.id": token,
         }
         # Dubbo escapes only the whole URL, so values are escaped as little as possible.
-        query = urlencode({name: value for name, value in parameters.items() if value}, safe=":/,@")
+        query = "&".join(f"{name}={value.translate(_ESCAPES)}" for name, value in parameters.items() if value)
         return quote(f"tri://{endpoint.address.partition('://')[2]}/{registration.service}?{query}", safe="")
 
     def address(self, name: str) -> str:
@@ -116,15 +118,18 @@ class DubboLayout:
             wanted in ("*", parameters.get(parameter, ""))
             for parameter, wanted in (("version", self.version), ("group", self.group))
         )
-        enabled = parameters.get("enabled") != "false" and parameters.get("disabled") != "true"
+        enabled = (
+            parameters.get("enabled", "true").lower() == "true" != parameters.get("disabled", "").lower()
+        )
         return address if scheme == "tri" and matches and enabled else ""
 
     def read(self, service: str, name: str, data: bytes) -> Registration:
         """Convert the provider's URL to a registration with a gRPC endpoint. Dubbo does not use the node's data."""
         _, address, parameters = _split(name)
+        parameters["weight"] = re.sub(r"^-\d+$", "0", parameters.get("weight", "100"))
         labels = {"weight": "weight", **_SHARED_LABELS, **_HEADER_LABELS}
         query = urlencode({label: parameters[key] for label, key in labels.items() if key in parameters})
-        scheme = "grpcs" if parameters.get("ssl-enabled") == "true" else "grpc"
+        scheme = "grpcs" if parameters.get("ssl-enabled", "").lower() == "true" else "grpc"
         endpoint = Endpoint.parse(f"{scheme}://{address}?{query}")
         version = parameters.get("revision", "1.0")
         return from_network(Registration(service, endpoint, version).to_json())
@@ -136,4 +141,6 @@ def _split(name: str) -> tuple[str, str, dict[str, str]]:
         url = urlsplit(unquote_plus(name))
     except ValueError:
         return "", "", {}
-    return url.scheme, url.netloc, dict(parse_qsl(url.query))
+    # Only rpcfw escapes values. Older providers prefix the settings that all their services share with "default.".
+    own = dict(parse_qsl(url.query if "rpcfw.id=" in url.query else quote(url.query, safe="&=")))
+    return url.scheme, url.netloc, {key.removeprefix("default."): value for key, value in own.items()} | own
