@@ -83,7 +83,7 @@ async def test_connect_reports_errors_with_an_http_status(ask):
     async with served(sold_out) as setup:
         assert await call("Act", b"{}") == (404, "not_found", "7")
         assert await call("Echo", b"{") == (400, "invalid_argument", None)
-        assert await call("Produce", b"{}") == (501, "unimplemented", None)
+        assert await call("Produce", b"{}") == (415, "unimplemented", None)
         timeout = {"connect-timeout-ms": "10"}
         assert await call("Sleep", b'{"seconds": 9}', **timeout) == (504, "deadline_exceeded", None)
 

@@ -19,10 +19,10 @@ from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.result_error import no_stream_error, result_error
 from rpcfw._protocols.grpc.http2.server import Http2Exchange
 from rpcfw._protocols.grpc.messages import MessageReader, append_part, decompress, send_items, too_large
-from rpcfw._protocols.grpc.server.dialects import Dialect
+from rpcfw._protocols.grpc.server.dialects import Dialect, send_connect_error
 from rpcfw._protocols.grpc.status import status_of
 from rpcfw._protocols.http.calls import LARGE_BYTES, ExchangeContext
-from rpcfw._protocols.http.errors import EXECUTED
+from rpcfw._protocols.http.errors import EXECUTED, HttpError
 from rpcfw._protocols.http.exchange import Headers
 from rpcfw._protocols.http.headers import headers_of
 from rpcfw._protocols.http.misplaced import check_connect_query
@@ -33,7 +33,8 @@ from rpcfw.errors import Code, RpcError
 Pairs = Iterable[tuple[str, str | bytes]]
 
 _MAX_PADDING: Final = 4096
-_RESERVED: Final = ("content-type", EXECUTED)
+_RESERVED: Final = ("content-type", "connect-content-encoding", EXECUTED)
+_GET_PARAMETERS: Final = ("message", "encoding", "base64", "compression", "connect")
 
 
 class GrpcCall(ExchangeContext, eq=False):
@@ -158,13 +159,17 @@ class GrpcCall(ExchangeContext, eq=False):
                 raise too_large(limit)
             message = b"".join(parts) if self.encoding == "identity" else decompress(b"".join(parts), limit)
             if self.exchange.query and self.dialect.is_json:
-                check_connect_query(self.exchange.query, self.codec.descriptor.input_type.fields, message)
+                own = _GET_PARAMETERS if self.exchange.method == "GET" else ()
+                fields = [each for each in self.codec.descriptor.input_type.fields if each.name not in own]
+                check_connect_query(self.exchange.query, fields, message)
         else:
             if self.dialect.is_base64:  # each part of the body has its own padding
-                body = b"".join(parts)
+                body = b"".join(parts).translate(None, b" \t\r\n")
                 if body.count(b"=") > _MAX_PADDING:
                     raise RpcError(Code.INVALID_ARGUMENT, "the base64 body consists of too many parts")
-                parts = [b"".join(map(base64.b64decode, re.findall(rb"[^=]+=*", body)))]
+                parts = [
+                    b"".join(base64.b64decode(part, None, True) for part in re.findall(rb"[^=]+=*", body))
+                ]
             reader = MessageReader(limit, self.encoding)
             messages = itertools.chain.from_iterable(map(reader.feed, parts))
             first = next(messages, None)
@@ -175,6 +180,8 @@ class GrpcCall(ExchangeContext, eq=False):
                 self.upload is None and (next(messages, b"") or next(messages, None) is not None)
             ):
                 raise RpcError(Code.UNIMPLEMENTED, f"{self.codec.path} requires exactly one request message")
+            if self.upload is None:
+                reader.finish()
             message = first
         self._hold(len(message))
         return message
@@ -299,7 +306,16 @@ class GrpcCall(ExchangeContext, eq=False):
         refused = isinstance(error, RpcError) and error.executed is False
         kept = [pair for pair in self.trailers if type(pair[1]) is not SuccessOnly]
         trailers = [*kept, (EXECUTED, "false")] if refused else kept
-        self.dialect.end(self.exchange, status_of(error, method, self.codec), trailers)
+        status = status_of(error, method, self.codec)
+        if (
+            self.dialect.is_for_browsers
+            and method is None
+            and isinstance(error, HttpError)
+            and error.status in (405, 415)
+        ):
+            send_connect_error(self.exchange, error.status, error.headers, status)
+        else:
+            self.dialect.end(self.exchange, status, trailers)
         if self.cancelled and isinstance(self.exchange, Http2Exchange):
             self.exchange.is_streaming = (
                 False  # the deadline has passed, so unread items must not stay forever

@@ -19,9 +19,11 @@ from rpcfw._protocols.http.errors import JSON_HEADERS
 from rpcfw._protocols.http.exchange import Exchange, Headers
 from rpcfw.errors import Code, RpcError
 
+WEB_TEXT: Final = "application/grpc-web-text"
 _UNITS: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _OK: Final = (("grpc-status", "0"),)
 _ENCODED_OK: Final = encode_headers(_OK)
+_CODECS: Final = ("", "proto", "protobuf", "x-protobuf", "data", "json")  # Dubbo for Python sends "+data"
 _WEB_TRAILERS: Final = 0x80
 _CONNECT_END: Final = 0x02
 
@@ -32,18 +34,20 @@ class Dialect:
     Attributes:
         is_json: Whether messages use protobuf's JSON format.
         is_framed: Whether each message has a length prefix.
-        is_base64: Whether the request and response bodies are encoded as base64.
+        is_base64: Whether the request body is encoded as base64.
         is_for_browsers: Whether a web page can send such requests.
+        is_supported: Whether rpcfw has the codec.
     """
 
     encoding_header = "grpc-encoding"
     accept_header = "grpc-accept-encoding"
     timeout_header = "grpc-timeout"
-    is_framed, is_base64, is_for_browsers = True, False, False
+    is_framed, is_base64, is_for_browsers, is_supported = True, False, False, True
 
     def __init__(self, content_type: str) -> None:
         self.is_json = content_type.endswith("json")
         self.headers = (("content-type", content_type), (self.accept_header, ",".join(ENCODINGS)))
+        self._writes_base64 = "-text" in content_type
         self._head = [(b":status", b"200"), *encode_headers(self.headers)]
 
     def timeout_s(self, headers: Mapping[str, str]) -> float:
@@ -51,7 +55,8 @@ class Dialect:
         text = headers[self.timeout_header]
         digits, unit = (text[:-1], text[-1:]) if self.timeout_header == "grpc-timeout" else (text, "m")
         if not (digits.isascii() and digits.isdigit() and len(digits) <= 20 and unit in _UNITS):
-            raise RpcError(Code.INTERNAL, f"invalid {self.timeout_header} header: {text!r:.40}")
+            code = Code.INTERNAL if self.timeout_header == "grpc-timeout" else Code.INVALID_ARGUMENT
+            raise RpcError(code, f"invalid {self.timeout_header} header: {text!r:.40}")
         return min(int(digits) * _UNITS[unit], 1000 * MAX_TIMEOUT_S)
 
     def start(self, exchange: Exchange, headers: Headers) -> None:
@@ -61,7 +66,7 @@ class Dialect:
 
     def write(self, exchange: Exchange, data: bytes) -> None:
         """Send messages that already have their length prefixes."""
-        exchange.write(base64.b64encode(data) if self.is_base64 else data)
+        exchange.write(base64.b64encode(data) if self._writes_base64 else data)
 
     def reply(
         self, exchange: Exchange, headers: Headers, message: bytes, trailers: Headers, use_gzip: bool
@@ -95,10 +100,6 @@ class Web(Dialect):
     """gRPC-Web, which sends the trailers as the last message."""
 
     is_for_browsers = True
-
-    def __init__(self, content_type: str) -> None:
-        super().__init__(content_type)
-        self.is_base64 = "-text" in content_type
 
     def start(self, exchange: Exchange, headers: Headers) -> None:
         exchange.start(200, [*self.headers, ("x-accel-buffering", "no"), *headers])
@@ -154,8 +155,13 @@ class ConnectUnary(Dialect):
 
     def end(self, exchange: Exchange, status: Status | None, trailers: Headers) -> None:
         assert status is not None
-        headers = [*JSON_HEADERS, *((f"trailer-{name}", value) for name, value in trailers)]
-        exchange.respond(STATUS_OF[status.code], headers, json.dumps(_connect_error(status)).encode())
+        headers = [(f"trailer-{name}", value) for name, value in trailers]
+        send_connect_error(exchange, STATUS_OF[status.code], headers, status)
+
+
+def send_connect_error(exchange: Exchange, http_status: int, headers: Headers, status: Status) -> None:
+    """Send an error as the whole response."""
+    exchange.respond(http_status, [*JSON_HEADERS, *headers], json.dumps(_connect_error(status)).encode())
 
 
 def _connect_error(status: Status) -> dict[str, Any]:
@@ -165,15 +171,18 @@ def _connect_error(status: Status) -> dict[str, Any]:
 
 
 @functools.lru_cache(maxsize=64)
-def dialect_of(header: str) -> Dialect | None:
+def dialect_of(header: str, accepts_text: bool = False) -> Dialect | None:
     """Return the dialect for a Content-Type header, or None if it belongs to none of them."""
     kind, _, codec = header.partition(";")[0].strip().lower().partition("+")
-    suffix = "+json" if codec == "json" else "+proto" if codec == "proto" else ""  # Dubbo sends "+data"
+    suffix = "+json" if codec == "json" else "+proto" if codec == "proto" else ""
     if kind == "application/grpc":
-        return Dialect(kind + suffix)
-    if kind in ("application/grpc-web", "application/grpc-web-text"):
-        return Web(kind + (suffix or "+proto"))
-    if kind == "application/connect" and suffix:
-        return ConnectStream(kind + suffix)
-    media_type = parse_content_type(header)[0]
-    return ConnectUnary(media_type) if media_type in (JSON, "application/proto") else None
+        dialect = Dialect(kind + suffix)
+    elif kind in ("application/grpc-web", WEB_TEXT):
+        dialect = Web((WEB_TEXT if accepts_text else kind) + (suffix or "+proto"))
+    elif kind == "application/connect" and codec:
+        dialect = ConnectStream(kind + (suffix or "+proto"))
+    else:
+        media_type = parse_content_type(header)[0]
+        return ConnectUnary(media_type) if media_type in (JSON, "application/proto") else None
+    dialect.is_supported, dialect.is_base64 = codec in _CODECS, kind == WEB_TEXT
+    return dialect

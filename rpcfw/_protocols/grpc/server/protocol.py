@@ -13,13 +13,17 @@ from rpcfw._protocols.dispatcher.host import Host, ProtocolDetector
 from rpcfw._protocols.grpc.http2.server import Http2Connection, Http2Exchange
 from rpcfw._protocols.grpc.messages import ENCODINGS
 from rpcfw._protocols.grpc.server.calls import GrpcCall
-from rpcfw._protocols.grpc.server.dialects import Dialect, dialect_of
+from rpcfw._protocols.grpc.server.dialects import WEB_TEXT, ConnectUnary, Dialect, dialect_of
 from rpcfw._protocols.grpc.server.standard import Route, standard_routes
+from rpcfw._protocols.grpc.server.variants import GetCall, SharedPath, allows_get, java_routes, query_of
 from rpcfw._protocols.grpc.status import status_of
+from rpcfw._protocols.http.calls import HttpCall
+from rpcfw._protocols.http.encodings import JSON, accepts_gzip
 from rpcfw._protocols.http.errors import EXECUTED, HttpError, fail_request, send_error
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.headers import metadata_of
 from rpcfw._protocols.http.listening import HttpProtocol
+from rpcfw._protocols.http.operations import Operation
 from rpcfw._protocols.http.policies.browsers import BrowserPolicy
 from rpcfw._protocols.http.protocol import Http
 from rpcfw._protocols.protobuf import model_fields
@@ -28,6 +32,9 @@ from rpcfw._protocols.protobuf.method import proto_method, unavailable
 from rpcfw.errors import Code, RpcError
 
 logger = get_logger("rpcfw")
+
+_UNKNOWN_CODEC = ConnectUnary(JSON)
+_UNKNOWN_CODEC.is_supported = False
 
 
 class Grpc(HttpProtocol):
@@ -97,6 +104,7 @@ class Grpc(HttpProtocol):
         self._routes |= {
             codec.path: (method, codec, GrpcCall) for method, codec in zip(methods, codecs, strict=True)
         }
+        self._java_routes = java_routes(self._routes)
 
     async def start(self, dispatcher: Dispatcher, /) -> None:
         """Start listening, and warn about services that have no protobuf lock file."""
@@ -125,22 +133,40 @@ class Grpc(HttpProtocol):
             self._call(exchange, dialect, route)
             return
         http = self._http()
-        is_json = dialect is not None and dialect.is_json and not dialect.is_framed
-        is_connect = "connect-protocol-version" in headers or (
-            route is not None and exchange.path[1:] != route[0].path
-        )
-        if http is not None and is_json and not is_connect:
+        if route is not None and ("encoding" in (query := query_of(exchange)) or "connect" in query):
             dialect = None
-        policy = self._policy if self._has_own_policy or http is None else http.policy
-        if (
-            http is not None
-            and dialect is None
-            and not (exchange.method == "OPTIONS" and route and self._has_own_policy)
-        ):
+            if http is None or query.get("connect") == "v1" or not _operation(http, exchange):
+                is_known = query.get("encoding") in ("json", "proto")
+                dialect = dialect_of(f"application/{query['encoding']}") if is_known else _UNKNOWN_CODEC
+        elif dialect is None:
+            if route and exchange.method == "POST" and http and not _operation(http, exchange):
+                dialect = _UNKNOWN_CODEC
+        elif dialect.is_framed:
+            dialect = dialect_of(headers["content-type"], WEB_TEXT in headers.get("accept", ""))
+        elif http is not None and dialect.is_json and "connect-protocol-version" not in headers:
+            if route is None:
+                dialect = None
+            elif exchange.path[1:] == route[0].path and (operation := _operation(http, exchange)):
+                http.handle(exchange)
+                call = exchange.listener
+                if isinstance(call, HttpCall) and not (
+                    operation.is_rest or operation.stream or exchange.query
+                ):
+                    exchange.listener = SharedPath(
+                        call, route, lambda: self._for_browser(exchange, dialect, route)
+                    )
+                return
+        if http and dialect is None and not (exchange.method == "OPTIONS" and route and self._has_own_policy):
             http.handle(exchange)
-        elif not policy.allows(exchange):
+        else:
+            self._for_browser(exchange, dialect, route)
+
+    def _for_browser(self, exchange: Exchange, dialect: Dialect | None, route: Route | None) -> None:
+        """Start a gRPC-Web or Connect call, if the browser policy allows it."""
+        http = None if self._has_own_policy else self._http()
+        if not (http.policy if http else self._policy).allows(exchange):
             return
-        elif dialect is None or not dialect.is_for_browsers:
+        if dialect is None or not dialect.is_for_browsers:
             fix = "use gRPC over HTTP/2, gRPC-Web or Connect, or enable plain HTTP with --http or rpcfw.http.Http()"
             send_error(exchange, HttpError(415, f"unsupported request; {fix}"))
         else:
@@ -156,10 +182,15 @@ class Grpc(HttpProtocol):
             self._proxies.apply(exchange)
         try:
             metadata = metadata_of(headers, dispatcher.settings.max_metadata_bytes)
-            if route is None or exchange.method != "POST":
+            if route is None and not (
+                "tri-consumer-appname" in headers and (route := self._java_routes.get(exchange.path))
+            ):
                 reason = self._unavailable.get(exchange.path, f"unknown method {exchange.path!r:.200}")
                 raise RpcError(Code.UNIMPLEMENTED, reason)
             method, codec, call_class = route
+            if exchange.method != "POST" or not dialect.is_supported:
+                _check_get(exchange, dialect, route)
+                call_class = GetCall
             if codec.described is not None and model_fields.HEADER in headers:
                 codec = codec.described
             timeout_s = (
@@ -172,27 +203,49 @@ class Grpc(HttpProtocol):
             call = call_class(exchange, dispatcher, metadata, dialect, method, codec, timeout_s)
             if self._gzip or dialect.is_for_browsers or dialect.encoding_header in headers:
                 self._negotiate(call)
+            call.begin()
         except RpcError as error:
             asked: ServedMethod | str = exchange.path[:200] if route is None else route[0]
             GrpcCall(exchange, dispatcher, metadata, dialect).reject(asked, error)
-        else:
-            call.begin()
 
     def _negotiate(self, call: GrpcCall) -> None:
         """Select the compression of a call, and check that its dialect supports the method. Raises RpcError."""
         dialect, headers, descriptor = call.dialect, call.exchange.headers, call.codec.descriptor
-        call.encoding = headers.get(dialect.encoding_header, "identity").lower()
+        query = query_of(call.exchange)
+        if (version := query.get("connect", "v" + headers.get("connect-protocol-version", "1"))) != "v1":
+            raise HttpError(400, f"unsupported Connect version {version!r:.40}; use version 1")
+        coding = query.get("compression") if query else headers.get(dialect.encoding_header)
+        call.encoding = (coding or "identity").lower()
         if call.encoding not in ENCODINGS:
-            raise RpcError(Code.UNIMPLEMENTED, f"unsupported compression {call.encoding!r:.40}; use gzip")
-        call.use_gzip = call.encoding == "gzip" or (
-            self._gzip and "gzip" in headers.get(dialect.accept_header, "")
-        )
+            raise HttpError(501, f"unsupported compression {coding!r:.40}; use gzip, deflate or identity")
+        accepted = headers.get(dialect.accept_header, call.encoding)
+        call.use_gzip = (self._gzip or call.encoding == "gzip") and accepts_gzip(accepted)
         if (descriptor.client_streaming or descriptor.server_streaming) and not dialect.is_framed:
-            raise RpcError(
-                Code.UNIMPLEMENTED, "this method is a stream; use Content-Type: application/connect+json"
-            )
+            raise _unsupported_type("this method is a stream; use Content-Type: application/connect+json")
         if descriptor.client_streaming and dialect.is_base64:
             raise RpcError(Code.UNIMPLEMENTED, "gRPC-Web does not support client streams in its text format")
+
+
+def _operation(http: Http, exchange: Exchange) -> Operation | None:
+    return http._gateway._router.find(exchange.method, exchange.path)[0]
+
+
+def _check_get(exchange: Exchange, dialect: Dialect, route: Route) -> None:
+    """Raise HttpError unless a request is a Connect GET with a known codec, for a method that allows it."""
+    if not dialect.is_supported:
+        name = query_of(exchange).get("encoding", exchange.headers.get("content-type", ""))
+        raise _unsupported_type(f"unsupported codec {name!r:.100}; use proto or json")
+    allowed = "GET, POST" if allows_get(route) and not dialect.is_framed else "POST"
+    if allowed == "POST" or exchange.method != "GET":
+        raise HttpError(
+            405, f"{exchange.method} is not allowed for this method; use POST", [("allow", allowed)]
+        )
+
+
+def _unsupported_type(message: str) -> HttpError:
+    error = HttpError(415, message)
+    error.code = Code.UNIMPLEMENTED
+    return error
 
 
 def _fail_request(exchange: Exchange, error: HttpError) -> None:

@@ -41,7 +41,7 @@ def standard_routes(
     hidden = {spec.name for spec in host.specs} - {spec.name for spec in specs}
 
     def statuses(_: object) -> dict[str, Any]:
-        names = [name for name in ("", *host.health.services()) if name not in hidden]
+        names = [name for name in ("", *host.health.services(), *host.health._custom) if name not in hidden]
         return {"statuses": {name: _status(host.health.status(name)) for name in names}}
 
     routes: list[Route] = []

@@ -1,0 +1,140 @@
+"""The less common forms of a request: Connect's GET, Connect on the path of a JSON route, and Dubbo's Java names."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import functools
+import re
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+from urllib.parse import parse_qsl
+
+import msgspec
+
+from rpcfw._core.interface import REQUIRED
+from rpcfw._protocols.grpc.messages import decompress
+from rpcfw._protocols.grpc.server.calls import GrpcCall
+from rpcfw._protocols.grpc.server.standard import Route
+from rpcfw._protocols.http.calls import HttpCall
+from rpcfw._protocols.http.errors import HttpError
+from rpcfw._protocols.http.exchange import Exchange
+from rpcfw._protocols.http.operations import Route as RestRoute
+from rpcfw.errors import Code, RpcError
+
+_JAVA_WRAPPER: Final = re.compile(rb"\n.(hessian[24]|fastjson2?|kryo|fury|protostuff|msgpack)\x12", re.DOTALL)
+
+
+def query_of(exchange: Exchange) -> dict[str, str]:
+    """Return the query parameters of a GET request. Each character of a value stands for one byte."""
+    return dict(parse_qsl(exchange.query, True, encoding="latin-1")) if exchange.method == "GET" else {}
+
+
+def allows_get(route: Route) -> bool:
+    """Return whether a method is unary and declared to have no side effects."""
+    spec, method = route[0].spec, route[1].descriptor
+    is_safe = method.GetOptions().idempotency_level == method.GetOptions().NO_SIDE_EFFECTS
+    is_safe |= any(isinstance(each, RestRoute) and each.verb == "GET" for each in spec.markers)
+    return is_safe and not (method.client_streaming or method.server_streaming)
+
+
+class GetCall(GrpcCall, eq=False):
+    """A Connect call whose message is in the URL."""
+
+    def begin(self) -> None:
+        exchange, query = self.exchange, query_of(self.exchange)
+        headers, exchange.listener = exchange.headers, self
+        # Unlike a POST request, this one has not passed a preflight request.
+        site = headers.get("sec-fetch-site", "cross-site" if "origin" in headers else "none")
+        if site not in ("same-origin", "none") and "access-control-allow-origin" not in dict(
+            exchange.extra_headers
+        ):
+            raise HttpError(
+                403,
+                f"the origin {headers.get('origin', 'null')!r:.100} is not allowed; add it to cors_origins",
+            )
+        exchange.extra_headers = [*exchange.extra_headers, ("vary", "Accept-Encoding")]
+        try:
+            data = query["message"].encode("latin-1")
+            if query.get("base64") == "1":
+                data = base64.b64decode(data + b"=" * (-len(data) % 4), b"-_", validate=True)
+        except (KeyError, ValueError):
+            raise HttpError(400, "pass the request as message=, percent-encoded or with base64=1") from None
+        GrpcCall.on_body(self, data)
+
+    def on_body(self, data: bytes) -> None:
+        self.reject(self.method, HttpError(400, "a GET request cannot have a body; use POST"))
+
+
+class SharedPath:
+    """Listens to a request for a JSON route, and passes it to `connect` if the body is a bare request message.
+
+    The route requires that message under the name of its parameter, so it would reject such a request.
+    """
+
+    def __init__(self, call: HttpCall, route: Route, connect: Callable[[], None]) -> None:
+        self._call, self._route, self._connect = call, route, connect
+        self.on_body, self.on_body_error, self.on_disconnect = (
+            call.on_body,
+            call.on_body_error,
+            call.on_disconnect,
+        )
+
+    def on_body_end(self) -> None:
+        call = self._call
+        exchange: Any = call.exchange
+        exchange.listener = call
+        if self._is_bare(body := bytes(call.body)):
+            exchange.listener, exchange.extra_headers, exchange.has_credentials = None, (), False
+            call.finish()
+            self._connect()
+            if exchange.listener is not None:
+                exchange.listener.on_body(body)
+        if exchange.listener is not None:
+            exchange.listener.on_body_end()
+
+    def _is_bare(self, body: bytes) -> bool:
+        parameters, message = self._route[0].spec.parameters, self._route[1].descriptor.input_type
+        if (
+            len(parameters) == 1
+            and parameters[0].default is REQUIRED
+            and parameters[0].name not in message.fields_by_name
+        ):
+            with contextlib.suppress(RpcError, ValueError, msgspec.DecodeError, RecursionError):
+                if self._call.is_gzip:
+                    body = decompress(body, self._call.dispatcher.settings.max_message_bytes)
+                wrapped, *fields = msgspec.structs.astuple(_members(parameters[0].name, message).decode(body))
+                return not wrapped and bool(any(fields) or re.match(rb"\s*{\s*}", body))
+        return False
+
+
+@functools.lru_cache(maxsize=1024)
+def _members(parameter: str, message: Any) -> msgspec.json.Decoder[Any]:
+    """Return a decoder that finds a parameter and a message's fields in an object, without allocating the values."""
+    names = dict.fromkeys(
+        [parameter, *(name for each in message.fields for name in (each.name, each.json_name))]
+    )
+    keys = {f"field{index}": name for index, name in enumerate(names)}
+    return msgspec.json.Decoder(
+        msgspec.defstruct("Members", [(key, msgspec.Raw, None) for key in keys], rename=keys)
+    )
+
+
+def java_routes(routes: Mapping[str, Route]) -> dict[str, Route]:
+    """Return the routes under the names that Dubbo sends for a Java interface: `sayHello` and `sayHelloAsync`."""
+    return {
+        f"{path.rpartition('/')[0]}/{name[0].lower()}{name[1:]}{suffix}": (method, codec, _JavaCall)
+        for suffix in ("Async", "")
+        for path, (method, codec, call_class) in routes.items()
+        if call_class is GrpcCall and (name := codec.descriptor.name)
+    }
+
+
+class _JavaCall(GrpcCall, eq=False):
+    """A call by a Java name. Dubbo marks it as protobuf even if it only wraps another serialization."""
+
+    def decode(self, decode: Any, message: bytes) -> Any:
+        if found := _JAVA_WRAPPER.match(message):
+            problem = f"unsupported serialization {found[1].decode()!r}"
+            raise RpcError(Code.UNIMPLEMENTED, f"{problem}; generate the Java stub from a .proto file")
+        return GrpcCall.decode(self, decode, message)
