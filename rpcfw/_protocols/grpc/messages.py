@@ -130,7 +130,7 @@ async def send_items(
     encode: Callable[[Any], bytes],
     write: Callable[[bytes, int], None],
     drain: Callable[[], Awaitable[None]],
-    use_gzip: bool,
+    sender: Any,
 ) -> None:
     """Send the items of a stream as messages, and then close the stream.
 
@@ -141,7 +141,7 @@ async def send_items(
         encode: Serializes an item.
         write: Sends a batch. It receives the data and the number of items.
         drain: Waits until more data can be sent.
-        use_gzip: Whether to compress large messages.
+        sender: Its attribute `use_gzip` says whether to compress the next message if it is large.
     """
     loop = asyncio.get_running_loop()
     clock, batch, size, due_at = clock_of(loop), list[bytes](), 0, 0.0
@@ -160,7 +160,9 @@ async def send_items(
     try:
         async for item in items:
             message = encode(item)
-            batch += (b"", frame(message, True)) if use_gzip else (pack_prefix(0, len(message)), message)
+            batch += (
+                (b"", frame(message, True)) if sender.use_gzip else (pack_prefix(0, len(message)), message)
+            )
             size += len(message) + 5
             if size >= _BATCH_BYTES or clock() >= due_at:
                 flush()

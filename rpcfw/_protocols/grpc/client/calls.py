@@ -264,7 +264,7 @@ class ClientCall:
 
         try:
             await send_items(
-                items, self.codec.encode_item, write, lambda: session.drain(self.stream), self.owner.use_gzip
+                items, self.codec.encode_item, write, lambda: session.drain(self.stream), self.owner
             )
         except MessageError as error:
             self.fail(RpcError(Code.INVALID_ARGUMENT, f"{self.codec.path}: {error}"))

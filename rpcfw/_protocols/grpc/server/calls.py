@@ -298,7 +298,7 @@ class GrpcCall(ExchangeContext, eq=False):
             await exchange.drain()
 
         is_json = self.dialect.is_json
-        await send_items(items, encode, write, drain, self.use_gzip)
+        await send_items(items, encode, write, drain, self)
         self.dialect.end(exchange, None, self.trailers)
 
     def _send_error(self, method: ServedMethod | None, error: Exception) -> None:
