@@ -66,6 +66,8 @@ nav:
       - guide/background-work.md
       - guide/http.md
       - guide/grpc.md
+      - guide/grpc-clients.md
+      - guide/grpc-gateway.md
       - guide/protobuf.md
       - guide/authentication.md
       - guide/tls.md
