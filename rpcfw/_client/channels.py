@@ -14,6 +14,8 @@ from rpcfw._protocols.native.client.connector import Shared
 from rpcfw._protocols.native.datagram import DatagramChannel
 from rpcfw.transport import Transport
 
+Services = dict[str, tuple[Mapping[str, str], str]]  # see `GrpcConnection`
+
 
 def channel_to(
     endpoint: Endpoint,
@@ -21,17 +23,19 @@ def channel_to(
     shared: Shared,
     on_change: Callable[[], None] | None = None,
     kind: type[Channel] = Channel,
+    services: Services | None = None,
 ) -> Channel | DatagramChannel:
     """Create a client channel to an endpoint for which `has_transport` is true. See `Channel` for the arguments."""
     transport = transports.get(endpoint.transport.scheme)
     if transport is None:
         return DatagramChannel(endpoint)
-    return kind(
-        endpoint, transport, shared, on_change, _grpc_factory(endpoint, shared) if endpoint.is_grpc else None
-    )
+    factory = _grpc_factory(endpoint, shared, services) if endpoint.is_grpc else None
+    return kind(endpoint, transport, shared, on_change, factory)
 
 
-def _grpc_factory(endpoint: Endpoint, shared: Shared) -> Callable[[Callable[[], None]], PooledConnection]:
+def _grpc_factory(
+    endpoint: Endpoint, shared: Shared, services: Services | None
+) -> Callable[[Callable[[], None]], PooledConnection]:
     from rpcfw._protocols.grpc.client.connection import GrpcConnection
 
     options, resources = shared.options, (shared.resources.budget, shared.resources.scratch)
@@ -47,4 +51,5 @@ def _grpc_factory(endpoint: Endpoint, shared: Shared) -> Callable[[Callable[[], 
         resources,
         max_waiting=options.max_waiting,
         keepalive=keepalive,
+        services={} if services is None else services,
     )

@@ -11,11 +11,13 @@ from pathlib import Path
 from urllib.parse import quote, unquote
 
 import pytest
+from kazoo.exceptions import NoAuthError
 
 import rpcfw
 from examples.ports import free_port
 from rpcfw import Code, Endpoint, Registration, RpcError
 from rpcfw.grpc import Grpc
+from rpcfw.registry.zookeeper import ZooKeeperRegistry
 from rpcfw.registry.zookeeper.layouts import DubboLayout
 from rpcfw.testing._registry.expectations import enter
 from tests.registry.servers import ZooKeeper, owned
@@ -169,6 +171,10 @@ def test_a_registration_is_published_as_a_triple_url():
         ("tri://h:1/s?default.version=1", {}, False),
         ("tri://h:1/s?default.version=1&default.group=a", {"version": "1", "group": "a"}, True),
         ("tri://h:1/s?version=2&default.version=1", {"version": "2"}, True),
+        ("tri://h:1/s?group=b", {"group": "a, b"}, True),
+        ("tri://h:1/s?group=a,b", {"group": "a,b"}, True),
+        ("tri://h:1/s?group=a", {"group": "ab,c"}, False),
+        ("tri://h:1/s", {"group": "a,"}, False),
         ("tri://[/s", {}, False),
         ("not a URL", {}, False),
     ],
@@ -209,3 +215,94 @@ def test_parameters_are_read_and_written_as_in_java():
     name = layout.name(Registration(SERVICE, Endpoint.parse("tcp://h:1?tag=灰度"), "1+b&c"), "a1")
     assert "&dubbo.tag=灰度&" in unquote(name)
     assert layout.read(SERVICE, name, b"").version == "1+b&c"
+
+
+# ------------------------------------------------------------------------------------------------ Java providers
+
+
+def echo(service):
+    @rpcfw.service(service)
+    class Echo:
+        async def hello(self, name: str) -> str:
+            metadata = rpcfw.current_call().metadata
+            keys = ("tri-service-version", "tri-service-group", "token")
+            return " ".join([service, *(metadata.get(key, "-") for key in keys)])
+
+    return Echo
+
+
+async def publish(registry, service, port, query, replacing=()):
+    """Create a provider's node as Java does, and return its path."""
+    name = quote(f"tri://127.0.0.1:{port}/{service}?{query}", safe="")
+    path = f"{registry._layout.root}/{service}/providers/{name}"
+    assert await registry._session.create(path, b"", replacing=replacing)
+    return path
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("order", ["ABC", "CBA"])
+async def test_services_at_one_address_each_get_their_own_current_headers(url, order):
+    url += f"/{order}?layout=dubbo&version=*&group=*"
+    queries = {"A": "version=1&group=eu&token=old", "B": "version=2", "C": ""}
+    classes = {name: echo(name) for name in order}
+    async with (
+        asyncio.timeout(10),
+        rpcfw.serve(*(each() for each in classes.values()), protocols=[Grpc()]) as server,
+        registry_at(url) as registry,
+        rpcfw.connect(url) as client,
+    ):
+        port = server.endpoint.port
+        paths = {name: await publish(registry, name, port, queries[name]) for name in order}
+        replies = {name: await client.stub(classes[name]).hello("") for name in order}
+        assert replies == {"A": "A 1 eu old", "B": "B 2 - -", "C": "C - - -"}
+        for name, query, replacing, expected in [
+            ("A", "version=1&group=eu&token=new", [paths["A"]], "A 1 eu new"),
+            ("A", "timestamp=9&token=restarted", [], "A - - restarted"),
+            ("B", "", [paths["B"]], "B - - -"),
+            ("C", "version=3", [paths["C"]], "C 3 - -"),
+        ]:
+            await publish(registry, name, port, query, replacing)
+            while (reply := await client.stub(classes[name]).hello("")) == replies[name]:
+                pass
+            assert reply == expected
+            replies[name] = reply
+        stub = rpcfw.with_options(client.stub(classes["A"]), metadata={"token": "own"})
+        assert await stub.hello("") == "A - - own"
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("served", [SERVICE, "org.demo.Greeter"], ids=["rpcfw", "java"])
+async def test_a_service_is_found_under_its_java_package(url, served):
+    url += f"/{served}?layout=dubbo&version=2&java_package=a:org.a,demo:org.demo"
+    async with (
+        rpcfw.serve(echo(served)(), protocols=[Grpc()]) as server,
+        registry_at(url) as registry,
+        contextlib.AsyncExitStack() as stack,
+        rpcfw.connect(url) as client,
+    ):
+        if served == SERVICE:
+            await stack.enter_async_context(registry.register(Registration(SERVICE, server.endpoint)))
+            [name] = await registry._session.children(registry._layout.folder(SERVICE))
+            assert "/demo.Greeter?interface=org.demo.Greeter&" in unquote(name)
+        else:
+            await publish(registry, served, server.endpoint.port, "version=2")
+        assert await registry.services() == {"org.demo.Greeter"}
+        assert await client.stub(Greeter).hello("") == f"{served} 2 - -"
+
+
+@pytest.mark.parametrize("value", ["org.a&layout=dubbo", "a:&layout=dubbo", "a:b,a:c&layout=dubbo", "a:b"])
+def test_an_unusable_java_package_is_rejected(value):
+    with pytest.raises(ValueError, match=r"PROTO:JAVA|require layout=dubbo"):
+        ZooKeeperRegistry.from_url(f"zookeeper://127.0.0.1:1?java_package={value}")
+
+
+@pytest.mark.integration
+async def test_a_token_is_not_logged_or_listed(url, caplog):
+    async with registry_at(f"{url}/hidden?layout=dubbo") as registry:
+        for port, query in enumerate(["token=s3cret", "token=s3cret&weight=x", "token=s3cret\0"], 1):
+            path = await publish(registry, SERVICE, port, query)
+        async with contextlib.aclosing(registry.watch(SERVICE)) as watch:
+            [entry] = await anext(watch)
+        denied = registry._session._error(path, NoAuthError())
+    assert caplog.text.count("skipping invalid entry") == 2
+    assert "s3cret" not in f"{caplog.text} {entry!r} {entry.endpoint} {entry.to_json()} {denied}"

@@ -134,6 +134,10 @@ class Node:
         """Update the node's details, such as its load balancing weight, from its latest registry entry."""
         self.registration = registration
         self.weight = float(registration.endpoint.weight)
+        token = getattr(registration, "dubbo_token", "")
+        is_dubbo = token or any(name.startswith("tri-") for name in self.labels)
+        if self.endpoint.is_grpc and (is_dubbo or self.peer.services):
+            self.peer.services[registration.service] = self.labels, token
 
     def reset(self) -> None:
         """Reset the statistics and breakers, for example after the server restarted."""

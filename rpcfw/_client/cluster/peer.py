@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from rpcfw._client.channels import channel_to
+from rpcfw._client.channels import Services, channel_to
 from rpcfw._client.cluster.events import ClusterEvent, EventKind
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.cluster.silence import CHECK_INTERVAL_S, Silence
@@ -76,7 +76,10 @@ class Peer:
         self.address = endpoint.address
         self._options = resources.options
         self._on_change = on_change
-        self.channel = channel_to(endpoint, resources.transports, resources.shared, self._channel_changed)
+        self.services: Services = {}
+        self.channel = channel_to(
+            endpoint, resources.transports, resources.shared, self._channel_changed, services=self.services
+        )
         self.one_way = self.up = self.attempted = isinstance(self.channel, DatagramChannel)
         self.draining = False
         self.reason = "the endpoint supports one-way calls only" if self.one_way else "not connected yet"

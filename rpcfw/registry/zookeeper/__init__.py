@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import re
 import ssl
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -36,7 +37,8 @@ if TYPE_CHECKING:
     from rpcfw.registry.zookeeper.watch import ZooKeeperFollower
 
 _PORT = 2181
-_OPTIONS = frozenset({"lease_s", "timeout_s", "layout", "root", "version", "group", *TLS_OPTIONS})
+_DUBBO_OPTIONS = {"version", "group", "java_package"}
+_OPTIONS = frozenset({"lease_s", "timeout_s", "layout", "root", *_DUBBO_OPTIONS, *TLS_OPTIONS})
 
 
 class ZooKeeperRegistry:
@@ -101,8 +103,8 @@ class ZooKeeperRegistry:
     def from_url(cls, url: str) -> ZooKeeperRegistry:
         """Create a registry from a URL like `zookeeper://user:password@host:port,host:port/chroot?lease_s=10`.
 
-        To use Dubbo's layout, add `layout=dubbo`, and optionally `version` and `group`. To enable TLS, pass file paths
-        in the `ca`, `cert` and `key` query parameters.
+        To use Dubbo's layout, add `layout=dubbo`, and optionally `version`, `group` and `java_package`. To enable TLS,
+        pass file paths in the `ca`, `cert` and `key` query parameters.
 
         Raises:
             ValueError: If the URL is invalid.
@@ -163,8 +165,9 @@ class ZooKeeperRegistry:
             follower.changed.set()
 
     def _node_changed(self, path: str) -> None:
-        if path in self._followers:
-            self._followers[path][0].changed.set()
+        for service, (follower, _) in self._followers.items():
+            if self._layout.folder(service) == path:  # a Java name and a .proto name can share a folder
+                follower.changed.set()
 
     def _first_watcher(self, service: str) -> None:
         from rpcfw.registry.zookeeper.watch import ZooKeeperFollower
@@ -173,12 +176,12 @@ class ZooKeeperRegistry:
         publish = functools.partial(self._hub.publish, service)
         report = functools.partial(self._problems.report, service)
         task = asyncio.create_task(follower.run(publish, report, new_rng()), name=f"rpcfw watch of {service}")
-        self._followers[self._layout.folder(service)] = follower, task
+        self._followers[service] = follower, task
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     def _last_watcher(self, service: str) -> None:
-        _, task = self._followers.pop(self._layout.folder(service))
+        _, task = self._followers.pop(service)
         task.cancel()
         self._hub.forget(service)
         self._problems.report(service, "")
@@ -206,9 +209,13 @@ def _layout(chroot: str, options: dict[str, str]) -> Layout:
     if not names or {".", ".."} & {*names} or not root.isprintable():
         raise ValueError(f"{root!r} is not a valid ZooKeeper path")
     if kind == "dubbo":
-        return DubboLayout(root, options.get("version", ""), options.get("group", ""))
+        text = options.get("java_package", "")
+        pairs = tuple(dict(re.findall(r"([\w.]*):([\w.]+)", text)).items())
+        if ",".join(map(":".join, pairs)) != text:
+            raise ValueError(f"invalid java_package {text!r}; use PROTO:JAVA pairs, as in a:org.a,b:org.b")
+        return DubboLayout(root, options.get("version", ""), options.get("group", ""), pairs)
     if kind != "rpcfw":
         raise ValueError(f"unknown layout {kind!r}; use rpcfw or dubbo")
-    if options.keys() & {"version", "group"}:
-        raise ValueError("the version and group options require layout=dubbo")
+    if options.keys() & _DUBBO_OPTIONS:
+        raise ValueError("the java_package, version and group options require layout=dubbo")
     return NativeLayout(root)

@@ -74,20 +74,35 @@ class NativeLayout:
         return registration
 
 
+@dataclasses.dataclass(frozen=True, eq=False, repr=False)
+class _Provider(Registration):
+    """A registration with Dubbo's token. The token is not a label, because labels are printed and stored."""
+
+    dubbo_token: str = ""
+
+    def _facts(self) -> tuple[object, ...]:
+        return (*super()._facts(), self.dubbo_token)
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class DubboLayout:
     """Dubbo's discovery by interface: nodes at `root/service/providers/URL`, where the URL describes the provider.
 
-    As in Dubbo, a provider's version and group must equal the consumer's, unless the consumer uses `*`.
+    As in Dubbo, a provider's version and group must equal the consumer's, unless the consumer uses `*` or lists groups.
     """
 
     root: str
     version: str = ""
     group: str = ""
+    java_packages: tuple[tuple[str, str], ...] = ()
+
+    def _interface(self, service: str) -> str:
+        package, _, name = service.rpartition(".")
+        return next((f"{java}.{name}" for proto, java in self.java_packages if proto == package), service)
 
     def folder(self, service: str) -> str:
         """Return the path of the service's `providers` node."""
-        return f"{self.root}/{quote(service, safe='')}/providers"
+        return f"{self.root}/{quote(self._interface(service), safe='')}/providers"
 
     def name(self, registration: Registration, token: str) -> str:
         """Return the escaped `tri://` URL of the server."""
@@ -97,7 +112,7 @@ class DubboLayout:
         if "*" in (self.version, self.group):
             raise ValueError("only clients can use version=* or group=*; register with a specific value")
         parameters = {
-            "interface": registration.service,
+            "interface": self._interface(registration.service),
             "side": "provider",
             "version": self.version,
             "group": self.group,
@@ -114,10 +129,9 @@ class DubboLayout:
     def address(self, name: str) -> str:
         """Return the `host:port` of an enabled Triple provider with a matching version and group."""
         scheme, address, parameters = _split(name)
-        matches = all(
-            wanted in ("*", parameters.get(parameter, ""))
-            for parameter, wanted in (("version", self.version), ("group", self.group))
-        )
+        version, group = parameters.get("version", ""), parameters.get("group", "")
+        is_listed = group and group in map(str.strip, self.group.split(","))
+        matches = self.version in ("*", version) and (self.group in ("*", group) or is_listed)
         enabled = (
             parameters.get("enabled", "true").lower() == "true" != parameters.get("disabled", "").lower()
         )
@@ -129,10 +143,24 @@ class DubboLayout:
         parameters["weight"] = re.sub(r"^-\d+$", "0", parameters.get("weight", "100"))
         labels = {"weight": "weight", **_SHARED_LABELS, **_HEADER_LABELS}
         query = urlencode({label: parameters[key] for label, key in labels.items() if key in parameters})
+        if self._interface(service) != service and "rpcfw.id" not in parameters:
+            # Java also answers to the .proto's name, but then ignores the version and group.
+            query += "&" + urlencode({"tri-service-name": self._interface(service)})
         scheme = "grpcs" if parameters.get("ssl-enabled", "").lower() == "true" else "grpc"
         endpoint = Endpoint.parse(f"{scheme}://{address}?{query}")
         version = parameters.get("revision", "1.0")
-        return from_network(Registration(service, endpoint, version).to_json())
+        checked = from_network(Registration(service, endpoint, version).to_json())
+        if not (token := parameters.get("token")):
+            return checked
+        if not re.fullmatch(r"[ -~]{1,1024}", token) or token != token.strip():
+            raise ValueError("the token must be at most 1024 printable ASCII characters, without padding")
+        started_at = float(parameters.get("timestamp", 0)) / 1000
+        return _Provider(service, endpoint, version, started_at=started_at, dubbo_token=token)
+
+
+def without_query(path: str) -> str:
+    """Return a node's path for a message. The query of a Dubbo URL may contain a token."""
+    return re.split(r"\?|%3[Ff]", path)[0]
 
 
 def _split(name: str) -> tuple[str, str, dict[str, str]]:

@@ -29,6 +29,7 @@ from kazoo.retry import KazooRetry
 from kazoo.security import CREATOR_ALL_ACL, READ_ACL_UNSAFE
 
 from rpcfw.registry.remote import LONGEST_PAUSE_S, StoreUnavailable
+from rpcfw.registry.zookeeper.layouts import without_query
 from rpcfw.registry.zookeeper.sockets import SocketHandler
 
 _CLOSING_S = 1.0
@@ -180,6 +181,7 @@ class Session:
             raise StoreUnavailable(f"{self._name} did not respond in time") from None
 
     def _error(self, path: str, error: Exception) -> StoreUnavailable:
+        path = without_query(path)
         if isinstance(error, NoAuthError):
             return AccessDenied(
                 f"{self._name} denied access to {path}; check the node's ACL, "

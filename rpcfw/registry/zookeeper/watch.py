@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from rpcfw._core.text.logs import get_logger
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.remote import StoreUnavailable, store_backoff
-from rpcfw.registry.zookeeper.layouts import Layout
+from rpcfw.registry.zookeeper.layouts import Layout, without_query
 from rpcfw.registry.zookeeper.session import AccessDenied, Session
 
 log = get_logger("rpcfw.registry")
@@ -89,7 +89,9 @@ class ZooKeeperFollower:
                 self._known,
                 now + self._grace_s,
             )
-        found = {entry.key: entry for entry in self._nodes.values() if entry is not None}
+        # The newest entry wins: a crashed Dubbo provider's node, with its old token, outlasts the restart.
+        entries = sorted(filter(None, self._nodes.values()), key=lambda entry: entry.started_at)
+        found = {entry.key: entry for entry in entries}
         self._lost = {
             key: entry for key, entry in self._lost.items() if key not in found and now < self._lost_until
         }
@@ -105,5 +107,5 @@ class ZooKeeperFollower:
                 return False
             self._nodes[name] = self._layout.read(self._service, name, data)
         except (ValueError, AccessDenied) as error:
-            log.warning("ZooKeeper: skipping invalid entry %.300r: %.300s", path, error)
+            log.warning("ZooKeeper: skipping invalid entry %.300r: %.300s", without_query(path), error)
         return True

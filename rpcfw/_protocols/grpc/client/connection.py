@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from rpcfw._core.budget import Budget
@@ -48,18 +48,21 @@ class GrpcConnection(PooledConnection):
         on_closed: Called when the connection stops accepting calls, and again when it closes.
         max_waiting: The maximum number of calls to queue when the server's stream limit is reached.
         keepalive: The endpoint's ping policy.
+        services: The current labels and Dubbo token of each service that a registry lists at the endpoint.
     """
 
     session: ClientSession
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the channel binds all but `on_closed`
         self,
         endpoint: Endpoint,
         limits: ConnectionLimits,
         resources: tuple[Budget, memoryview],
         on_closed: Callable[[], None],
         max_waiting: int,
+        *,
         keepalive: Keepalive,
+        services: Mapping[str, tuple[Mapping[str, str], str]],
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self.clock = clock_of(self._loop)
@@ -81,6 +84,7 @@ class GrpcConnection(PooledConnection):
         self._deadlines = Deadlines(self._loop, self._deadlines_of_calls, self._expire)
         self._idle_since = self._loop.time()
         self._headers = _common_headers(endpoint)
+        self._services, self._own_labels = services, endpoint.labels
         self._methods: dict[MethodSpec, tuple[ProtoMethod, RawHeaders]] = {}
         self._metadata: tuple[bytes, RawHeaders] = b"", ()
 
@@ -150,6 +154,8 @@ class GrpcConnection(PooledConnection):
             if metadata != self._metadata[0]:
                 self._metadata = metadata, request_headers(metadata, session.max_header_bytes)
             headers += self._metadata[1]
+        if self._services and spec.service in self._services:
+            _address_to(headers, *self._services[spec.service])
         items = _client_stream(call) if spec.kind.streams_in else None
         try:
             data = (
@@ -183,6 +189,8 @@ class GrpcConnection(PooledConnection):
         codec = proto_method(spec)
         own = [] if codec.described is None else [(model_fields.HEADER.encode(), b"1")]
         codec = codec.described or codec
+        if spec.service not in self._services:
+            own += _label_headers(self._own_labels)
         self._methods[spec] = bound = codec, [(b":path", codec.path.encode()), *self._headers, *own]
         return bound
 
@@ -304,6 +312,19 @@ def _client_stream(call: Call) -> Any:
     return items
 
 
+def _label_headers(labels: Mapping[str, str]) -> RawHeaders:
+    return [(name.encode(), labels[name].encode()) for name in _HEADER_LABELS if name in labels]
+
+
+def _address_to(headers: list[tuple[bytes, bytes]], labels: Mapping[str, str], token: str) -> None:
+    """Direct a request to one Dubbo provider. As in Java, the caller's own token takes precedence."""
+    headers += _label_headers(labels)
+    if token and all(name != b"token" for name, _ in headers):
+        headers.append((b"token", token.encode()))
+    if service := labels.get("tri-service-name"):
+        headers[0] = b":path", b"/%b/%b" % (service.encode(), headers[0][1].rpartition(b"/")[2])
+
+
 def _common_headers(endpoint: Endpoint) -> RawHeaders:
     labels, address = endpoint.labels, endpoint.address.partition("://")[2] if endpoint.port else "localhost"
     headers = {
@@ -315,6 +336,5 @@ def _common_headers(endpoint: Endpoint) -> RawHeaders:
         "user-agent": "rpcfw",
         "grpc-accept-encoding": ",".join(ENCODINGS),
         **({"grpc-encoding": "gzip"} if labels.get("compression") == "gzip" else {}),
-        **{name: labels[name] for name in _HEADER_LABELS if name in labels},
     }
     return [(name.encode(), value.encode()) for name, value in headers.items()]
