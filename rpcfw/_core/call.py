@@ -412,8 +412,15 @@ def metadata_values(name: str, metadata: Metadata | None = None) -> list[str | b
     """
     if metadata is None:
         call = current_call()
-        metadata, exchange = call.metadata, getattr(call.server_context, "exchange", None)
-        if exchange is not None and name in exchange.headers and not name.endswith("-bin"):
+        context: Any = call.server_context
+        metadata, exchange = call.metadata, getattr(context, "exchange", None)
+        is_header = exchange is not None and name in exchange.headers and not name.endswith("-bin")
+        # Middleware may have replaced or removed the caller's header.
+        if (
+            exchange
+            and is_header
+            and metadata.get(name) == unpack_metadata(context.metadata or b"\x80").get(name)
+        ):
             raw = getattr(exchange, "raw_headers", ())
             sent = [value.decode(errors="replace") for key, value in raw if key == name.encode()]
             return sent or [exchange.headers[name]]

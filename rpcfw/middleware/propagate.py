@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 
-from rpcfw._core.call import Call, Handler, serving
+from rpcfw._core.call import Call, Handler, metadata_values, serving
 from rpcfw._core.checks.arguments import check_text
-from rpcfw._core.metadata import NO_METADATA, Metadata, pack_metadata, unpack_metadata
+from rpcfw._core.metadata import NO_METADATA, Metadata, pack_metadata, repeated, unpack_metadata
 from rpcfw._core.principal import ON_BEHALF_OF
 from rpcfw.errors import RpcError
 
@@ -85,7 +85,7 @@ def propagating(handler: Handler, names: Collection[str], default: Metadata = NO
         if origin is None and not default:
             return handler(call)
         data = b"" if origin is None else origin.metadata_bytes
-        if data != served:
+        if data != served or b", " in handed_on:  # joined values may have been separate headers
             handed_on = pack_metadata({**default, **_chosen(data, names)})
             served, own, merged = data, b"", handed_on
         if not handed_on:
@@ -103,4 +103,8 @@ def _chosen(data: bytes, names: Collection[str]) -> Metadata:
         metadata = unpack_metadata(data) if data else NO_METADATA
     except RpcError:  # malformed metadata is reported by the code that reads it
         return NO_METADATA
-    return {name: value for name, value in metadata.items() if name in names}
+    return {
+        name: repeated(metadata_values(name), value) if type(value) is str and ", " in value else value
+        for name, value in metadata.items()
+        if name in names
+    }

@@ -120,3 +120,9 @@ def test_ordinary_arguments_accept_the_json_forms_of_protobuf(rpcfw, url):
 def test_an_invalid_request_is_a_usage_error(rpcfw, url, arguments, message):
     done = rpcfw("call", url, "p.Jobs/Echo", *arguments)
     assert (done.code, message in done.err) == (2, True), done.err
+
+
+def test_the_other_forms_of_grpcurl_are_accepted_and_invalid_base64_is_not(rpcfw, url):
+    done = rpcfw("call", url, "p.Jobs/Echo", "-d", '{"mask": {"paths": ["job_id"]}, "runFor": "1h"}')
+    assert json.loads(done.out) == {"mask": "jobId", "runFor": "3600s"}
+    assert "blob is not valid base64" in rpcfw("call", url, "p.Jobs/Echo", "-d", '{"blob": "!"}').err

@@ -11,7 +11,7 @@ import pytest
 
 from tests.docs.pages import ROOT, blocks_of, matches, name_of, pages
 
-_LANGUAGES = {"python", "console", "text", "toml", "json", "nginx", ""}
+_LANGUAGES = {"python", "console", "text", "toml", "json", "nginx", "diff", ""}
 """What is run, and what needs no running. A `sh` or `pycon` would be code that nobody runs."""
 _MOST_NOT_RUN = 10
 """Illustrations are few: a snippet that is not run is one that will be wrong."""

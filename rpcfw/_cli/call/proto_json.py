@@ -9,14 +9,18 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Literal
 
 from google.protobuf import json_format
+from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.message import DecodeError, EncodeError
 from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._cli.output import CommandError, Exit, put, put_text, to_json
 from rpcfw._core.codec.limits.expansion import parser_of
 from rpcfw._core.custom_types.message_pools import TypeFinder
+from rpcfw._core.custom_types.messages import JSON_TYPES, _fields_by_key, _known
 from rpcfw._protocols.grpc.client.reflection import ReflectionClient
 from rpcfw._protocols.grpc.client.schemas import pool_of
+from rpcfw._protocols.http.transcoding.fields import _from_text
+from rpcfw._protocols.protobuf.json_messages import _unique
 from rpcfw._protocols.protobuf.method import proto_method
 from rpcfw.generic import GenericStub
 
@@ -94,7 +98,28 @@ class JsonCall:
 def _parse(text: str, new: Any, descriptor_pool: Any) -> Any:
     if not text.startswith("{") and not new.DESCRIPTOR.full_name.startswith("google.protobuf."):
         raise ValueError(f"expected a JSON object, got {text!r:.40}")
-    return json_format.Parse(text, new(), descriptor_pool=descriptor_pool)
+    document = _standard(new.DESCRIPTOR, json.loads(text, object_pairs_hook=_unique))
+    _known(new.DESCRIPTOR, document)  # rejects what json_format would corrupt
+    return json_format.ParseDict(document, new(), descriptor_pool=descriptor_pool)
+
+
+def _standard(descriptor: Any, value: Any, field: Any = None) -> Any:
+    """Replace the other forms that grpcurl accepts: a mask as an object, and a duration such as ``1h``."""
+    name = descriptor.full_name if descriptor else ""
+    if name and isinstance(value, list):
+        return [_standard(descriptor, item, field) for item in value]
+    if name == "google.protobuf.Duration" and field and isinstance(value, str):
+        return _from_text(field, value)
+    if name == "google.protobuf.FieldMask" and isinstance(value, dict):
+        return FieldMask(**value).ToJsonString()
+    if not name or name in JSON_TYPES or not isinstance(value, dict):
+        return value
+    is_map = descriptor.GetOptions().map_entry
+    fields = dict.fromkeys(value, descriptor.fields[1]) if is_map else _fields_by_key(descriptor)
+    return {
+        key: _standard(fields[key].message_type, part, fields[key]) if key in fields else part
+        for key, part in value.items()
+    }
 
 
 def _documents(text: str) -> Iterator[str]:

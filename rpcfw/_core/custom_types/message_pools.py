@@ -16,7 +16,7 @@ class TypeFinder:
     def __init__(self, pool: Any) -> None:
         self._pools = pool, importlib.import_module("google.protobuf.descriptor_pool").Default()
 
-    def FindMessageTypeByName(self, name: str) -> Any:  # noqa: N802  # protobuf calls it
+    def FindMessageTypeByName(self, name: str) -> Any:  # protobuf calls it
         """Return the descriptor of a message. Raises KeyError if there is none."""
         for pool in self._pools:
             try:

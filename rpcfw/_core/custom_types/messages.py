@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import importlib
+import operator
 import re
 import sys
 from collections.abc import Callable, Iterable
@@ -72,16 +73,18 @@ class MessageType:
         except Exception as error:
             raise ValueError(f"cannot convert {self.name} to JSON: {error}") from None
 
-    def from_json(self, data: Any, *, ignores_unknown: bool = True) -> Any:
+    def from_json(self, data: Any, *, ignores_unknown: bool = True, ignores_enums: bool = False) -> Any:
         """Return the message for built-in data in protobuf's JSON mapping."""
         try:
-            known = _known(self.descriptor, data)
+            known = _known(self.descriptor, data, vectors := list[Any]())
             message = self._format.ParseDict(
-                known if ignores_unknown else data, self.cls(), False, self._types
+                known if ignores_unknown else data, self.cls(), ignores_enums, self._types
             )
+            for path, numbers in vectors if ignores_unknown else ():
+                functools.reduce(lambda part, step: step(part), path, message).extend(numbers)
         except Exception as error:
             raise ValueError(f"invalid {self.name}: {error!s:.300}") from None
-        return self.checked(message)
+        return message if ignores_enums else self.checked(message)  # `parse_json` passes parts of a message
 
 
 message_type: Callable[[Any], MessageType] = functools.lru_cache(maxsize=4096)(MessageType)
@@ -137,8 +140,11 @@ def _fields_by_key(descriptor: Any) -> dict[str, Any]:
     return dict(descriptor.fields_by_name) | {json_name(field): field for field in all_fields(descriptor)}
 
 
-def _known(descriptor: Any, data: Any) -> Any:
-    """Return JSON without unknown fields. Protobuf's option for this also ignores invalid enums and messages."""
+def _known(descriptor: Any, data: Any, vectors: list[Any] | None = None, path: tuple[Any, ...] = ()) -> Any:
+    """Return JSON without unknown fields. Protobuf's option for this also ignores invalid enums and messages.
+
+    Lists of numbers are moved to `vectors` with their paths, because `json_format` converts them very slowly.
+    """
     if descriptor is None or descriptor.full_name in JSON_TYPES:
         return data
     if type(data) is not dict:
@@ -147,18 +153,33 @@ def _known(descriptor: Any, data: Any) -> Any:
         return {key: _known_value(descriptor.fields[1], value) for key, value in data.items()}
     fields, known = _fields_by_key(descriptor), dict[str, Any]()
     for key, value in data.items():
-        if (field := fields.get(key)) and field.is_repeated and type(value) is list:
-            known[key] = [_known_value(field, item) for item in value]
-        elif field:
-            known[key] = None if value is None else _known_value(field, value)
+        if not (field := fields.get(key)):
+            continue
+        inner, moved = (*path, operator.attrgetter(field.name)), None if field.is_extension else vectors
+        if not (field.is_repeated and type(value) is list):
+            known[key] = None if value is None else _known_value(field, value, moved, inner)
+        elif moved is not None and _is_vector(field, value):
+            known[key] = []
+            moved.append((inner, value))
+        else:
+            known[key] = [
+                _known_value(field, item, moved, (*inner, operator.itemgetter(at)))
+                for at, item in enumerate(value)
+            ]
     return known
 
 
-def _known_value(field: Any, value: Any) -> Any:
+def _is_vector(field: Any, items: list[Any]) -> bool:
+    if field.cpp_type in (field.CPPTYPE_FLOAT, field.CPPTYPE_DOUBLE):
+        return {*map(type, items)} <= {int, float} and sum(map(abs, items)) < 3e38
+    return field.cpp_type <= field.CPPTYPE_UINT64 and {*map(type, items)} == {int}
+
+
+def _known_value(field: Any, value: Any, *place: Any) -> Any:
     is_bytes = (
         field.type == field.TYPE_BYTES
         or getattr(field.message_type, "full_name", "") == "google.protobuf.BytesValue"
     )
     if is_bytes and type(value) is str and not re.fullmatch(r"[\w+/\r\n-]*+[=\r\n]*", value, re.ASCII):
         raise ValueError(f"{field.name} is not valid base64")  # json_format skips invalid characters
-    return _known(field.message_type, value)
+    return _known(field.message_type, value, *place)

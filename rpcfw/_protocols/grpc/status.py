@@ -40,11 +40,13 @@ class Status(NamedTuple):
 
     Attributes:
         details: Protobuf messages, each as its full type name and its serialized form.
+        is_rich: Whether to send a google.rpc.Status even if it has no details.
     """
 
     code: Code
     message: str
     details: Sequence[tuple[str, bytes]] = ()
+    is_rich: bool = False
 
     def trailers(self) -> list[tuple[str, str]]:
         """Return the gRPC trailers for this status."""
@@ -57,7 +59,7 @@ class Status(NamedTuple):
         if quoted[:1] == " " or quoted[-1:] == " ":  # not allowed at the ends of a header
             quoted = quoted.replace(" ", "%20")
         trailers = [("grpc-status", str(self.code.value)), ("grpc-message", quoted)]
-        if self.details:
+        if self.details or self.is_rich:
             status = status_pb2.Status(code=self.code, message=message, details=map(_as_any, self.details))
             trailers.append(("grpc-status-details-bin", encode_base64(status.SerializeToString())))
         return trailers
@@ -102,7 +104,7 @@ def status_of(error: Exception, method: ServedMethod | None, codec: ProtoMethod 
             )
     except (TypeError, ValueError, OverflowError, RecursionError):
         return Status(code, f"{error.message} (the details cannot be serialized)")
-    return Status(code, str(error.message), details)
+    return Status(code, str(error.message), details, DETAILS in error.details)
 
 
 def error_from(trailers: Mapping[str, str], codec: ProtoMethod) -> Exception:

@@ -11,12 +11,10 @@ import json
 import math
 from typing import Any, Final
 
-from google.protobuf import json_format
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
-from rpcfw._core.custom_types.message_pools import TypeFinder
-from rpcfw._core.custom_types.messages import _known
+from rpcfw._core.custom_types.messages import message_type
 from rpcfw._protocols.protobuf.converter import located
 from rpcfw._protocols.protobuf.records import Convert, FieldError, check_oneofs, oneofs_of
 
@@ -54,11 +52,7 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _parsed(descriptor: Any, document: Any) -> Any:
-    message = GetMessageClass(descriptor)()
-    pool: Any = TypeFinder(descriptor.file.pool)
-    return json_format.ParseDict(
-        _known(descriptor, document), message, ignore_unknown_fields=True, descriptor_pool=pool
-    )
+    return message_type(GetMessageClass(descriptor)).from_json(document, ignores_enums=True)
 
 
 def _is_uncommon(descriptor: Any) -> bool:

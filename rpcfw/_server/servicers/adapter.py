@@ -9,6 +9,7 @@ import functools
 import inspect
 import types
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Sequence
+from concurrent.futures import Executor
 from typing import Any, NamedTuple
 
 from rpcfw._core.interface import MethodSpec, blocking_of, is_async, spec_of
@@ -112,13 +113,13 @@ class _Method:
         """Return the response, or pass each response of a stream to `send`."""
         context = ServicerContext(self._grpc, request if self._spec.kind.streams_in else _only(request), send)
         # Cancellation waits for a thread, and the thread may wait for the context to end, so it needs its own task.
-        task = asyncio.create_task(self._handle(context))
+        task = context._task = asyncio.create_task(self._handle(context))
         try:
-            await asyncio.wait([task])
+            await asyncio.wait([task, context._interrupted], return_when=asyncio.FIRST_COMPLETED)
         finally:
             context._end(is_cancelled=not task.done())
             await _stop(task)
-        failure, status = task.exception(), context._conclude()
+        failure, status = None if task.cancelled() else task.exception(), context._conclude()
         if status is None:
             return task.result()
         if failure and not isinstance(failure, self._grpc.aio.BaseError | NotImplementedError):
@@ -137,16 +138,19 @@ class _Method:
                     f"an interceptor replaced the {name}, which rpcfw does not run; wrap the handler instead"
                 )
         function = getattr(handler, _kind(handler.request_streaming, handler.response_streaming))
-        is_blocking = not (is_async(function) or inspect.isasyncgenfunction(function))
+        is_blocking = context._is_blocking = not (is_async(function) or inspect.isasyncgenfunction(function))
         if handler.request_streaming:
             request: Any = context._blocking_requests() if is_blocking else context._requests
         else:
             request = await anext(context._requests, None)
         start = functools.partial(function, request, context)
-        if is_blocking and handler.response_streaming:
-            async with executors.reserve_thread() as thread:
-                return await _write_all(thread_items(thread, lambda: start() or ()), context)
-        result = await _in_thread(executors, start) if is_blocking else start()
+        if is_blocking and (handler.request_streaming or handler.response_streaming):
+            async with executors.reserve_thread() as thread:  # open streams must not stall unary calls
+                if handler.response_streaming:
+                    return await _write_all(thread_items(thread, lambda: start() or ()), context)
+                result = await _in_thread(thread, start)
+        else:
+            result = await _in_thread(executors.threads(), start) if is_blocking else start()
         if inspect.isawaitable(result):
             result = await result
         return await _write_all(aiter(result), context) if isinstance(result, AsyncIterable) else result
@@ -165,7 +169,7 @@ class _Method:
         for each in reversed(self._interceptors):
             proceed = functools.partial(each.intercept_service, proceed)
         start = functools.partial(proceed, _CallDetails(path, context.invocation_metadata()))
-        return await (_in_thread(executors, start) if is_blocking else start())
+        return await (_in_thread(executors.threads(), start) if is_blocking else start())
 
 
 class _CallDetails(NamedTuple):
@@ -177,10 +181,10 @@ def _kind(*streams: bool) -> str:
     return "_".join("stream" if each else "unary" for each in streams)
 
 
-async def _in_thread(executors: Executors, work: Callable[[], Any]) -> Any:
+async def _in_thread(executor: Executor, work: Callable[[], Any]) -> Any:
     """Run `work` in a thread, and keep the context variables that it sets."""
     variables = contextvars.copy_context()
-    result = await run_in_thread(executors.threads(), functools.partial(variables.run, work))
+    result = await run_in_thread(executor, functools.partial(variables.run, work))
     for variable, value in variables.items():
         variable.set(value)
     return result

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import math
 import threading
+import types
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from typing import Any, Final, NamedTuple, NoReturn
 
 from google.rpc import status_pb2
 
-from rpcfw._core.call import current_call
+from rpcfw._core.call import current_call, serving
 from rpcfw._core.metadata import grouped, parts_of
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.grpc.server.calls import GrpcCall
 from rpcfw._protocols.grpc.server.metadata import _pairs, add_trailers, send_headers
 from rpcfw._protocols.grpc.status import error_with_details
+from rpcfw._protocols.http.errors import EXECUTED
 from rpcfw._protocols.http.headers import RESERVED_METADATA
 from rpcfw.errors import Code, RpcError
 
@@ -23,6 +26,8 @@ logger = get_logger("rpcfw")
 
 _DETAILS: Final = "grpc-status-details-bin"
 _HEADERS: Final = {key: header for header, key in RESERVED_METADATA.items()}
+_UNWIND_S: Final = 1.0
+"""The time for a handler to end by itself after another task or thread has aborted its call."""
 _NAMES: Final = ("x509_subject_alternative_name", "x509_common_name")
 
 
@@ -51,7 +56,10 @@ class ServicerContext:
         self._aborted: tuple[Any, str, Any] | None = None
         self._callbacks: list[Callable[[], object]] = []
         self._waiting: set[Any] = set()
-        self._is_done = self._is_cancelled = False
+        self._is_done = self._is_cancelled = self._is_blocking = False
+        self._variables = contextvars.copy_context()  # the handler of another call may use this object
+        self._task: asyncio.Task[Any] | None = None
+        self._interrupted: asyncio.Future[None] = self._loop.create_future()
 
     # The request
 
@@ -59,8 +67,11 @@ class ServicerContext:
         raw = getattr(getattr(self._call.server_context, "exchange", None), "raw_headers", ())
         sent = grouped((key.decode(errors="replace"), value.decode(errors="replace")) for key, value in raw)
         return tuple(
-            Metadatum(_HEADERS.get(key, key), part)
+            Metadatum(
+                _HEADERS.get(key, key), part.hex() if key in _HEADERS and isinstance(part, bytes) else part
+            )
             for key, value in self._call.metadata.items()  # middleware may have replaced a header
+            if key in _HEADERS or (key != "host" and key[0] != ":")
             for part in (sent[key] if key in sent and ", ".join(sent[key]) == value else parts_of(value))
         )
 
@@ -88,7 +99,7 @@ class ServicerContext:
 
     def time_remaining(self) -> float | None:
         if self._call.deadline == math.inf:  # grpcio's blocking server returns a large number
-            return None if threading.get_ident() == self._thread else 2.0**63
+            return 2.0**63 if self._is_blocking else None
         return max(self._call.remaining_s(self._loop), 0.0)
 
     async def read(self) -> Any:
@@ -103,7 +114,7 @@ class ServicerContext:
 
     def send_initial_metadata(self, initial_metadata: Any) -> Awaitable[None] | None:
         async def send() -> None:
-            send_headers(initial_metadata or ())
+            self._variables.run(send_headers, initial_metadata or ())
 
         if threading.get_ident() == self._thread:
             return send()
@@ -125,14 +136,26 @@ class ServicerContext:
     def set_details(self, details: str | bytes) -> None:
         self._details = details.decode(errors="replace") if isinstance(details, bytes) else details
 
-    def details(self) -> str:
-        return self._details
+    def details(self) -> str | bytes | None:
+        return (self._details.encode() or None) if self._is_blocking else self._details
+
+    @property
+    def _state(self) -> Any:
+        """The private state of grpcio's blocking context, which py-grpc-prometheus reads."""
+        return types.SimpleNamespace(
+            client="cancelled" if self._is_cancelled else "open", code=self._code, details=self.details()
+        )
 
     def abort(self, code: Any, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
         """Raise at once, so that the call fails with or without `await`, even if the servicer catches the error."""
         self._code, self._trailers = code, trailing_metadata or self._trailers
         self.set_details(details or self._details)
         self._aborted = self._aborted or (code, self._details, self._trailers)
+        is_on_loop = threading.get_ident() == self._thread
+        if asyncio.current_task() is not self._task if is_on_loop else serving() is None:
+            self._loop.call_soon_threadsafe(
+                lambda: self._loop.call_later(_UNWIND_S, self._interrupted.cancel)
+            )
         raise self._grpc.aio.AbortError("the servicer aborted the call")
 
     def abort_with_status(self, status: Any) -> NoReturn:
@@ -151,6 +174,7 @@ class ServicerContext:
 
     def cancel(self) -> None:
         self._aborted = self._aborted or (Code.CANCELLED, "the servicer cancelled the call", ())
+        self._loop.call_soon_threadsafe(self._interrupted.cancel)
 
     def is_active(self) -> bool:
         return not (self._is_done or self._aborted)
@@ -192,6 +216,14 @@ class ServicerContext:
         self._is_done, self._is_cancelled = True, is_cancelled
         for future in [*self._waiting]:
             future.cancel()
+        if (
+            self._callbacks and self._is_blocking
+        ):  # not in the server's pool, whose threads may wait for a callback
+            self._loop.run_in_executor(None, self._variables.copy().run, self._run_callbacks)
+        else:
+            self._run_callbacks()
+
+    def _run_callbacks(self) -> None:
         for callback in self._callbacks:
             try:
                 callback()
@@ -200,13 +232,21 @@ class ServicerContext:
 
     def _conclude(self) -> RpcError | None:
         """Add the trailers to the response, and return the error for the status that the servicer has set."""
-        given, message, trailers = self._aborted or (self._code, self._details, self._trailers)
+        given, message, trailers = self._code, self._details, self._trailers
+        if self._aborted and not (
+            self._is_blocking and given
+        ):  # grpcio's blocking server accepts later changes
+            given, message, trailers = self._aborted
         pairs: list[Any] = list(_pairs(trailers or ()))
-        if own := [pair for pair in pairs if pair[0] != _DETAILS]:
+        if own := [pair for pair in pairs if pair[0] not in (_DETAILS, EXECUTED)]:  # from a relayed error
             add_trailers(own)
         number = given.value[0] if isinstance(given, self._grpc.StatusCode) else given
         if not (number or self._aborted):
             return None
         details = status_pb2.Status.FromString(dict(pairs).get(_DETAILS, b"")).details
         code = Code(number or Code.UNKNOWN)
-        return error_with_details(code, message, *details) if details else RpcError(code, message)
+        return (
+            error_with_details(code, message, *details)
+            if _DETAILS in dict(pairs)
+            else RpcError(code, message)
+        )

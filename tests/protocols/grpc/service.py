@@ -130,7 +130,7 @@ class Setup:
 
 
 @contextlib.asynccontextmanager
-async def served(action=None, listen="mem://lab", *, protocols=None, observers=(), **changes):
+async def served(action=None, listen="mem://lab", *, protocols=None, observers=(), middleware=(), **changes):
     """Yield a `Setup`, and check afterwards that the server holds no memory. `changes` are fields of `Limits`."""
     lab, transports = Lab(action=action), default_transports()
     server = rpcfw.serve(
@@ -140,6 +140,7 @@ async def served(action=None, listen="mem://lab", *, protocols=None, observers=(
         protocols=protocols or [Grpc()],
         observers=observers,
         limits=limits(**changes),
+        middleware=middleware,
     )
     async with server, contextlib.AsyncExitStack() as stack:
         yield Setup(lab, server, transports, stack)

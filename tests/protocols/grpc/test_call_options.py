@@ -132,3 +132,22 @@ def test_a_blocking_call_can_wait_for_ready(url):
             rpcfw.with_options(client.stub(Lab), wait_for_ready=True, timeout_s=0.05).echo()
         with pytest.raises(TypeError, match="wait_for_ready"):
             rpcfw.with_options(client.stub(Lab), wait_for_ready=5)
+
+
+@both_protocols
+@virtual_time
+async def test_repeated_values_are_propagated_unless_middleware_replaces_them(url):
+    def demote(handler):
+        return lambda call: handler(call.with_metadata({"role": "guest"}))
+
+    async def action():
+        outgoing = rpcfw.Call(rpcfw.current_call().method, ())
+        sent = rpcfw.middleware.Propagate("tag", "role")(lambda call: call.metadata)(outgoing)
+        return repr([metadata_values("role"), metadata_values("tag", sent)])
+
+    async with (
+        served(action, middleware=[demote]) as setup,
+        rpcfw.connect(url, transports=setup.transports) as client,
+    ):
+        stub = rpcfw.with_options(client.stub(Lab), metadata=[("role", "admin"), ("tag", "a"), ("tag", "b")])
+        assert await stub.act() == "[['guest'], ['a', 'b']]"

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from rpcfw._core.call import current_call, set_reply_metadata
+from rpcfw._core.call import metadata_values as metadata_values  # noqa: PLC0414  # released in this module
 from rpcfw._core.metadata import Metadata, as_mapping, parts_of, repeated
 from rpcfw._protocols.grpc.server.calls import GrpcCall, Pairs
 

@@ -20,6 +20,7 @@ from rpcfw._protocols.http.calls import HttpCall
 from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.operations import Route as RestRoute
+from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw.errors import Code, RpcError
 
 _JAVA_WRAPPER: Final = re.compile(rb"\n.(hessian[24]|fastjson2?|kryo|fury|protostuff|msgpack)\x12", re.DOTALL)
@@ -95,15 +96,22 @@ class SharedPath:
 
     def _is_bare(self, body: bytes) -> bool:
         parameters, message = self._route[0].spec.parameters, self._route[1].descriptor.input_type
-        if (
-            len(parameters) == 1
-            and parameters[0].default is REQUIRED
-            and parameters[0].name not in message.fields_by_name
-        ):
+        is_whole = self._route[0].spec.marker(ProtoDescriptors) or any(
+            hasattr(each.type, "DESCRIPTOR") for each in parameters
+        )
+        if len(parameters) == 1 and parameters[0].default is REQUIRED and is_whole:
             with contextlib.suppress(RpcError, ValueError, msgspec.DecodeError, RecursionError):
                 if self._call.is_gzip:
                     body = decompress(body, self._call.dispatcher.settings.max_message_bytes)
-                wrapped, *fields = msgspec.structs.astuple(_members(parameters[0].name, message).decode(body))
+                members = _members(parameters[0].name, message)
+                wrapped, *fields = msgspec.structs.astuple(members.decode(body))
+                if (
+                    wrapped and parameters[0].name in message.fields_by_name
+                ):  # the route would drop other fields
+                    is_message = re.match(rb"{\s*}", wrapped) or (
+                        re.match(rb"{", wrapped) and any(msgspec.structs.astuple(members.decode(wrapped)))
+                    )
+                    return any(fields) or not is_message
                 return not wrapped and bool(any(fields) or re.match(rb"\s*{\s*}", body))
         return False
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 import inspect
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -9,6 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 import grpc
 import httpx
 import pytest
+from google.rpc.status_pb2 import Status
+from grpc_status import rpc_status
 
 import rpcfw
 from rpcfw.auth import Login, StaticTokens, public
@@ -28,6 +31,9 @@ USES = {
     "peer": lambda c: (c.peer().rpartition(":")[0], c.peer_identities(), c.peer_identity_key()),
     "deadline": lambda c: 0 < c.time_remaining() < 700,
     "compression": lambda c: (c.set_compression(grpc.Compression.Gzip), c.disable_next_message_compression()),
+    "details": lambda c: (c.set_details("a"), c.details(), c.set_details("")),
+    "headers from elsewhere": lambda c: contextvars.Context().run(c.send_initial_metadata, PAIRS),
+    "rich status": lambda c: c.abort_with_status(rpc_status.to_status(Status(code=5, message="a"))),
     "ok": lambda c: c.set_code(grpc.StatusCode.OK),
     "code": lambda c: (
         c.set_code(grpc.StatusCode.NOT_FOUND),
@@ -102,7 +108,7 @@ def outcomes(notes, port):
                 if call.code() != grpc.StatusCode.OK and method in ("Get", "Import"):
                     replies = []
                 sent = [
-                    [tuple(each) for each in part if each[0].startswith("x-")]
+                    [tuple(each) for each in part if each[0].startswith(("x-", "grpc-status-"))]
                     for part in (call.initial_metadata(), call.trailing_metadata())
                 ]
                 found[method, use] = (call.code().name, call.details() or "", replies, sent)
@@ -232,3 +238,23 @@ def test_mistakes_are_reported_at_startup(notes):
     ]:
         with pytest.raises(rpcfw.InterfaceError, match=message):
             from_servicer(*arguments)
+
+
+async def test_another_task_can_abort_and_a_blocking_handler_can_amend_its_status(notes):
+    class Notes(notes.stubs.NotesServicer):
+        async def List(self, request, context):
+            async def watch():
+                await context.abort(grpc.StatusCode.ABORTED, "public")
+
+            await asyncio.gather(watch(), asyncio.Event().wait(), return_exceptions=True)
+
+        def Get(self, request, context):
+            try:
+                context.abort(grpc.StatusCode.ABORTED, "private")
+            finally:
+                context.set_details("public")
+
+    async with serve(notes, Notes()) as server, rpcfw.connect(server.endpoint) as client:
+        for method in ("Get", "List"):
+            with pytest.raises(rpcfw.RpcError, match="ABORTED: public"):
+                await call(notes, client, method, "")
