@@ -11,7 +11,7 @@ from rpcfw._core.call import Call, Handler
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.items import WatchedItems, through
 from rpcfw.errors import RpcError
-from rpcfw.health import WATCH
+from rpcfw.health import HEALTH, WATCH
 from rpcfw.limiter.concurrency import Concurrency
 from rpcfw.limiter.priority import Priority, priority_of
 from rpcfw.limiter.refusal import refusal
@@ -71,7 +71,7 @@ class ConcurrencyLimit:
         async def limited(call: Call) -> Any:
             priority = priority_of(call) if call.metadata_bytes else _NORMAL
             if not slots.enter(priority):
-                if call.method.path == WATCH:
+                if call.method.service == HEALTH:
                     return await handler(call)
                 await self._wait(call, priority)
             try:

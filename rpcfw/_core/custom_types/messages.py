@@ -29,6 +29,15 @@ JSON_TYPES: Final[dict[str, Any]] = {
     for name in names.split()
 }
 """The messages whose JSON is not an object with their fields."""
+_TEXTS: Final = {
+    "google.protobuf.BytesValue": (r"[\w+/\r\n-]*+[=\r\n]*", "valid base64"),
+    "google.protobuf.Duration": (r"[-+]?\d+(\.\d*)?s", "a duration such as 1.5s"),
+    "google.protobuf.Timestamp": (
+        r"[-\d]+T[\d:.]+(Z|[-+]([01]?\d|2[0-3]):[0-5]\d)",
+        "a timestamp with a time zone, such as 2030-01-02T03:04:05Z",
+    ),
+}
+"""The patterns of the values that `json_format` misreads if they are invalid."""
 
 
 class MessageType:
@@ -73,8 +82,12 @@ class MessageType:
         except Exception as error:
             raise ValueError(f"cannot convert {self.name} to JSON: {error}") from None
 
-    def from_json(self, data: Any, *, ignores_unknown: bool = True, ignores_enums: bool = False) -> Any:
+    def from_json(self, data: Any, *, ignores_unknown: bool = True) -> Any:
         """Return the message for built-in data in protobuf's JSON mapping."""
+        return self.checked(self.part_from_json(data, ignores_unknown=ignores_unknown))
+
+    def part_from_json(self, data: Any, *, ignores_unknown: bool = True, ignores_enums: bool = False) -> Any:
+        """Like `from_json`, but required fields can be missing. `ignores_enums` skips unknown enum names."""
         try:
             known = _known(self.descriptor, data, vectors := list[Any]())
             message = self._format.ParseDict(
@@ -84,7 +97,7 @@ class MessageType:
                 functools.reduce(lambda part, step: step(part), path, message).extend(numbers)
         except Exception as error:
             raise ValueError(f"invalid {self.name}: {error!s:.300}") from None
-        return message if ignores_enums else self.checked(message)  # `parse_json` passes parts of a message
+        return message
 
 
 message_type: Callable[[Any], MessageType] = functools.lru_cache(maxsize=4096)(MessageType)
@@ -176,10 +189,19 @@ def _is_vector(field: Any, items: list[Any]) -> bool:
 
 
 def _known_value(field: Any, value: Any, *place: Any) -> Any:
-    is_bytes = (
-        field.type == field.TYPE_BYTES
-        or getattr(field.message_type, "full_name", "") == "google.protobuf.BytesValue"
+    is_integer = field.cpp_type <= field.CPPTYPE_UINT64 or field.enum_type
+    is_float = is_integer and (
+        type(value) is float or (type(value) is str and re.fullmatch(r"-?\d++[.eE][-+.eE\d]*", value))
     )
-    if is_bytes and type(value) is str and not re.fullmatch(r"[\w+/\r\n-]*+[=\r\n]*", value, re.ASCII):
-        raise ValueError(f"{field.name} is not valid base64")  # json_format skips invalid characters
+    if is_float and not (float(value).is_integer() and abs(float(value)) < 2**53):
+        raise ValueError(f"{field.name}: {value!r} is not an exact integer; write only its digits")
+    if field.enum_type and re.fullmatch(r"-?\d+(\.0)?", str(value)) and not -(2**31) <= float(value) < 2**31:
+        raise ValueError(f"{field.name}: {value!s:.40} is out of range")  # json_format would truncate it
+    kind = (
+        "google.protobuf.BytesValue"
+        if field.type == field.TYPE_BYTES
+        else getattr(field.message_type, "full_name", "")
+    )
+    if kind in _TEXTS and type(value) is str and not re.fullmatch(_TEXTS[kind][0], value, re.ASCII):
+        raise ValueError(f"{field.name} is not {_TEXTS[kind][1]}")
     return _known(field.message_type, value, *place)

@@ -16,7 +16,7 @@ class Keepalive:
 
     def __init__(self, labels: Mapping[str, str]) -> None:
         for theirs, ours in zip(_GRPCIO_NAMES, OPTIONS, strict=True):
-            if theirs in labels:
+            if theirs in labels or f"grpc.{theirs}" in labels:
                 raise ValueError(f"unknown URL option {theirs}; use {ours}")
         self.interval_s = _seconds(labels, "keepalive_s")
         self.timeout_s = _seconds(labels, "keepalive_timeout_s")

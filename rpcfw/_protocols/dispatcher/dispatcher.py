@@ -31,6 +31,7 @@ from rpcfw._protocols.dispatcher.methods import ServedMethod
 from rpcfw._protocols.dispatcher.outcomes import caller_error, is_redirect, is_refusal, outward
 from rpcfw._protocols.dispatcher.tasks import HandlerTask, drop, has_begun, task_starter
 from rpcfw.errors import Code, RpcError
+from rpcfw.health import HEALTH, MAX_WATCHES
 
 Read = Callable[[ServedMethod], Sequence[Any]]
 """A function that returns a call's arguments in signature order. If the function raises, the call is rejected."""
@@ -130,7 +131,10 @@ class Dispatcher(Counts):
                 raise RpcError(Code.UNIMPLEMENTED, f"there is no method {path!r} here", executed=False)
             if self.stopped:
                 raise RpcError(Code.UNAVAILABLE, "the server has shut down; send the call to another server")
-            if self.running >= self.max_running:
+            # A busy server is alive, so health checks have room of their own.
+            if self.running >= self.max_running and (
+                method.spec.service != HEALTH or self.running >= self.max_running + MAX_WATCHES
+            ):
                 raise self.overload()
             arguments = tuple(variables.run(self._read, method, read))
         except RpcError as error:

@@ -99,7 +99,11 @@ class Gateway:
                 operation, values = self._with_encoded_slashes(exchange, operation, values)
             if operation is None and self._proto_calls:  # generated clients encode a whole resource name
                 found = self._router.find(exchange.method, re.sub("%2[Ff]", "/", exchange.path))
-                operation, values = found if found[0] and found[0].is_proto and found[1] else (None, ())
+                operation, values = (
+                    found
+                    if found[0] and self._proto_calls.has_whole_names(*found, exchange.path)
+                    else (None, ())
+                )
             if values and exchange.path in DOCS_PATHS and self._docs and exchange.method in ("GET", "HEAD"):
                 operation = None  # a literal path takes precedence over a parameter
             if operation is not None:

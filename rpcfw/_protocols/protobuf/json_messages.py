@@ -31,12 +31,12 @@ class _UncommonError(Exception):
     """Raised for a value that `json_format` must convert or reject."""
 
 
-def parse_json(descriptor: Any, data: bytes) -> Any:
-    """Return the message in a JSON document. Unknown fields are ignored."""
+def parse_json(descriptor: Any, data: bytes, *, is_strict: bool = False) -> Any:
+    """Return the message in a JSON document. Unknown fields are ignored, as are unknown enum names by default."""
     document, cls = json.loads(data.decode(), object_pairs_hook=_unique), GetMessageClass(descriptor)
     if type(document) is not dict or _is_uncommon(descriptor):
-        return _parsed(descriptor, document)
-    fields = _reader(descriptor)(document)
+        return _parsed(descriptor, document, is_strict)
+    fields = _reader(descriptor, is_strict)(document)
     try:
         return cls(**fields)
     except (TypeError, ValueError) as error:  # a number is out of range
@@ -51,8 +51,8 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return entries
 
 
-def _parsed(descriptor: Any, document: Any) -> Any:
-    return message_type(GetMessageClass(descriptor)).from_json(document, ignores_enums=True)
+def _parsed(descriptor: Any, document: Any, is_strict: bool) -> Any:
+    return message_type(GetMessageClass(descriptor)).part_from_json(document, ignores_enums=not is_strict)
 
 
 def _is_uncommon(descriptor: Any) -> bool:
@@ -60,9 +60,9 @@ def _is_uncommon(descriptor: Any) -> bool:
 
 
 @functools.lru_cache(maxsize=4096)
-def _reader(descriptor: Any) -> Convert:
+def _reader(descriptor: Any, is_strict: bool) -> Convert:
     """Return a function that converts a JSON object to the keyword arguments of a message."""
-    steps = {field.name: (field.name, _field_reader(field)) for field in descriptor.fields}
+    steps = {field.name: (field.name, _field_reader(field, is_strict)) for field in descriptor.fields}
     steps |= {field.json_name: steps[field.name] for field in descriptor.fields}
     oneofs = oneofs_of(descriptor.fields)
 
@@ -79,7 +79,9 @@ def _reader(descriptor: Any) -> Convert:
                 except Exception as error:
                     raise FieldError(key, error) from None
         if others:
-            fields |= {field.name: value for field, value in _parsed(descriptor, others).ListFields()}
+            fields |= {
+                field.name: value for field, value in _parsed(descriptor, others, is_strict).ListFields()
+            }
         if oneofs:
             check_oneofs(oneofs, fields)
         return fields
@@ -87,17 +89,17 @@ def _reader(descriptor: Any) -> Convert:
     return read
 
 
-def _field_reader(field: Any) -> Convert:
-    read = _value_reader(field)
+def _field_reader(field: Any, is_strict: bool) -> Convert:
+    read = _value_reader(field, is_strict)
     if not field.is_repeated:
         return read
     return lambda items: list(map(read, items)) if type(items) is list else _uncommon(items)
 
 
-def _value_reader(field: Any) -> Convert:
+def _value_reader(field: Any, is_strict: bool) -> Convert:
     if inner := field.message_type:
         is_special = _is_uncommon(inner) or inner.GetOptions().map_entry
-        return _uncommon if is_special else lambda value: _reader(inner)(value)  # noqa: PLW0108  # it may be recursive
+        return _uncommon if is_special else lambda value: _reader(inner, is_strict)(value)  # noqa: PLW0108  # it may be recursive
     if field.enum_type:
         numbers = {key: each.number for each in field.enum_type.values for key in (each.name, each.number)}
         return lambda value: (

@@ -55,11 +55,16 @@ INVALID = [
     ("page_count", 2**31),
     ("page_count", 1.5),
     ("from", -1),
+    ("cover", "hard"),
+    ("cover", 2**32 + 1),
+    ("cover", 1.5),
     ("copies", -1),
     ("ratio", 1e300),
     ("is_new", "maybe"),
     ("due", DUE[:-1]),
     ("loan", "soon"),
+    ("loan", "1.5e-3s"),
+    ("due", DUE[:-1] + "+99:99"),
 ]
 
 
@@ -403,3 +408,16 @@ async def test_a_rule_without_a_proto_file_keeps_rpcfws_json():
         with pytest.raises(rpcfw.InterfaceError, match="proto_json"):
             async with raw.serving(Index(), http=Http(proto_json=True, expose=expose)):
                 pass
+
+
+@every_mode
+async def test_no_spelling_or_zero_value_is_dropped(serving, service, mode):
+    async with serving() as web:
+        assert (await web.get("/v1/echo?next.page_count=0")).json()["next"]
+        await web.get("/v1/echo?read_mask.paths=name,tags")
+        assert service.seen[-1].read_mask.paths == ["name", "tags"]
+        response = await web.put("/v1/next", json={"parts": [{"pageCount": 3}]})
+        assert ("use 'page_count'" if mode == "python" else '"pageCount":3') in response.text
+        assert (await web.get("/v1%2Fbooks/1")).status_code == 404
+    async with serving(rest_only=True) as web:
+        assert (await web.post("/transcoding.Shelf/Echo", json={"request": {}})).status_code == 400

@@ -91,6 +91,8 @@ def is_well_formed(descriptor, value):
         return False
     if descriptor.GetOptions().map_entry:
         return all(is_well_formed(descriptor.fields[1].message_type, each) for each in value.values())
+    if any("0.5" in str(value.get(name)) for name in ("color", "colors")):  # it also truncates enum numbers
+        return False
     found = [(field, value.get(key)) for field in descriptor.fields for key in (field.name, field.json_name)]
     return all(
         is_well_formed(field.message_type, each)

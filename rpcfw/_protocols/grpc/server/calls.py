@@ -162,6 +162,8 @@ class GrpcCall(ExchangeContext, eq=False):
                 own = _GET_PARAMETERS if self.exchange.method == "GET" else ()
                 fields = [each for each in self.codec.descriptor.input_type.fields if each.name not in own]
                 check_connect_query(self.exchange.query, fields, message)
+            if self.dialect.is_json and "connect-protocol-version" not in self.exchange.headers:
+                self._check_not_wrapped(message)
         else:
             if self.dialect.is_base64:  # each part of the body has its own padding
                 body = b"".join(parts).translate(None, b" \t\r\n")
@@ -185,6 +187,16 @@ class GrpcCall(ExchangeContext, eq=False):
             message = first
         self._hold(len(message))
         return message
+
+    def _check_not_wrapped(self, message: bytes) -> None:
+        """Reject a request that is meant for the JSON route, whose whole content Connect would ignore."""
+        for each in self.method.spec.parameters[:1] if self.codec.path[1:] == self.method.path else ():
+            if each.name not in self.codec.descriptor.input_type.fields_by_name and re.match(
+                rb'\s*{\s*"%b"' % each.name.encode(), message
+            ):
+                raise RpcError(
+                    Code.INVALID_ARGUMENT, f"send the fields of the message without {each.name!r} around them"
+                )
 
     def decode(self, decode: Any, message: bytes) -> Any:
         """Decode a request message with a function of the codec. Raises RpcError if the message is invalid."""

@@ -83,7 +83,12 @@ class _Adapter(ProtoMethod):
     ) -> None:
         self.descriptor, self.has_header = POOL.FindMethodByName(name), False
         self.path = f"/{self.descriptor.containing_service.full_name}/{self.descriptor.name}"
-        request, response = map(GetMessageClass, (self.descriptor.input_type, self.descriptor.output_type))
+        self._request, self._response, self._types = (
+            self.descriptor.input_type,
+            self.descriptor.output_type,
+            (),
+        )
+        request, response = map(GetMessageClass, (self._request, self._response))
 
         def parse(data: bytes) -> Any:
             try:

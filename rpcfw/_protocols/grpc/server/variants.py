@@ -13,12 +13,13 @@ from urllib.parse import parse_qsl
 import msgspec
 
 from rpcfw._core.interface import REQUIRED
+from rpcfw._core.metadata import Metadata, merge_headers
 from rpcfw._protocols.grpc.messages import decompress
-from rpcfw._protocols.grpc.server.calls import GrpcCall
+from rpcfw._protocols.grpc.server.calls import GrpcCall, Pairs
 from rpcfw._protocols.grpc.server.standard import Route
 from rpcfw._protocols.http.calls import HttpCall
 from rpcfw._protocols.http.errors import HttpError
-from rpcfw._protocols.http.exchange import Exchange
+from rpcfw._protocols.http.exchange import Exchange, Headers
 from rpcfw._protocols.http.operations import Route as RestRoute
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw.errors import Code, RpcError
@@ -62,6 +63,21 @@ class GetCall(GrpcCall, eq=False):
         except (KeyError, ValueError):
             raise HttpError(400, "pass the request as message=, percent-encoded or with base64=1") from None
         GrpcCall.on_body(self, data)
+
+    def _set_response(self, status: int | None, headers: Headers) -> None:
+        GrpcCall._set_response(self, status, headers)
+        self._control_caches(headers)
+
+    def _control_caches(self, headers: Pairs) -> None:
+        """Also send the headers that control caches as they are, since a cache does not read trailers."""
+        own = self._checked(
+            pair for pair in headers if pair[0] in ("cache-control", "vary", "expires", "pragma")
+        )
+        self.exchange.extra_headers = merge_headers(self.exchange.extra_headers, own)
+
+    def set_reply_metadata(self, metadata: Metadata) -> None:
+        self._control_caches(metadata.items())
+        GrpcCall.set_reply_metadata(self, metadata)
 
     def on_body(self, data: bytes) -> None:
         self.reject(self.method, HttpError(400, "a GET request cannot have a body; use POST"))

@@ -7,8 +7,9 @@ import contextlib
 import functools
 import json
 import re
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from typing import Any, Final, cast
+from urllib.parse import unquote
 
 import msgspec
 from google.protobuf import any_pb2
@@ -27,6 +28,7 @@ from rpcfw._protocols.http.headers import headers_of, metadata_of
 from rpcfw._protocols.http.policies.browsers import check_untyped_body
 from rpcfw._protocols.http.transcoding.codec import ProtoCodec
 from rpcfw._protocols.http.transcoding.fields import as_json
+from rpcfw._protocols.http.transcoding.rules import path_fields
 from rpcfw._protocols.protobuf.method import proto_method
 from rpcfw.errors import Code
 
@@ -91,6 +93,13 @@ class ProtoCall(HttpCall, eq=False):
         status, headers, body = HttpCall._error_response(self, method, error)
         is_line = self.codec.method.spec.kind.streams_out and not isinstance(error, InvalidRequest)
         return status, headers, b'{"error":%b}\n' % body if is_line and not self.exchange.started else body
+
+
+def has_whole_names(operation: Any, values: Sequence[str], path: str) -> bool:
+    """Return whether each segment of a path that has an encoded slash holds a whole resource name."""
+    names = {text for _, text in path_fields(operation.rule, values)} if operation.is_proto else set()
+    encoded = [each for each in map(unquote, path.split("/")) if "/" in each]
+    return bool(names) and all(each in names or each.rpartition(":")[0] in names for each in encoded)
 
 
 def use_status_errors(exchange: Exchange) -> None:

@@ -26,13 +26,14 @@ from rpcfw._protocols.http.operations import Operation, message_fields
 from rpcfw._protocols.http.transcoding.fields import (
     FIELD_MASK,
     as_json,
+    check_spellings,
     mask_paths,
     populate,
     resolve,
     type_name,
     value_at,
 )
-from rpcfw._protocols.http.transcoding.rules import VARIABLE, assign, path_fields
+from rpcfw._protocols.http.transcoding.rules import VARIABLE, assign, create_parents, path_fields
 from rpcfw._protocols.protobuf.json_messages import parse_json
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw._protocols.protobuf.method import proto_method
@@ -105,6 +106,7 @@ class CheckedCodec(OperationCodec):
     def __init__(self, operation: Operation, method: ServedMethod, encodings: Mapping[str, Encoding]) -> None:
         super().__init__(operation, method, encodings)
         self._proto, self._binding = None, None
+        self._nested = {each.name for each in operation.in_query if "." in each.name}
         with contextlib.suppress(InterfaceError):  # the method is not in a .proto file
             self._binding = Binding(operation) if operation.rule else None
             self._proto = proto_method(method.spec)
@@ -135,6 +137,14 @@ class CheckedCodec(OperationCodec):
         try:
             own, others = self._split(query) if query else (query, [])
             arguments = super().arguments(path_values, own, body, content_type, parts)
+            if (binding := self._binding) and not self.stream:
+                for name in self._nested.intersection(parse_query(own)) if own else ():
+                    create_parents(arguments[0], name)  # a zero value also makes its message present
+                if body and content_type[0] == JSON and (path := self.operation.rule.body):
+                    document = json.loads(self._normalized(body, *content_type).strip() or b"{}")
+                    check_spellings(
+                        binding.request, binding.cls, document if path == "*" else {path: document}
+                    )
             if others and self._binding:
                 self._add(self._binding, arguments[0], others)
             return tuple(map(self._checked, arguments))
@@ -154,7 +164,11 @@ class CheckedCodec(OperationCodec):
         own, others = {}, []
         for fields, name, texts in self._binding.query(query):
             if not fields or name in self._names:
-                own[name] = texts
+                is_mask = name.endswith(".paths") and any(
+                    type_name(each) == FIELD_MASK
+                    for each in resolve(self._binding.request, self._binding.cls, name)[0]
+                )
+                own[name] = ",".join(texts).split(",") if is_mask else texts
             else:
                 others.append((fields, name, texts))
         return urlencode(own, doseq=True), others
@@ -215,7 +229,7 @@ class ProtoCodec(OperationCodec):
             body = msgspec.json.encode({field.json_name: checked_json(body, "the request body")})
         check_json(body, self._costs)
         try:
-            return parse_json(self.binding.request, body)
+            return parse_json(self.binding.request, body, is_strict=True)
         except Exception as error:
             raise MessageError(f"{error!s:.500}") from None
 

@@ -9,14 +9,13 @@ import json
 import re
 from collections.abc import Iterator, Sequence
 from decimal import Decimal
-from typing import Any, Final
+from typing import Any, Final, cast, get_args
 
 from google.protobuf import json_format
 
 from rpcfw._core.codec import MessageError
 from rpcfw._core.codec.structure import fields_of
-from rpcfw._core.custom_types.message_pools import TypeFinder
-from rpcfw._core.custom_types.messages import JSON_TYPES
+from rpcfw._core.custom_types.messages import JSON_TYPES, message_type
 from rpcfw._protocols.http.operations import members_of
 from rpcfw._protocols.http.transcoding.rules import SCALAR_FILES, WRAPPERS
 
@@ -64,6 +63,23 @@ def resolve(descriptor: Any, cls: Any, path: str) -> tuple[list[Any], str]:
     return fields, ".".join(attributes)
 
 
+def check_spellings(descriptor: Any, cls: Any, document: Any) -> None:
+    """Raise MessageError if rpcfw's JSON would drop a field, because it only has its name in protobuf's JSON."""
+    if not dataclasses.is_dataclass(cls):
+        if descriptor and (arguments := get_args(cls)) and isinstance(document, list | dict):
+            inner = descriptor.fields[1].message_type if descriptor.GetOptions().map_entry else descriptor
+            for item in document.values() if isinstance(document, dict) else document:
+                check_spellings(inner, arguments[-1], item)
+        return
+    for key, value in document.items() if isinstance(document, dict) else ():
+        if found := _by_name(descriptor, cast("Any", cls)).get(key):
+            if found[1] not in document:
+                raise MessageError(
+                    f"unknown field {key!r}; use {found[1]!r}, or enable proto_json on the server"
+                )
+            check_spellings(found[0].message_type, found[2], value)
+
+
 def value_at(message: Any, fields: Sequence[Any]) -> Any:
     """Return the value of a nested field."""
     return functools.reduce(getattr, (field.name for field in fields), message)
@@ -101,8 +117,7 @@ def _set(message: Any, field: Any, key: str, texts: Sequence[str]) -> None:
         )
     if not field.is_repeated:
         message.ClearField(field.name)
-    pool: Any = TypeFinder(field.file.pool)
-    message.MergeFrom(json_format.ParseDict({field.json_name: value}, type(message)(), descriptor_pool=pool))
+    message.MergeFrom(message_type(type(message)).part_from_json({field.json_name: value}))
 
 
 def _from_text(field: Any, text: str) -> Any:

@@ -200,10 +200,14 @@ def _query_fields(declared: Any, prefix: str, bound: set[Any]) -> Iterator[Param
 
 def assign(message: Any, path: str, value: Any) -> None:
     """Set a nested field, and create the messages that contain it if needed."""
-    *parents, last = path.split(".")
-    for name in parents:
+    setattr(create_parents(message, path), path.rpartition(".")[2], value)
+
+
+def create_parents(message: Any, path: str) -> Any:
+    """Return the message that contains a nested field, creating it if needed."""
+    for name in path.split(".")[:-1]:
         if getattr(message, name) is None:
             declared = next(field.type for field in fields_of(type(message)) if field.name == name)
             setattr(message, name, members_of(declared)[0]())
         message = getattr(message, name)
-    setattr(message, last, value)
+    return message
