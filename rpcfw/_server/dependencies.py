@@ -182,7 +182,7 @@ def _plan(
     declared, name = dependency.provider, name_of(dependency.provider)
     if any(declared is each for each in path):
         raise InterfaceError(f"circular dependency: {' -> '.join(map(name_of, (*path, declared)))}")
-    provider = _bound(declared, service)
+    provider = _bound(declared, _self_of(service))
     for marker in (*unconsumed(provider), *unconsumed(type(provider))):
         if marker.middleware and not (method and marker in method.markers):
             raise InterfaceError(
@@ -284,6 +284,11 @@ def _check_class(plan: _Plan, cls: type, method: MethodSpec) -> None:
     plan.classes.add(cls)
 
 
+def _self_of(service: object) -> object:
+    """Return the object that providers know as `self`. For `from_servicer`, it is not the served object."""
+    return vars(type(service)).get("_grpcio_servicer", service)
+
+
 def _bound(provider: Provider, service: object) -> Provider:
     """Look up a provider on the service if it is one of its methods, so that a subclass can override it."""
     classes = type(service).__mro__
@@ -328,7 +333,7 @@ class _Dependencies(CallScope):
             elif need == "call":
                 arguments[name] = self.call
             else:
-                arguments[name] = self._service if need == "self" else self.call.argument(name)
+                arguments[name] = _self_of(self._service) if need == "self" else self.call.argument(name)
         self._replacing, provider = replacing, plan.dependency.provider
         value = await self.in_thread(provider, **arguments) if plan.blocks else provider(**arguments)
         if type(value) is CoroutineType:

@@ -5,6 +5,7 @@ Importing this module does not import protobuf. A program that annotates a messa
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib
 import operator
@@ -29,6 +30,7 @@ JSON_TYPES: Final[dict[str, Any]] = {
     for name in names.split()
 }
 """The messages whose JSON is not an object with their fields."""
+_ANY: Final = "google.protobuf.Any"
 _TEXTS: Final = {
     "google.protobuf.BytesValue": (r"[\w+/\r\n-]*+[=\r\n]*", "valid base64"),
     "google.protobuf.Duration": (r"[-+]?\d+(\.\d*)?s", "a duration such as 1.5s"),
@@ -95,6 +97,7 @@ class MessageType:
             )
             for path, numbers in vectors if ignores_unknown else ():
                 functools.reduce(lambda part, step: step(part), path, message).extend(numbers)
+            _sort_packed(message)
         except Exception as error:
             raise ValueError(f"invalid {self.name}: {error!s:.300}") from None
         return message
@@ -158,6 +161,17 @@ def _known(descriptor: Any, data: Any, vectors: list[Any] | None = None, path: t
 
     Lists of numbers are moved to `vectors` with their paths, because `json_format` converts them very slowly.
     """
+    if descriptor and descriptor.file.name == "google/protobuf/wrappers.proto":
+        return _known_value(descriptor.fields[0], data)
+    if descriptor and descriptor.full_name == _ANY and type(data) is dict:
+        with contextlib.suppress(KeyError):  # `json_format` reports an unknown type
+            inner = _packed_type(descriptor, str(data["@type"]))
+            content = (
+                {"value": _known(inner, data["value"])}
+                if inner.full_name in JSON_TYPES
+                else _known(inner, data)
+            )
+            return {**content, "@type": data["@type"]}
     if descriptor is None or descriptor.full_name in JSON_TYPES:
         return data
     if type(data) is not dict:
@@ -205,3 +219,28 @@ def _known_value(field: Any, value: Any, *place: Any) -> Any:
     if kind in _TEXTS and type(value) is str and not re.fullmatch(_TEXTS[kind][0], value, re.ASCII):
         raise ValueError(f"{field.name} is not {_TEXTS[kind][1]}")
     return _known(field.message_type, value, *place)
+
+
+def _packed_type(descriptor: Any, url: str) -> Any:
+    return TypeFinder(descriptor.file.pool).FindMessageTypeByName(url.rpartition("/")[2])
+
+
+@functools.lru_cache(maxsize=4096)
+def _holds_any(descriptor: Any) -> bool:
+    return any(field.containing_type.full_name == _ANY for field in nested_fields(descriptor))
+
+
+def _sort_packed(message: Any) -> None:
+    """Sort the maps in each ``Any``, so that equal JSON has the same digest in every process."""
+    if message.DESCRIPTOR.full_name == _ANY and message.type_url:
+        factory = importlib.import_module("google.protobuf.message_factory")
+        content = factory.GetMessageClass(_packed_type(message.DESCRIPTOR, message.type_url)).FromString(
+            message.value
+        )
+        _sort_packed(content)
+        message.value = content.SerializePartialToString(deterministic=True)
+    for field, value in message.ListFields() if _holds_any(message.DESCRIPTOR) else ():
+        if field.message_type and _holds_any(field.message_type):
+            is_map = field.message_type.GetOptions().map_entry
+            for item in value.values() if is_map else value if field.is_repeated else [value]:
+                _sort_packed(item)

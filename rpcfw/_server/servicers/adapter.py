@@ -5,16 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import copy
 import functools
 import inspect
 import types
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import Executor
 from typing import Any, NamedTuple
 
 from rpcfw._core.interface import MethodSpec, blocking_of, is_async, spec_of
 from rpcfw._core.interface.dependencies import dependencies_of
-from rpcfw._core.interface.markers import markers_of
+from rpcfw._core.interface.markers import markers_of, record_remote
 from rpcfw._core.interface.options import NO_OPTIONS, attach, options_of
 from rpcfw._core.items import aclosing
 from rpcfw._imports import import_module
@@ -65,7 +66,12 @@ def from_servicer(
         each.attribute: _implementation(servicer, each, interceptors)
         for each in spec_of(interface).methods.values()
     }
-    body = {**methods, "__module__": type(servicer).__module__, "_grpcio_interceptors": interceptors}
+    body = {
+        **methods,
+        "__module__": type(servicer).__module__,
+        "_grpcio_servicer": servicer,
+        "_grpcio_interceptors": interceptors,
+    }
     return type(type(servicer).__name__, (interface,), body)()
 
 
@@ -82,6 +88,7 @@ def _implementation(servicer: object, spec: MethodSpec, interceptors: Sequence[A
             f"{label} is a grpcio method, so it cannot have dependencies or choose where it runs; subclass "
             "rpcfw.grpc.interface_of(...) instead of the servicer"
         )
+    record_remote(type(servicer), spec.name)
     method = _Method(spec, written, interceptors)
 
     async def unary(self: Any, request: Any) -> Any:
@@ -147,12 +154,14 @@ class _Method:
         if is_blocking and (handler.request_streaming or handler.response_streaming):
             async with executors.reserve_thread() as thread:  # open streams must not stall unary calls
                 if handler.response_streaming:
-                    return await _write_all(thread_items(thread, lambda: start() or ()), context)
-                result = await _in_thread(thread, start)
+                    return await _write_all(thread_items(thread, lambda: _copies(start())), context)
+                result = await _in_thread(thread, lambda: _copied(start()))
         else:
-            result = await _in_thread(executors.threads(), start) if is_blocking else start()
+            result = (
+                await _in_thread(executors.threads(), lambda: _copied(start())) if is_blocking else start()
+            )
         if inspect.isawaitable(result):
-            result = await result
+            result = _copied(await result)
         return await _write_all(aiter(result), context) if isinstance(result, AsyncIterable) else result
 
     async def _intercept(self, context: ServicerContext, executors: Executors) -> Any:
@@ -190,6 +199,22 @@ async def _in_thread(executor: Executor, work: Callable[[], Any]) -> Any:
     return result
 
 
+def _copied(response: Any) -> Any:
+    """Copy a response. grpcio serializes it at once, so a servicer may reuse the message for another caller."""
+    return copy.deepcopy(response) if hasattr(response, "DESCRIPTOR") else response
+
+
+def _copies(responses: Any) -> Any:
+    def generate() -> Iterator[Any]:
+        try:
+            yield from map(_copied, responses or ())
+        finally:
+            if hasattr(responses, "close"):
+                responses.close()
+
+    return responses if isinstance(responses, AsyncIterable) else generate()
+
+
 async def _only(request: Any) -> AsyncIterator[Any]:
     yield request
 
@@ -205,11 +230,11 @@ async def _write_all(responses: AsyncIterator[Any], context: ServicerContext) ->
 
 
 async def _sent_items(run: Callable[[Send], Any]) -> AsyncIterator[Any]:
-    """Yield what `run` sends. It waits until each item is encoded, because it may then modify the message."""
+    """Yield what `run` sends. It waits until each item has been taken."""
     queue: asyncio.Queue[Any] = asyncio.Queue()
 
     async def send(item: Any) -> None:
-        queue.put_nowait(item)
+        queue.put_nowait(_copied(item))
         await queue.join()
 
     task = asyncio.create_task(run(send))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import ipaddress
 import math
 import threading
 import types
@@ -28,6 +29,7 @@ _DETAILS: Final = "grpc-status-details-bin"
 _HEADERS: Final = {key: header for header, key in RESERVED_METADATA.items()}
 _UNWIND_S: Final = 1.0
 """The time for a handler to end by itself after another task or thread has aborted its call."""
+_NAME_KINDS: Final = {"DNS": "peer_dns", "IP Address": "peer_ip", "URI": "peer_uri", "email": "peer_email"}
 _NAMES: Final = ("x509_subject_alternative_name", "x509_common_name")
 
 
@@ -84,9 +86,17 @@ class ServicerContext:
     def auth_context(self) -> dict[str, list[bytes]]:
         certificate = getattr(self._call.server_context, "certificate", {})
         subject = [pair for part in certificate.get("subject", ()) for pair in part]
+        names = [
+            (kind, str(ipaddress.ip_address(name.strip())) if kind == "IP Address" else name)
+            for kind, name in certificate.get("subjectAltName", ())
+            if kind in _NAME_KINDS
+        ]
+        exchange = getattr(self._call.server_context, "exchange", None)
         found = {
-            "transport_security_type": ["ssl"] * bool(certificate),
-            _NAMES[0]: [name for _, name in certificate.get("subjectAltName", ()) if isinstance(name, str)],
+            "transport_security_type": ["ssl"]
+            * bool(certificate or (exchange and exchange.scheme == "https")),
+            **{key: [name for kind, name in names if kind == wanted] for wanted, key in _NAME_KINDS.items()},
+            _NAMES[0]: [name for _, name in names],
             _NAMES[1]: [name for key, name in subject if key == "commonName"],
         }
         return {key: [value.encode() for value in values] for key, values in found.items() if values}

@@ -20,6 +20,7 @@ from rpcfw._core.codec import plan_of
 from rpcfw._core.codec.pydantic_types import _TEXT_LIKE, nested_schemas, nested_types
 from rpcfw._core.codec.structure import OUTSIDE_MODELS, bare
 from rpcfw._core.custom_types import custom_of, described_of
+from rpcfw._core.custom_types.messages import MessageType
 from rpcfw._core.hints import ARRAYS, MAPS, SETS, class_hints
 from rpcfw._core.hints.annotations import NO_NAMES
 from rpcfw._core.hints.shape import sort_of
@@ -177,6 +178,11 @@ def _check_repeatable(name: str, declared: Any) -> None:
         warn_once(
             f"{name} requires a future date, so a member cannot load the value once that date has passed; "
             "use a plain date or datetime, and compare it with rpcfw.raft.now() in the command"
+        )
+    if any(isinstance(custom_of(part), MessageType) for part in nested_types(declared)):
+        raise InterfaceError(
+            f"{name} contains a _pb2 message, whose maps and unknown fields differ between members; use a dataclass, "
+            "such as one from `rpcfw gen --from-proto`"
         )
     if any((typing.get_origin(part) or part) in (set, frozenset) for part in nested_types(declared)):
         raise InterfaceError(

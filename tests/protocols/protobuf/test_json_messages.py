@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 from google.protobuf import json_format
 from google.protobuf.message_factory import GetMessageClass
+from google.protobuf.wrappers_pb2 import Int64Value
+from google.rpc.status_pb2 import Status
 
 import rpcfw
 from rpcfw._core.interface.declare import spec_of
@@ -130,3 +132,14 @@ def test_random_documents_are_accepted_and_rejected_as_by_json_format():
 def test_an_error_names_the_field(text, problem):
     with pytest.raises(ValueError, match=problem):
         parse_json(DESCRIPTOR, text)
+
+
+def test_the_content_of_an_any_is_checked_and_sorted():
+    def parse(name, value):
+        detail = {"@type": f"type.googleapis.com/google.protobuf.{name}", "value": value}
+        return parse_json(Status.DESCRIPTOR, json.dumps({"details": [detail]}).encode()).details[0].value
+
+    keys = [f"key {number}" for number in range(30)]
+    assert parse("Struct", dict.fromkeys(keys)) == parse("Struct", dict.fromkeys(reversed(keys)))
+    with pytest.raises(ValueError, match="not an exact integer"):
+        parse(Int64Value.__name__, "9007199254740993.0")

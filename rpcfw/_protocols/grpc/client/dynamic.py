@@ -82,7 +82,7 @@ def _fill(message: Any, value: Any) -> None:
     name = message.DESCRIPTOR.full_name
     if name in well_known.UNTYPED:
         well_known.UNTYPED[name][0](message, value)
-    elif name == "google.protobuf.FieldMask" and isinstance(value, str) and "_" in value:
+    elif name == "google.protobuf.FieldMask" and value == str(value) and "_" in value:
         message.paths.extend(value.split(","))
     elif _is_json_form(name, value):
         message.SetInParent()

@@ -55,4 +55,10 @@ def _add(context: Any, metadata: Metadata | Pairs) -> None:
     added, earlier = as_mapping([*_pairs(metadata)]), getattr(context, "reply_metadata", None) or {}
     for name in added.keys() & earlier.keys():
         added[name] = repeated([*parts_of(earlier[name]), *parts_of(added[name])], added[name])
+    before = {name: getattr(context, name, ()) for name in ("reply_headers", "error_headers")}
     set_reply_metadata(added)
+    for name, headers in before.items():  # HTTP has replaced the headers of the same names
+        if lost := [
+            pair for pair in headers if pair not in getattr(context, name) and pair[0] != "content-type"
+        ]:
+            setattr(context, name, [*lost, *getattr(context, name)])

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from rpcfw._core.codec.structure import bare, fields_of
+from rpcfw._core.codec import structure
 from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.interface import MethodSpec, Parameter
 from rpcfw._protocols.http.operations import Operation, Route, form_of, members_of
@@ -120,7 +120,7 @@ def _rule_operation(method: MethodSpec, rule: HttpRule, proto_json: bool) -> Ope
     """Return an operation whose parameters are the fields of the method's only parameter."""
     request = method.parameters[0] if len(method.parameters) == 1 else None
     is_dataclass = request is not None and sort_of(request.type) == "dataclass"
-    if request is None or not (is_dataclass or hasattr(bare(request.type), "DESCRIPTOR")):
+    if request is None or not (is_dataclass or hasattr(structure.bare(request.type), "DESCRIPTOR")):
         raise InterfaceError("it requires a single parameter that is a message")
     _check_bodies(rule, request.is_stream)
     is_proto, in_path = proto_json or not is_dataclass, list[Parameter]()
@@ -183,7 +183,9 @@ def _fields(declared: Any) -> list[Parameter]:
     if sort_of(cls) != "dataclass":
         return []
     empty = cls()
-    return [Parameter(field.name, field.type, getattr(empty, field.name)) for field in fields_of(cls)]
+    return [
+        Parameter(field.name, field.type, getattr(empty, field.name)) for field in structure.fields_of(cls)
+    ]
 
 
 def _query_fields(declared: Any, prefix: str, bound: set[Any]) -> Iterator[Parameter]:
@@ -207,7 +209,7 @@ def create_parents(message: Any, path: str) -> Any:
     """Return the message that contains a nested field, creating it if needed."""
     for name in path.split(".")[:-1]:
         if getattr(message, name) is None:
-            declared = next(field.type for field in fields_of(type(message)) if field.name == name)
+            declared = next(field.type for field in structure.fields_of(type(message)) if field.name == name)
             setattr(message, name, members_of(declared)[0]())
         message = getattr(message, name)
     return message

@@ -258,3 +258,34 @@ async def test_another_task_can_abort_and_a_blocking_handler_can_amend_its_statu
         for method in ("Get", "List"):
             with pytest.raises(rpcfw.RpcError, match="ABORTED: public"):
                 await call(notes, client, method, "")
+
+
+@pytest.mark.parametrize("method", ["Get", "List"])
+async def test_a_reused_message_does_not_reach_another_caller(notes, method):
+    together = asyncio.Barrier(3)
+
+    class Notes(notes.stubs.NotesServicer):
+        note = notes.Note()
+
+        @rpcfw.guard(lambda self: self.note is not None)
+        async def Get(self, request, context):
+            await together.wait()
+            self.note.name = request.name
+            return self.note
+
+        async def List(self, request, context):
+            yield await self.Get(request, context)
+
+    async with serve(notes, Notes()) as server, rpcfw.connect(server.endpoint) as client:
+        replies = await asyncio.gather(*(call(notes, client, method, name) for name in "abc"))
+    assert [reply.name for (reply,) in replies] == [*"abc"]
+
+
+def test_a_replicated_service_rejects_messages(notes):
+    @rpcfw.service
+    class Notes:
+        async def add(self, note: list[notes.Note]) -> None:
+            pass
+
+    with pytest.raises(rpcfw.InterfaceError, match="contains a _pb2 message"):
+        rpcfw.raft.replicated(Notes)
