@@ -22,7 +22,7 @@ from rpcfw._imports import import_module
 from rpcfw._protocols.grpc.existing import interface_of, services_in
 from rpcfw._server.executors import Executors, wait_for_abandoned
 from rpcfw._server.offload import run_in_thread, thread_items
-from rpcfw._server.servicers.context import ServicerContext, logger
+from rpcfw._server.servicers.context import BlockingRequests, ServicerContext, logger
 from rpcfw.errors import Code, InterfaceError, RpcError
 
 Send = Callable[[Any], Awaitable[None]]
@@ -147,7 +147,9 @@ class _Method:
         function = getattr(handler, _kind(handler.request_streaming, handler.response_streaming))
         is_blocking = context._is_blocking = not (is_async(function) or inspect.isasyncgenfunction(function))
         if handler.request_streaming:
-            request: Any = context._blocking_requests() if is_blocking else context._requests
+            request: Any = (
+                BlockingRequests(context._blocking_requests()) if is_blocking else context._requests
+            )
         else:
             request = await anext(context._requests, None)
         start = functools.partial(function, request, context)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import ipaddress
+import itertools
 import math
 import threading
 import types
@@ -38,6 +39,13 @@ class Metadatum(NamedTuple):
 
     key: str
     value: str | bytes
+
+
+class BlockingRequests(itertools.chain[Any]):
+    """The request stream of a sync method. grpcio's also has the method `next`."""
+
+    def next(self) -> Any:
+        return next(self)
 
 
 class ServicerContext:
@@ -132,7 +140,7 @@ class ServicerContext:
         return None
 
     def set_trailing_metadata(self, trailing_metadata: Any) -> None:
-        self._trailers = trailing_metadata
+        self._trailers = tuple(_pairs(trailing_metadata or ()))
 
     def trailing_metadata(self) -> Any:
         return self._trailers
@@ -158,7 +166,8 @@ class ServicerContext:
 
     def abort(self, code: Any, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
         """Raise at once, so that the call fails with or without `await`, even if the servicer catches the error."""
-        self._code, self._trailers = code, trailing_metadata or self._trailers
+        self._code = code
+        self.set_trailing_metadata(trailing_metadata or self._trailers)
         self.set_details(details or self._details)
         self._aborted = self._aborted or (code, self._details, self._trailers)
         is_on_loop = threading.get_ident() == self._thread

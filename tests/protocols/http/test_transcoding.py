@@ -213,6 +213,7 @@ async def test_values_that_the_proto_forbids_or_a_route_cannot_read_are_rejected
         *(("GET", f"/v1/echo?{query}", None) for query in [*queries, "next." * 200 + "name=a"]),
         *(("POST", "/v1/echo", body) for body in ({"room": "a", "borrower": "b"}, [], "text")),
         ("PUT", "/v1/next", []),
+        ("PATCH", "/v1/books/1", {"update_mask": "name"}),
         ("POST", "/room/a", {"borrower": "b"}),
         ("POST", "/v1/echo?pageCount=1", {}),
         ("POST", "/v1/add?pageCount=1", {}),

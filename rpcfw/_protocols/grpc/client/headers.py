@@ -26,7 +26,7 @@ def request_headers(packed: bytes, max_bytes: int) -> list[tuple[bytes, bytes]]:
     headers, metadata = [], unpack_metadata(packed)
     if isinstance(metadata.get(KEY), bytes) and metadata.get(_HEADER_OF[KEY]):
         del metadata[KEY]  # the caller's header takes precedence over a generated key
-    for key, value in [(key, part) for key, whole in metadata.items() for part in parts_of(whole)]:
+    for key, value in [(key, part) for key, whole in metadata.items() for part in _sent_parts(whole)]:
         name = _HEADER_OF.get(key, key)
         if name[0] == ":":
             continue  # this entry only has a meaning in the native protocol
@@ -54,6 +54,12 @@ def request_headers(packed: bytes, max_bytes: int) -> list[tuple[bytes, bytes]]:
         message = f"the metadata is {size:,} bytes, which exceeds the server's limit of {max_bytes:,} bytes"
         raise RpcError(Code.RESOURCE_EXHAUSTED, message, executed=False)
     return headers
+
+
+def _sent_parts(value: str | bytes) -> Iterable[str | bytes]:
+    """Return the values to send, so that the receiver reads `value`. A trailer's value also holds the header's."""
+    parts = parts_of(value)
+    return parts if repeated(parts) == value else [value]
 
 
 def reply_metadata(headers: Mapping[str, str], pairs: Iterable[tuple[str, str]]) -> dict[str, str | bytes]:

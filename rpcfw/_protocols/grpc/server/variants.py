@@ -13,7 +13,7 @@ from urllib.parse import parse_qsl
 import msgspec
 
 from rpcfw._core.interface import REQUIRED
-from rpcfw._core.metadata import Metadata, merge_headers
+from rpcfw._core.metadata import Metadata, SuccessOnly, merge_headers
 from rpcfw._protocols.grpc.messages import decompress
 from rpcfw._protocols.grpc.server.calls import GrpcCall, Pairs
 from rpcfw._protocols.grpc.server.standard import Route
@@ -66,14 +66,22 @@ class GetCall(GrpcCall, eq=False):
 
     def _set_response(self, status: int | None, headers: Headers) -> None:
         GrpcCall._set_response(self, status, headers)
-        self._control_caches(headers)
+        self._control_caches(headers, SuccessOnly)
 
-    def _control_caches(self, headers: Pairs) -> None:
+    def _control_caches(self, headers: Pairs, mark: type[str] = str) -> None:
         """Also send the headers that control caches as they are, since a cache does not read trailers."""
         own = self._checked(
             pair for pair in headers if pair[0] in ("cache-control", "vary", "expires", "pragma")
         )
-        self.exchange.extra_headers = merge_headers(self.exchange.extra_headers, own)
+        self.exchange.extra_headers = merge_headers(
+            self.exchange.extra_headers, [(name, mark(value)) for name, value in own]
+        )
+
+    def _send_error(self, method: Any, error: Exception) -> None:
+        self.exchange.extra_headers = [
+            pair for pair in self.exchange.extra_headers if type(pair[1]) is not SuccessOnly
+        ]
+        GrpcCall._send_error(self, method, error)
 
     def set_reply_metadata(self, metadata: Metadata) -> None:
         self._control_caches(metadata.items())

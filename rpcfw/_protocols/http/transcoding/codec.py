@@ -32,6 +32,7 @@ from rpcfw._protocols.http.transcoding.fields import (
     resolve,
     type_name,
     value_at,
+    without_untyped,
 )
 from rpcfw._protocols.http.transcoding.rules import VARIABLE, assign, create_parents, path_fields
 from rpcfw._protocols.protobuf.json_messages import parse_json
@@ -82,6 +83,16 @@ class Binding:
         """Return whether a nested field belongs in the path or the body."""
         return any(fields[: len(bound)] == bound for bound in self._bound)
 
+    def check_mask_place(self, body: Any) -> None:
+        """Raise MessageError if the update mask is inside a body that would drop it."""
+        if (
+            self.mask
+            and isinstance(body, dict)
+            and self.mask not in self.body[-1].message_type.fields_by_name
+            and body.keys() & {self.mask, self.request.fields_by_name[self.mask].json_name}
+        ):
+            raise MessageError(f"{self.mask}: pass this field in the query string")
+
     def query(self, query: str) -> Iterator[tuple[list[Any], str, list[str]]]:
         """Yield the fields, the Python name and the values of each query parameter. Raises MessageError."""
         found: dict[str, tuple[list[Any], str, list[str]]] = {}
@@ -122,7 +133,7 @@ class CheckedCodec(OperationCodec):
 
     def _checked(self, request: Any) -> Any:
         if self._proto is not None:
-            self._proto.encode_item(request)
+            self._proto.encode_item(without_untyped(self._proto._request, request))
         return request
 
     def arguments(
@@ -142,6 +153,7 @@ class CheckedCodec(OperationCodec):
                     create_parents(arguments[0], name)  # a zero value also makes its message present
                 if body and content_type[0] == JSON and (path := self.operation.rule.body):
                     document = json.loads(self._normalized(body, *content_type).strip() or b"{}")
+                    binding.check_mask_place(document)
                     check_spellings(
                         binding.request, binding.cls, document if path == "*" else {path: document}
                     )

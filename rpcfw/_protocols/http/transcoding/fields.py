@@ -15,11 +15,12 @@ from google.protobuf import json_format
 
 from rpcfw._core.codec import MessageError
 from rpcfw._core.codec.structure import fields_of
-from rpcfw._core.custom_types.messages import JSON_TYPES, message_type
+from rpcfw._core.custom_types.messages import JSON_TYPES, message_type, nested_fields
 from rpcfw._protocols.http.operations import members_of
 from rpcfw._protocols.http.transcoding.rules import SCALAR_FILES, WRAPPERS
 
 FIELD_MASK: Final = "google.protobuf.FieldMask"
+_UNTYPED_FILE: Final = "google/protobuf/struct.proto"
 _MAX_DEPTH: Final = 32
 _BOOLEANS: Final = {"true": True, "t": True, "1": True, "false": False, "f": False, "0": False}
 _NANOSECONDS: Final = {"ns": 1, "us": 1e3, "µs": 1e3, "ms": 1e6, "s": 1e9, "m": 60e9, "h": 3600e9}
@@ -72,12 +73,38 @@ def check_spellings(descriptor: Any, cls: Any, document: Any) -> None:
                 check_spellings(inner, arguments[-1], item)
         return
     for key, value in document.items() if isinstance(document, dict) else ():
+        if key == "@type" and descriptor.full_name == "google.protobuf.Any":
+            raise MessageError(
+                "unknown field '@type'; use type_url and value, or enable proto_json on the server"
+            )
         if found := _by_name(descriptor, cast("Any", cls)).get(key):
             if found[1] not in document:
                 raise MessageError(
                     f"unknown field {key!r}; use {found[1]!r}, or enable proto_json on the server"
                 )
             check_spellings(found[0].message_type, found[2], value)
+
+
+@functools.lru_cache(maxsize=4096)
+def _holds_untyped(descriptor: Any) -> bool:
+    return any(field.file.name == _UNTYPED_FILE for field in nested_fields(descriptor))
+
+
+def without_untyped(descriptor: Any, value: Any) -> Any:
+    """Return a dataclass whose Struct and Value fields are emptied, because converting them is slow."""
+    if value is None or hasattr(value, "DESCRIPTOR") or descriptor is None or not _holds_untyped(descriptor):
+        return value
+    if descriptor.file.name == _UNTYPED_FILE:
+        return type(value)() if type(value) in (dict, list) else value
+    if isinstance(value, dict):
+        return {key: without_untyped(descriptor.fields[1].message_type, item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [without_untyped(descriptor, item) for item in value]
+    pairs = zip(descriptor.fields, dataclasses.fields(value), strict=False)
+    return dataclasses.replace(
+        value,
+        **{own.name: without_untyped(field.message_type, getattr(value, own.name)) for field, own in pairs},
+    )
 
 
 def value_at(message: Any, fields: Sequence[Any]) -> Any:

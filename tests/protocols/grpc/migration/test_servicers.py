@@ -34,6 +34,10 @@ USES = {
     "details": lambda c: (c.set_details("a"), c.details(), c.set_details("")),
     "headers from elsewhere": lambda c: contextvars.Context().run(c.send_initial_metadata, PAIRS),
     "rich status": lambda c: c.abort_with_status(rpc_status.to_status(Status(code=5, message="a"))),
+    "reused trailers": lambda c: (
+        c.set_trailing_metadata(pairs := [*PAIRS]),
+        c.details() == "" and pairs.clear(),
+    ),
     "ok": lambda c: c.set_code(grpc.StatusCode.OK),
     "code": lambda c: (
         c.set_code(grpc.StatusCode.NOT_FOUND),
@@ -86,7 +90,7 @@ def servicer_of(notes, style):
             yield self.Get(request, context)
 
         def Import(self, requests, context):
-            return self.Get(list(requests).pop(), context)
+            return self.Get([requests.next(), *requests].pop(), context)
 
         def Edit(self, requests, context):
             yield self.Import(requests, context)
