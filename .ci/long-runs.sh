@@ -4,7 +4,7 @@ set -eux
 make fuzz
 make sim SEEDS=60
 make sim-cluster SEEDS=100
-make sim-consensus sim-paxos SEEDS=200
+make sim-consensus sim-paxos sim-rules SEEDS=200
 make sim-replicated sim-replication sim-transactions SEEDS=20
 make faults-cluster ROUNDS=2 KILLS=6
 make faults-consensus ROUNDS=4

@@ -26,6 +26,8 @@ sim-consensus: env-test ## Raft with faults: its core with SEEDS seeds, whole se
 	@$(SIM) tests/sim/raft/scenario.py:scenario --seeds $(SEEDS) && $(SIM) tests/sim/raft/stack.py:scenario --seeds $$(( ($(SEEDS) + 9) / 10 ))
 sim-replicated: env-test ## a @replicated service with nondeterminism, deploys, duplicates and damaged journals (SEEDS)
 	@n=0; while [ $$n -lt $(SEEDS) ]; do $(SIM) tests/sim/raft/services/scenario.py:in_series --first $$n --seeds $$(( $(SEEDS) - n < 100 ? $(SEEDS) - n : 100 )) || exit 1; n=$$((n + 100)); done
+sim-rules: env-test ## traffic rules with errors, pauses, restarts and store outages (SEEDS)
+	@$(SIM) tests/config/rules/simulation.py:scenario --seeds $(SEEDS)
 sim-paxos: env-test ## Paxos with crashes, partitions and message loss (SEEDS)
 	@$(SIM) tests/sim/paxos/shuffle.py:scenario --seeds $(SEEDS)
 sim-replication: env-test ## master-slave failover and active-active replication (SEEDS)

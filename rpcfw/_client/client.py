@@ -23,7 +23,7 @@ from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.node_hook import NodeHook
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.replicated import ReplicatedCaller
-from rpcfw._client.rules import RuleProvider, subscribe
+from rpcfw._client.rules import ClientView, RuleProvider, subscribe
 from rpcfw._client.waiting_channel import MAX_BACKOFF_S, SoleChannel, WaitingChannel
 from rpcfw._core.call import Call, Handler, Middleware, chain, check_timeout
 from rpcfw._core.checks.arguments import (
@@ -158,6 +158,7 @@ class Client:
         if client_observers is not None:
             self._handler = client_observers.around_calls(self._handler)
         if self.rules is not None:
+            self.rules.view = ClientView(self._cluster, self._sole)
             self._handler = self.rules.without_timeouts(self._handler)
         self._callbacks = Callbacks(self._shared, timeout_s, middleware or (), callback_middleware, observers)
         self._shared.resources.references = self._callbacks.table_for

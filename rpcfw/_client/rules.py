@@ -2,14 +2,42 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from collections.abc import Iterable
+from typing import Any, NamedTuple, Protocol
 
+from rpcfw._client.cluster.peer import offered_by
 from rpcfw._core.call import Handler
 from rpcfw._core.checks.arguments import check_object
+from rpcfw.registry import Registration
+
+
+class ClientView(NamedTuple):
+    """The servers of a client: either its cluster, or the channel to its only server."""
+
+    cluster: Any
+    sole: Any
+
+    def survey(self, services: Iterable[str]) -> tuple[dict[str, list[Any]], dict[str, set[str]]]:
+        """Return the nodes or registrations of each service, and the methods of those whose servers list them."""
+        instances, methods = dict[str, list[Any]](), dict[str, set[str]]()
+        for name in services:
+            if self.sole:
+                offers = [offered_by(self.sole).get(name, ("", {}))]
+                instances[name] = [Registration(name, self.sole.endpoint, version=offers[0][0])]
+            elif pool := self.cluster._pools.get(name):
+                offers = [node.peer.offered.get(name, ("", {})) for node in pool.nodes.values()]
+                instances[name] = [*(pool.listed | pool.nodes).values()]
+            else:
+                continue
+            if names := {method for _, each in offers for method in each}:
+                methods[name] = names
+        return instances, methods
 
 
 class ClientRules(Protocol):
-    """One client's subscription to traffic rules."""
+    """One client's subscription to traffic rules. The client sets `view`."""
+
+    view: ClientView | None
 
     def start(self) -> None:
         """Start following the rules on the running event loop."""

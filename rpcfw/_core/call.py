@@ -184,19 +184,47 @@ class Call(msgspec.Struct, frozen=True, eq=False):
 setattr(Call, "server_context", Call.exchange)  # noqa: B010  # a second name for the slot; a property would be slower
 
 
+class Candidates(Protocol):
+    """The nodes of a service that traffic rules choose from.
+
+    Attributes:
+        known: All nodes.
+        reachable: The nodes that can take the call, including ejected, stalled and standby ones.
+    """
+
+    known: Sequence[Any]
+    reachable: Sequence[Any]
+
+    def has_method(self, nodes: Sequence[Any]) -> bool:
+        """Return whether one of `nodes` may have the called method."""
+        ...
+
+    def is_failing(self, nodes: Sequence[Any], among: Sequence[Any], call: Call) -> bool:
+        """Return whether each of `nodes` has failed this call, or is worse than the best of `among`."""
+        ...
+
+
 class CallRules(Protocol):
     """One version of the traffic rules for a method, as a client's retries and node selection use them."""
+
+    @property
+    def routing(self) -> object:
+        """The routing rules, or None if there are none. The other methods that take candidates require some."""
 
     def attempts(self, call: Call) -> int | None:
         """Return the maximum number of attempts, or None if no rule sets it."""
         ...
 
-    def lacks_nodes(self, nodes: Sequence[Any], call: RuledCall) -> bool:
-        """Return whether one of the rules leaves none of `nodes` for the call."""
+    def lacking(self, candidates: Candidates, call: RuledCall) -> set[str]:
+        """Return the kinds of the rules that leave no node for the call: "forced", "exclusion" or "other"."""
         ...
 
     def choose(
-        self, nodes: Sequence[Any], call: RuledCall, balancer: Any, pick: Callable[[Sequence[Any], Any], Any]
+        self,
+        candidates: Candidates,
+        call: RuledCall,
+        balancer: Any,
+        pick: Callable[[Sequence[Any], Any], Any],
     ) -> Any:
         """Return the node for a call. `pick` takes candidates and a balancer, and raises RpcError if none fits."""
         ...

@@ -7,7 +7,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from rpcfw._client.cluster.node import Node
@@ -15,6 +15,49 @@ from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._core.call import Call, RuledCall
 from rpcfw.balancer import Balancer
 from rpcfw.errors import Code, Origin, RpcError
+from rpcfw.router.derived import Derived
+
+
+class RuledNodes:
+    """The state of a service's nodes at one time. Implements `Candidates`.
+
+    Args:
+        known: All nodes.
+        ready: The nodes that calls without rules use.
+        is_oneway: Whether the calls need no reply.
+        lacking: The addresses of the nodes that do not have the called method.
+    """
+
+    def __init__(
+        self, known: Iterable[Node], ready: Sequence[Node], is_oneway: bool, lacking: frozenset[str]
+    ) -> None:
+        self.known: Sequence[Any] = tuple(known)
+        self.reachable: Sequence[Any] = tuple(
+            node for node in self.known if node.available and (is_oneway or not node.peer.one_way)
+        )
+        self._lacking, usual = lacking, set(ready)
+        self._ranks = {
+            node: (
+                node.address in lacking,
+                *(() if node in usual else (node.peer.stalled, node.ejected, node.registration.priority)),
+            )
+            for node in self.reachable
+        }
+        self.state = self._ranks, [(node, node.registration, node.served_version) for node in self.known]
+        self.best: Callable[[Sequence[Any]], Sequence[Node]] = Derived(self._best).of
+
+    def _best(self, nodes: Sequence[Any]) -> Sequence[Node]:
+        lowest = min(self._ranks[node] for node in nodes)
+        return [node for node in nodes if self._ranks[node] == lowest]
+
+    def has_method(self, nodes: Sequence[Node]) -> bool:
+        """See `Candidates.has_method`."""
+        return any(node.address not in self._lacking for node in nodes)
+
+    def is_failing(self, nodes: Sequence[Node], among: Sequence[Node], call: Call) -> bool:
+        """See `Candidates.is_failing`."""
+        tried, lowest = call.route.tried if call.route else (), self._ranks[self.best(among)[0]]
+        return all(node.address in tried or self._ranks[node] != lowest for node in nodes)
 
 
 class Choice:
@@ -34,11 +77,7 @@ class Choice:
             RpcError: with code UNAVAILABLE if the routers or circuit breakers exclude every node.
         """
         route = call.route
-        note = None
-        if route is not None:  # calls with routing rules always have a route
-            note = route.note
-            if balancer is None and route.pinned is None and isinstance(call, RuledCall):
-                return self._narrow_by_rules(nodes, call)
+        note = None if route is None else route.note
         for router in self._options.routers:
             routed: Sequence[Any] = router.route(nodes, call)
             if note is not None and len(routed) != len(nodes):
@@ -85,13 +124,19 @@ class Choice:
         found: Node = node
         return found
 
-    def _narrow_by_rules(self, nodes: Sequence[Node], call: RuledCall) -> Node:
-        node: Node = call.rules.choose(
-            nodes,
-            call,
-            self._balancer,
-            lambda left, balancer: self.narrow(left, call, left[0].now(), balancer),
-        )
+    def by_rules(self, candidates: RuledNodes, call: RuledCall, now: float) -> Node:
+        """Select the best of the nodes that the traffic rules permit. Raises RpcError like `narrow`."""
+
+        def pick(permitted: Sequence[Node], balancer: Balancer) -> Node:
+            best = candidates.best(permitted)
+            try:
+                return self.narrow(best, call, now, balancer)
+            except RpcError as error:
+                if len(best) == len(permitted) or "retry_after_s" in error.details:
+                    raise
+                return self.narrow(permitted, call, now, balancer)  # the routers only allow a suspected node
+
+        node: Node = call.rules.choose(candidates, call, self._balancer, pick)
         return node
 
     def _all_open(self, nodes: Sequence[Node], call: Call, now: float) -> RpcError:

@@ -65,12 +65,15 @@ class KnownNodes:
     Attributes:
         service: the service name.
         nodes: all known nodes, by address.
+        listed: the registry's entries, including those outside the subset.
     """
 
     def __init__(self, service: str, owner: PoolOwner) -> None:
         """Initialize an empty set of nodes."""
         self.service = service
         self.nodes: dict[str, Node] = {}
+        self.listed: dict[str, Registration] = {}
+        self._subset, self._refreshes = owner.options.subset, 0
         self._owner = owner
         # Returns one of the nodes passed in.
         self._pick: Callable[[Sequence[Any], Call], Any] = owner.balancer.pick
@@ -108,9 +111,9 @@ class KnownNodes:
     def update(self, registrations: Iterable[Registration]) -> None:
         """Update the service's nodes to match the entries that the service registry currently lists."""
         now, self._known = self._loop.time(), True
-        wanted = {registration.endpoint.address: registration for registration in registrations}
-        if self._options.subset is not None:
-            wanted = subset_of_each(wanted, self._owner.client_id, self._options.subset)
+        wanted = self.listed = {registration.endpoint.address: registration for registration in registrations}
+        if self._subset is not None:
+            wanted = subset_of_each(wanted, self._owner.client_id, self._subset)
         for address, registration in wanted.items():
             node = self.nodes.get(address)
             if node is None:
@@ -204,6 +207,7 @@ class KnownNodes:
         # `at` is the time for which this update was scheduled. If the timer fires slightly early, `at` is used as the
         # current time to avoid scheduling the same update twice.
         now, options, self._stale = max(self._loop.time(), at), self._options, False
+        self._refreshes += 1
         for node in list(self.nodes.values()):
             if node.unlisted_at is not None:
                 stays = node.peer.up and now < node.unlisted_at + options.stale_node_grace_s

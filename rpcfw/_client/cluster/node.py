@@ -111,6 +111,11 @@ class Node:
         return self.registration.version
 
     @property
+    def served_version(self) -> str:
+        """The registered version, or the one from the server's handshake if the registry has none."""
+        return self.version or self.peer.offered.get(self.registration.service, ("",))[0]
+
+    @property
     def labels(self) -> Mapping[str, str]:
         """The registered labels."""
         return self.registration.endpoint.labels

@@ -77,6 +77,7 @@ class Peer:
         self._options = resources.options
         self._on_change = on_change
         self.services: Services = {}
+        self.offered: Mapping[str, Any] = {}  # from the last handshake
         self.channel = channel_to(
             endpoint, resources.transports, resources.shared, self._channel_changed, services=self.services
         )
@@ -321,7 +322,7 @@ class Peer:
     def _came_up(self) -> None:
         if not self.up and not self.draining:
             close_reason, self._close_reason = self._close_reason, ""
-            self.up, self.reason = True, ""
+            self.up, self.reason, self.offered = True, "", offered_by(self.channel)
             if close_reason:
                 self._on_change(self, None)
             else:
@@ -341,6 +342,12 @@ class Peer:
     def _emit_event(self, kind: EventKind, reason: str) -> None:
         now = asyncio.get_running_loop().time()
         self._on_change(self, ClusterEvent(now, kind, self.address, "", reason))
+
+
+def offered_by(channel: object) -> Mapping[str, Any]:
+    """Return the version and the methods of each service in a native server's handshake."""
+    hellos = (getattr(each, "hello", None) for each in getattr(channel, "connections", ()))
+    return next((hello.services for hello in hellos if hello), {})
 
 
 def _wake(future: asyncio.Future[float], at: float) -> None:

@@ -12,7 +12,7 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from rpcfw._client.cluster.choice import Choice, unavailable
+from rpcfw._client.cluster.choice import Choice, RuledNodes, unavailable
 from rpcfw._client.cluster.handover import moved
 from rpcfw._client.cluster.known_nodes import KnownNodes, PoolOwner
 from rpcfw._client.cluster.missing_methods import Reroute
@@ -39,6 +39,7 @@ class Pool(KnownNodes):
         if isinstance(owner.balancer, ClockAware):
             owner.balancer.use_clock(self._loop.time)
         self._choice = Choice(service, owner.options, owner.balancer)
+        self._ruled: dict[tuple[bool, frozenset[str]], tuple[int, RuledNodes]] = {}
 
     def _waits(self, call: Call) -> bool:
         return self._owner.wait_for_ready if call.wait_for_ready is None else call.wait_for_ready
@@ -143,8 +144,14 @@ class Pool(KnownNodes):
             now = self._loop.time()
             self._refresh_stale()
             nodes: Sequence[Node] = self._ready if call.method.oneway else self._replying
-            if route is not None:
-                nodes = self._candidates(nodes, call, route, may_wait=in_time)
+            if route is not None and route.pinned is not None:
+                # Use the node even if it is ejected, because the call cannot go anywhere else.
+                node = self.nodes.get(route.pinned)
+                nodes = [node] if node is not None and node.peer.up else []
+            elif nodes and isinstance(call, RuledCall) and call.rules.routing is not None:
+                if (node := self._by_rules(nodes, call, now, may_wait=in_time)) is not None:
+                    return node
+                nodes = []
             if self._missing and call.method.path in self._missing and nodes and not (route and route.pinned):
                 if (node := self._node_with_method(nodes, call, now)) is not None:
                     return node
@@ -167,20 +174,30 @@ class Pool(KnownNodes):
                 route.note(now, "cluster", f"waiting for a node: {route.pinned or self._no_node_reason()}")
             in_time = await self._waiting.changes_before(wait.ends_at) or not wait.is_over()
 
-    def _candidates(
-        self, ready: Sequence[Node], call: Call, route: CallRoute, *, may_wait: bool
-    ) -> Sequence[Node]:
-        """Return the candidates for a call that has a route. The result is empty if the call should wait."""
-        if route.pinned is not None:
-            # Use the node even if it is ejected, because the call cannot go anywhere else.
-            node = self.nodes.get(route.pinned)
-            return [node] if node is not None and node.peer.up else []
-        if may_wait and isinstance(call, RuledCall) and len(ready) < len(self.nodes):
-            # Do not ignore a rule only because its nodes have not finished their first handshake.
-            is_starting = any(not node.peer.up and not node.peer.attempted for node in self.nodes.values())
-            if is_starting and call.rules.lacks_nodes(ready, call):
-                return []
-        return ready
+    def _by_rules(self, ready: Sequence[Node], call: RuledCall, now: float, *, may_wait: bool) -> Node | None:
+        """Return the node for a call that has routing rules, or None if the call should wait."""
+        key = call.method.oneway, frozenset(self._missing.get(call.method.path, ()))
+        if key not in self._ruled or self._ruled[key][0] != self._refreshes:
+            new, old = RuledNodes(self.nodes.values(), ready, *key), self._ruled.get(key)
+            self._ruled = {
+                each: known for each, known in self._ruled.items() if known[0] >= self._refreshes - 1
+            }
+            # Balancers keep their position for as long as they receive the same list.
+            self._ruled[key] = self._refreshes, old[1] if old and old[1].state == new.state else new
+        nodes = self._ruled[key][1]
+        if may_wait and (len(nodes.reachable) < max(len(self.listed), len(self.nodes)) or self._waits(call)):
+            lacking = call.rules.lacking(nodes, call)
+            if (lacking or not nodes.has_method(nodes.reachable)) and any(
+                node.peer.is_connecting for node in nodes.known
+            ):
+                return None
+            if lacking - {"other"} and self._subset and self._subset < len(self.listed):
+                self._subset *= 2  # a permitted node may be outside the subset
+                self.update([*self.listed.values()])
+                return self._by_rules(self._ready if key[0] else self._replying, call, now, may_wait=True)
+            if "forced" in lacking:
+                return None
+        return self._choice.by_rules(nodes, call, now) if nodes.reachable else None
 
     def _node_with_method(self, ready: Sequence[Node], call: Call, now: float) -> Node | None:
         """Select a node that is not known to lack the call's method. Ejected and standby nodes are a last resort."""

@@ -3,20 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import dataclasses
+import functools
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import Any
 
-from rpcfw._core.call import Call, Handler, RuledCall, serving
+from rpcfw._client.rules import ClientView
+from rpcfw._core.call import Call, Candidates, Handler, RuledCall, serving
 from rpcfw._core.call_route import CallRoute
+from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.method_names import selectors
 from rpcfw.balancer import Balancer, ClockAware, Node
 from rpcfw.config.rules.follower import Follower
+from rpcfw.config.rules.matching import RuleKey, unmatched
 from rpcfw.config.rules.model import METHOD_RULES, Rules, TargetRules
-from rpcfw.config.rules.routing import Pick, Routing, new_balancer, note
+from rpcfw.config.rules.routing import Pick, Routing, blame, logger, new_balancer, note
+from rpcfw.errors import Code, RpcError
 
+_CHECK_S = 2.0
+"""The interval at which a client looks for rules that match nothing."""
 _NO_RULES = TargetRules()
 _NOT_ROUTING: dict[str, None] = dict.fromkeys(METHOD_RULES)
 
@@ -35,15 +43,13 @@ class _MethodRules:
         note(call, f"{self.retries[1]} retries: {self.retries[0]}")
         return self.retries[0] + 1
 
-    def lacks_nodes(self, nodes: Sequence[Node], call: RuledCall) -> bool:
-        return self.routing is not None and self.routing.lacks_nodes(nodes, call)
+    def lacking(self, candidates: Candidates, call: RuledCall) -> set[str]:
+        assert self.routing is not None
+        return self.routing.lacking(candidates, call)
 
-    def choose(self, nodes: Sequence[Node], call: RuledCall, balancer: Balancer, pick: Pick) -> Node:
-        return (
-            pick(nodes, balancer)
-            if self.routing is None
-            else self.routing.choose(nodes, call, balancer, pick)
-        )
+    def choose(self, candidates: Candidates, call: RuledCall, balancer: Balancer, pick: Pick) -> Node:
+        assert self.routing is not None
+        return self.routing.choose(candidates, call, balancer, pick)
 
 
 class Subscription:
@@ -62,6 +68,9 @@ class Subscription:
         self._targets: dict[str, _MethodRules | None] = {}
         self._routings: dict[str, tuple[TargetRules, Routing]] = {}
         self._balancers: dict[tuple[str, str], Balancer] = {}
+        self.view: ClientView | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._reported: dict[RuleKey, str] = {}
 
     def start(self) -> None:
         """Start following the rules on the running event loop."""
@@ -71,6 +80,8 @@ class Subscription:
     async def close(self) -> None:
         """Stop following the rules."""
         follower, self._follower, self._closed = self._follower, None, True
+        if self._timer is not None:
+            self._timer.cancel()
         if follower is not None:
             await follower.release()
 
@@ -88,13 +99,45 @@ class Subscription:
         follower = self._follower
         if follower is None or not follower.is_ready:
             return self._send_when_ready(handler, call, sets_timeout=sets_timeout)
-        if follower.rules is not self._version:
-            self._compile(follower.rules)
+        return self._apply(handler, call, follower.rules, sets_timeout=sets_timeout)
+
+    def _apply(self, handler: Handler, call: Call, version: Rules, *, sets_timeout: bool) -> Awaitable[Any]:
+        if version is not self._version:
+            self._compile(version)
+        if self._timer is None and version.services:
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_later(
+                _CHECK_S, self._report, context=getattr(loop, "own_context", contextvars.Context)()
+            )
         method = call.method
         if method.path not in self._targets:
-            self._targets[method.path] = self._rules_of(method.service, method.name, follower.rules)
-        rules = self._targets[method.path]
-        return handler(call if rules is None else self._attach(call, rules, sets_timeout=sets_timeout))
+            self._targets[method.path] = self._rules_of(method.service, method.name, version)
+        if (rules := self._targets[method.path]) is None:
+            return handler(call)
+        ruled = self._attach(call, rules, sets_timeout=sets_timeout)
+        if rules.routing is not None and self.view and self.view.sole:
+            handler = functools.partial(_send_to_sole, handler, rules.routing, self.view)
+        if rules.timeout and sets_timeout and ruled.deadline != getattr(serving(), "deadline", None):
+            return _name_timeout(handler, ruled, f"{rules.timeout[1]} timeout_s")
+        return handler(ruled)
+
+    def _report(self) -> None:
+        """Log the rules that match nothing. The next call schedules the next check."""
+        self._timer = None
+        if self.view and self._version:
+            found = unmatched(
+                self._version,
+                *self.view.survey({path.rpartition("/")[0] for path in self._targets}),
+                is_complete=False,
+            )
+            log_unmatched(
+                {
+                    rule: reason
+                    for rule, reason in found.items()
+                    if self._reported.get(rule, "").partition(";")[0] != reason.partition(";")[0]
+                }
+            )
+            self._reported = found
 
     async def _send_when_ready(self, handler: Handler, call: Call, *, sets_timeout: bool) -> Any:
         self.start()
@@ -103,6 +146,9 @@ class Subscription:
             await follower.wait(call.remaining_s(asyncio.get_running_loop()) / 2)
             if follower.is_ready:
                 return await self._send(handler, call, sets_timeout=sets_timeout)
+            self._compile(follower.rules)  # the sources that have answered
+            if self._rules_of(call.method.service, call.method.name, follower.rules):
+                return await self._apply(handler, call, follower.rules, sets_timeout=sets_timeout)
         return await handler(self._attach(call, _MethodRules(None, None, None), sets_timeout=False))
 
     def _attach(self, call: Call, rules: _MethodRules, *, sets_timeout: bool) -> RuledCall:
@@ -155,3 +201,35 @@ class Subscription:
             retries = retries if table.retries is None else (table.retries, name)
         routing = self._routings[service][1] if service in self._routings else None
         return _MethodRules(timeout, retries, routing) if timeout or retries or routing else None
+
+
+def log_unmatched(found: dict[RuleKey, str]) -> None:
+    """Log a warning for each rule that matches nothing."""
+    for rule, reason in found.items():
+        logger.warning("the rule %r matches nothing: %s", " ".join(filter(None, rule)), reason)
+
+
+async def _send_to_sole(handler: Handler, routing: Routing, view: ClientView, call: Any) -> Any:
+    if call.route.pinned is None and not call.route.every:
+        routing.check_sole(view.survey([call.method.service])[0][call.method.service], call)
+    return await handler(call)
+
+
+async def _name_timeout(handler: Handler, call: Call, rule: str) -> Any:
+    def name(error: BaseException | None) -> None:
+        if (
+            isinstance(error, RpcError)
+            and error.code is Code.DEADLINE_EXCEEDED
+            and call.remaining_s(loop) < 0.01
+        ):
+            blame(error, rule)
+
+    loop = asyncio.get_running_loop()
+    try:
+        result = await handler(call)
+    except RpcError as error:
+        name(error)
+        raise
+    return (
+        through(result, lambda items: WatchedItems(items, name)) if call.method.kind.streams_out else result
+    )

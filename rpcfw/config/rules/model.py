@@ -61,11 +61,12 @@ class _Table(BaseModel):
 
 
 class Selector(_Table):
-    """Selects the instances that meet all of the given conditions."""
+    """Selects the instances that meet all of the given conditions. With `force`, calls never fall back to others."""
 
     labels: dict[str, str] = {}
     version: str | None = None
     addresses: list[Address] = []
+    force: bool = False
 
     @model_validator(mode="after")
     def _check_conditions(self) -> Self:
@@ -107,6 +108,7 @@ class TargetRules(_Table):
     canary: Canary | None = None
     route: dict[Annotated[str, Field(min_length=1)], Route] = {}
     by_tag: MetadataName | None = None
+    force: bool | None = None
 
 
 class Rules(_Table):

@@ -1,20 +1,22 @@
 """Selects the node for a call according to the routing rules of its service.
 
-As with Dubbo's condition routers, the rules are filters, and a filter that leaves no node is skipped. As in Istio, a
-canary's percentage does not depend on the number of its nodes.
+As with Dubbo's condition routers, the rules are filters, and a filter that leaves no node is skipped unless it is
+forced. They filter all reachable nodes, so ejection and circuit breakers only choose among the permitted ones. As in
+Istio, a canary's percentage does not depend on the number of its nodes.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rpcfw import balancer as balancers
-from rpcfw._core.call import Call, RuledCall
+from rpcfw._client.cluster.choice import unavailable
+from rpcfw._core.call import Call, Candidates, RuledCall
 from rpcfw._core.text.logs import get_logger
-from rpcfw._core.text.method_names import selectors
 from rpcfw.balancer import Balancer, Node
+from rpcfw.config.rules.matching import is_named, selects
 from rpcfw.config.rules.model import Route, Selector, TargetRules
 from rpcfw.config.rules.weights import WeightRule
 from rpcfw.errors import RpcError
@@ -29,6 +31,7 @@ Pick = Callable[[Sequence[Node], Balancer], Node]
 class _Filter(NamedTuple):
     name: str
     apply: Callable[[Sequence[Node], Call], Sequence[Node]]
+    is_forced: bool = False
 
 
 def new_balancer(name: str) -> Balancer:
@@ -41,6 +44,16 @@ def note(call: Call, what: str) -> None:
     """Record a rule's decision in the call's route, if it has one."""
     if call.route is not None:
         call.route.note(asyncio.get_running_loop().time(), "rule", what)
+
+
+def blame(error: RpcError, rule: str) -> RpcError:
+    """Add the name of the rule that caused an error to its message and details."""
+    if "rule" not in error.details:
+        error.message, error.details = (
+            f"{error.message} (traffic rule: {rule})",
+            {**error.details, "rule": rule},
+        )
+    return error
 
 
 class Routing:
@@ -69,14 +82,18 @@ class Routing:
         self._routes = [(route, self._selecting(f"route {name}", route)) for name, route in routes]
         self._tag: list[_Filter] = []
         if rules.by_tag is not None:
-            router = ByTag(rules.by_tag, label=rules.by_tag)
-            self._tag.append(_Filter(f"{service} by_tag", router.route))
+            router = ByTag(rules.by_tag, label=rules.by_tag, fallback=not rules.force)
+            self._tag.append(_Filter(f"{service} by_tag", router.route, bool(rules.force)))
         self._canary: list[_Filter] = []
         self._stable: list[_Filter] = []
         if (canary := rules.canary) is not None:
             name = f"canary {canary.percent:g}%"
             self._canary.append(self._selecting(name, canary))
-            self._stable.append(self._filter(f"{name} (stable)", lambda node: not _selects(canary, node)))
+            self._stable.append(
+                self._filter(f"{name} (stable)", lambda node: not selects(canary, node), canary.force)
+            )
+        self._rolled_back = self._stable if canary and not canary.percent else []
+        self._exclusions = self._enabled + self._rolled_back
 
     @property
     def is_empty(self) -> bool:
@@ -85,13 +102,24 @@ class Routing:
             self._enabled or self._routes or self._tag or self._canary or self._weights or self._balancer
         )
 
-    def lacks_nodes(self, nodes: Sequence[Node], call: RuledCall) -> bool:
-        """Return whether a rule leaves none of `nodes` for the call."""
-        for rule in self._filters(call):
-            nodes = nodes and rule.apply(nodes, call)
-        return not nodes
+    def lacking(self, candidates: Candidates, call: RuledCall) -> set[str]:
+        """See `CallRules.lacking`."""
+        nodes, found = candidates.reachable, set[str]()
+        for rule in self._filters(call, candidates.known):
+            if not (left := nodes and rule.apply(nodes, call)):
+                found.add(
+                    "forced" if rule.is_forced else "exclusion" if rule in self._exclusions else "other"
+                )
+            nodes = left or nodes
+        return found
 
-    def choose(self, nodes: Sequence[Node], call: RuledCall, balancer: Balancer, pick: Pick) -> Node:
+    def check_sole(self, nodes: Sequence[Any], call: RuledCall) -> None:
+        """Raise RpcError if a forced rule excludes the only server of a client."""
+        for rule in self._filters(call, nodes):
+            if not rule.apply(nodes, call):
+                self._ignore(rule, call)
+
+    def choose(self, candidates: Candidates, call: RuledCall, balancer: Balancer, pick: Pick) -> Node:
         """Return the node for a call. See `CallRules.choose`."""
         if self._balancer is not None:
             balancer = self._balancer
@@ -100,16 +128,16 @@ class Routing:
             balancer = self._weighted = self._weighted or WeightRule(self._weights, balancer)
             note(call, f"{self._service} weight: set for {len(self._weights)} nodes")
         applied: list[tuple[_Filter, Sequence[Node]]] = []
-        tried = call.route.tried if call.route is not None else ()
-        for rule in self._filters(call):
+        nodes = candidates.reachable
+        for rule in self._filters(call, candidates.known):
             left = rule.apply(nodes, call)
-            if not left:
+            if not left or not (rule in self._exclusions or candidates.has_method(left)):
                 self._ignore(rule, call)
-            elif tried and rule in self._canary and all(node.endpoint.address in tried for node in left):
-                note(call, f"{rule.name}: ignored, because the call already failed there")
+            elif self._yields(rule) and candidates.is_failing(left, nodes, call):
+                note(call, f"{rule.name}: ignored, because its instances are failing")
             else:
                 note(call, f"{rule.name}: selected {len(left)} of {len(nodes)} nodes")
-                applied.append((rule, nodes))
+                applied += [(rule, nodes)] * (len(left) < len(nodes))
                 nodes = left
         dropped: list[_Filter] = []
         while True:
@@ -117,35 +145,58 @@ class Routing:
                 node = pick(nodes, balancer)
                 break
             except RpcError as error:  # the client's routers or circuit breakers exclude all of `nodes`
-                # A disabled node stays disabled while the breakers of the others are open.
-                if not applied or (applied[-1][0] in self._enabled and "retry_after_s" in error.details):
+                if not applied:
                     raise
                 rule, nodes = applied.pop()
+                if rule.is_forced or ("retry_after_s" in error.details and not self._yields(rule)):
+                    raise blame(error, rule.name) from None
                 dropped.append(rule)
         for rule in dropped:
             self._ignore(rule, call)
         return node
 
-    def _filters(self, call: RuledCall) -> list[_Filter]:
+    def _yields(self, rule: _Filter) -> bool:
+        """Return whether a rule gives way to failures. Only a canary's share does, which stable instances take."""
+        return rule in self._canary and not rule.is_forced
+
+    def _filters(self, call: RuledCall, known: Sequence[Node]) -> list[_Filter]:
         """Return the filters for a call. A matching route takes precedence over a tag, and a tag over the canary."""
         metadata = call.metadata if self._routes or self._tag else {}
         for route, rule in self._routes:
-            is_method = not route.methods or _is_named(call.method.service, call.method.name, route.methods)
+            is_method = not route.methods or is_named(call.method.service, call.method.name, route.methods)
             if is_method and all(
                 metadata.get(key) in (text, text.encode()) for key, text in route.metadata.items()
             ):
-                return [*self._enabled, rule]
+                return self._with_exclusions(rule, call, known)
         canary = self._rules.canary
         if metadata.get(self._rules.by_tag or ""):
-            return [*self._enabled, *self._tag]
+            return self._with_exclusions(self._tag[0], call, known)
         if canary is not None and call.draw < canary.percent:
             return [*self._enabled, *self._canary]
         return [*self._enabled, *self._stable, *self._tag]
 
-    def _selecting(self, name: str, selector: Selector) -> _Filter:
-        return self._filter(name, lambda node: _selects(selector, node))
+    def _with_exclusions(self, rule: _Filter, call: Call, known: Sequence[Node]) -> list[_Filter]:
+        """Return the filters for a route or tag. It only reaches a canary at 0% if it selects nothing else."""
+        for stable in self._rolled_back:
+            if (selected := rule.apply(known, call)) and not stable.apply(selected, call):
+                return [*self._enabled, self._previews(rule, stable)]
+        return [*self._exclusions, rule]
 
-    def _filter(self, name: str, keeps: Callable[[Node], bool]) -> _Filter:
+    def _previews(self, rule: _Filter, stable: _Filter) -> _Filter:
+        def apply(nodes: Sequence[Node], call: Call) -> Sequence[Node]:
+            left = rule.apply(nodes, call)
+            return (
+                (left and stable.apply(left, call))
+                or left
+                or ([] if rule.is_forced else stable.apply(nodes, call))
+            )
+
+        return rule._replace(apply=apply)
+
+    def _selecting(self, name: str, selector: Selector) -> _Filter:
+        return self._filter(name, lambda node: selects(selector, node), selector.force)
+
+    def _filter(self, name: str, keeps: Callable[[Node], bool], force: bool = False) -> _Filter:
         def select(nodes: Sequence[Node]) -> Sequence[Node]:
             # Nodes that registered with weight 0 must not receive calls only because a rule leaves no others.
             serving = set(weighted(nodes))
@@ -157,9 +208,16 @@ class Routing:
             )
 
         kept = Derived(select)
-        return _Filter(f"{self._service} {name}", lambda nodes, _: kept.of(nodes))
+        return _Filter(
+            f"{self._service} {name}", lambda nodes, _: kept.of(nodes), force or bool(self._rules.force)
+        )
 
     def _ignore(self, rule: _Filter, call: Call) -> None:
+        if rule.is_forced:
+            raise blame(
+                unavailable(f"no permitted instance is reachable for {call.method.path}", {"waited_s": 0.0}),
+                rule.name,
+            )
         note(call, f"{rule.name}: ignored, because it would leave no instance")
         if rule.name not in self._reported:
             self._reported.add(rule.name)
@@ -168,16 +226,3 @@ class Routing:
 
 def _conditions(route: Route) -> int:
     return len(route.metadata) + bool(route.methods)
-
-
-def _is_named(service: str, method: str, names: Sequence[str]) -> bool:
-    known = selectors(service, method)[:-1]
-    return method in names or any(name in known or f"{service}/{name}" in known for name in names)
-
-
-def _selects(selector: Selector, node: Node) -> bool:
-    return (
-        all(node.labels.get(name) == value for name, value in selector.labels.items())
-        and (not selector.version or selector.version == node.version)
-        and (not selector.addresses or node.endpoint.address in selector.addresses)
-    )

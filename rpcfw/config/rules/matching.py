@@ -1,0 +1,146 @@
+"""Decides which instances and methods a rule selects, and explains the rules that select none."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from rpcfw._core.text.method_names import selectors
+from rpcfw.config.rules.model import METHOD_RULES, Rules, Selector, TargetRules
+
+RuleKey = tuple[str, str, str | None]
+"""The target, the kind and the key of one rule."""
+
+
+def selects(selector: Selector, instance: Any) -> bool:
+    """Return whether a node or a registration meets all conditions."""
+    endpoint = instance.endpoint
+    return (
+        all(endpoint.labels.get(name) == value for name, value in selector.labels.items())
+        and (not selector.version or selector.version == _version(instance))
+        and (not selector.addresses or endpoint.address in selector.addresses)
+    )
+
+
+def is_named(service: str, method: str, names: Sequence[str]) -> bool:
+    """Return whether a list has a short or full name of a method."""
+    known = selectors(service, method)[:-1]
+    return method in names or any(name in known or f"{service}/{name}" in known for name in names)
+
+
+def unmatched(
+    rules: Rules,
+    instances: Mapping[str, Sequence[Any]],
+    methods: Mapping[str, Collection[str]],
+    *,
+    is_complete: bool = True,
+) -> dict[RuleKey, str]:
+    """Return the reason for each rule that has no effect, in whole or in part.
+
+    Args:
+        rules: The rules.
+        instances: The nodes or registrations of each service.
+        methods: The methods of the services for which they are known.
+        is_complete: Whether `instances` has every service. If not, an unknown one is only reported as a likely typo.
+    """
+    found: dict[RuleKey, str] = {}
+    for target, table in rules.services.items():
+        if target in instances:
+            problems = (
+                _problems(target, table, instances[target], methods.get(target)) if instances[target] else ()
+            )
+            found |= {(target, kind, key): reason for kind, key, reason in problems if reason}
+            continue
+        reason = _target_problem(target, instances, methods, is_complete)
+        for kind, value in table.model_dump(exclude_defaults=True).items():
+            own = reason
+            if kind not in METHOD_RULES and not reason and is_complete:
+                own = f"there is no service {target}, and {kind} does not apply to a method"
+            if own:
+                found |= {
+                    (target, kind, key): own
+                    for key in (value if kind in ("weight", "disabled", "route") else [None])
+                }
+    return found
+
+
+def _target_problem(
+    target: str, services: Collection[str], methods: Mapping[str, Collection[str]], is_complete: bool
+) -> str:
+    name = target.removeprefix("/")
+    owners = [
+        each for each in services if name.startswith((f"{each}/", f"{each}.", f"{each.replace('.', '_')}_"))
+    ]
+    if any(
+        each not in methods or any(target in selectors(each, one) for one in methods[each]) for each in owners
+    ):
+        return ""
+    if owners and (is_complete or name.partition("/")[0] in owners or name.rpartition(".")[2][:1].islower()):
+        return f"{max(owners)} has no such method; it has {_listed(methods[max(owners)])}"
+    name, by_case = name.partition("/")[0], {each.lower(): each for each in services}
+    by_case |= {each.rpartition(".")[2].lower(): each for each in services}
+    if near := difflib.get_close_matches(name.lower(), by_case, 1, 1 - 1.5 / max(len(name), 8)):
+        return f"no service {name} is known; did you mean {by_case[near[0]]}?"
+    return f"there is no service {name}; the services are {_listed(services)}" * is_complete
+
+
+def _problems(
+    service: str, table: TargetRules, instances: Sequence[Any], methods: Collection[str] | None
+) -> Iterator[tuple[str, str | None, str]]:
+    addresses = {each.endpoint.address for each in instances}
+    for kind, keys in (
+        ("weight", table.weight),
+        ("disabled", [key for key, is_set in table.disabled.items() if is_set]),
+    ):
+        yield from ((kind, key, _missing("address", key, addresses)) for key in keys)
+    if table.by_tag:
+        yield (
+            "by_tag",
+            None,
+            _missing("label", table.by_tag, {name for each in instances for name in each.endpoint.labels}),
+        )
+    if table.canary:
+        yield "canary", None, _selector_problem(table.canary, instances, addresses)
+    for key, route in table.route.items():
+        yield "route", key, _selector_problem(route, instances, addresses)
+        for name in route.methods:
+            if methods and not any(is_named(service, method, [name]) for method in methods):
+                yield "route", key, f"{service} has no method {name}; it has {_listed(methods)}"
+
+
+def _selector_problem(selector: Selector, instances: Sequence[Any], addresses: set[str]) -> str:
+    labels = {f"{name}={value}" for each in instances for name, value in each.endpoint.labels.items()}
+    reasons = [_missing("address", each, addresses) for each in selector.addresses]
+    for name, value in selector.labels.items():
+        reasons.append(
+            _missing("label", f"{name}={value}", {each for each in labels if each.startswith(f"{name}=")})
+        )
+    if selector.version and (unknown := [each.endpoint for each in instances if not _version(each)]):
+        if any(each.is_grpc for each in unknown):  # a native client reads the version in the handshake
+            reasons.append(
+                "the gRPC instances have no version in this registry; select them by labels or addresses"
+            )
+    elif not any(selects(selector, each) for each in instances):
+        reasons.append(
+            _missing("version", selector.version, {*map(_version, instances)}) if selector.version else ""
+        )
+        reasons.append("no instance meets all of its conditions")
+    return next(filter(None, reasons), "")
+
+
+def _version(instance: Any) -> str:
+    return str(getattr(instance, "served_version", instance.version))
+
+
+def _missing(what: str, value: str, known: Collection[str]) -> str:
+    return (
+        ""
+        if value in known
+        else f"no instance has the {what} {value}" + f"; they have {_listed(known)}" * bool(known)
+    )
+
+
+def _listed(names: Iterable[str]) -> str:
+    ordered = sorted(names)
+    return ", ".join(ordered[:8]) + ", ..." * (len(ordered) > 8) or "none"

@@ -1,0 +1,91 @@
+"""Exclusion wins over suspicion, `force` turns the fallback off, and rules that match nothing are reported."""
+
+import asyncio
+
+import pytest
+
+import rpcfw
+from rpcfw.config.rules.matching import unmatched
+from rpcfw.config.rules.model import Rules
+from rpcfw.registry import Registration
+from rpcfw.testing import simulate
+from tests.config.rules.fleet import SERVICE, Stock, Store, fleet, spread
+from tests.config.rules.simulation import scenario
+from tests.config.rules.test_routing import virtual_time
+
+
+def test_no_call_reaches_an_excluded_instance():
+    assert sum(simulate(scenario, seed=seed) for seed in range(10)) > 1000
+
+
+@pytest.mark.parametrize("names", ["a", "ab"])
+@virtual_time
+async def test_a_forced_rule_fails_the_call_and_is_named(names):
+    await (store := Store()).set("route", {"labels": {"zone": "eu"}, "force": True}, "eu")
+    async with fleet(store, *names) as (stub, services, _):
+        with pytest.raises(rpcfw.RpcError, match=r"UNAVAILABLE.*shop\.Stock route eu") as caught:
+            await stub.name()
+    assert (caught.value.details["rule"], caught.value.executed) == ("shop.Stock route eu", False)
+    assert not any(each.calls for each in services.values())
+
+
+@virtual_time
+async def test_a_timeout_names_its_rule_but_not_if_the_call_has_its_own():
+    await (store := Store()).set("timeout_s", 1)
+    async with fleet(store, "a") as (stub, services, _):
+        services["a"].name = asyncio.Event().wait
+        for call, rule in (
+            (stub.take, "shop.Stock timeout_s"),
+            (lambda: anext(stub.names()), "shop.Stock timeout_s"),
+            (rpcfw.with_options(stub, timeout_s=2).take, None),
+        ):
+            with pytest.raises(rpcfw.RpcError, match="DEADLINE") as caught:
+                await call()
+            assert caught.value.details.get("rule") == rule
+
+
+@pytest.mark.parametrize("enabled", "abcd")
+@virtual_time
+async def test_a_subset_grows_until_it_has_a_permitted_instance(enabled):
+    store = Store()
+    for name in "abcd".replace(enabled, ""):
+        await store.set("disabled", True, f"mem://{name}")
+    async with fleet(store, *"abcd", cluster=rpcfw.ClusterOptions(subset=1)) as (stub, _, _):
+        assert await spread(stub) == {enabled: 30}
+
+
+@virtual_time
+async def test_the_handshake_provides_the_version_and_a_typo_is_logged_once(caplog):
+    await (store := Store()).set("canary", {"percent": 0, "version": "1.0", "labels": {"x": "y"}})
+    await store.set("retries", 1, method="nmae")
+    async with fleet(store, "a", "b?x=y") as (stub, _, client):
+        await client.ready(Stock, 2)
+        for _ in range(3):
+            assert await spread(stub) == {"a": 30}
+            await asyncio.sleep(5)
+    assert caplog.text.count("matches nothing") == caplog.text.count("'shop.Stock/nmae retries'") == 1
+
+
+@pytest.mark.parametrize(
+    ("target", "table", "reason"),
+    [
+        (
+            SERVICE,
+            {"disabled": {"tcp://a:1": True}},
+            "no instance has the address tcp://a:1; they have grpc://a:1",
+        ),
+        (SERVICE, {"canary": {"percent": 0, "version": "2"}}, "have no version"),
+        (SERVICE, {"canary": {"percent": 0, "labels": {"zone": "ue"}}}, "they have zone=eu"),
+        (SERVICE, {"route": {"a": {"methods": ["tkae"], "labels": {"zone": "eu"}}}}, "no method tkae"),
+        (SERVICE, {"by_tag": "tag"}, "the label tag"),
+        ("shop.Stok", {"retries": 1}, "did you mean shop.Stock"),
+        ("pay.Cards/take", {"retries": 1}, "no service pay.Cards"),
+        ("shop.Stock.tkae", {"retries": 1}, "no such method"),
+        ("shop.Stock.take", {"balancer": "round_robin"}, "does not apply to a method"),
+    ],
+)
+def test_the_reason_names_what_is_missing(target, table, reason):
+    instances = {SERVICE: [Registration(SERVICE, rpcfw.Endpoint.parse("grpc://a:1?zone=eu"), version="")]}
+    rules = Rules(services={target: table, "/shop.Stock/Take": {"retries": 1}})
+    (found,) = unmatched(rules, instances, {SERVICE: ["take"]}).values()
+    assert reason in found
