@@ -324,3 +324,11 @@ def test_the_extra_is_named_if_kazoo_is_missing(monkeypatch):
         monkeypatch.delitem(sys.modules, f"rpcfw.registry.zookeeper.{name}", raising=False)
     with pytest.raises(ImportError, match=r"pip install 'rpcfw\[zookeeper\]'"):
         open_registry("zookeeper://127.0.0.1")
+
+
+@pytest.mark.integration
+async def test_a_protected_service_does_not_hide_the_others(patient_place, admin, chroot, caplog):
+    async with watching(patient_place) as (registry, _), registry.register(registration()):
+        admin.create(f"{chroot}/rpcfw/bank.Ledger", acl=[make_digest_acl("a", "b", all=True)])
+        assert await registry.services() == await registry.services() == {ORDERS}
+    assert caplog.text.count("not listing the service 'bank.Ledger'") == 1

@@ -106,7 +106,8 @@ def registrations(
     families = [name for name in _FAMILIES[options.family] if any(p.address_type == name for p in filled)]
     if not families:
         raise LookupError(f"no {' or '.join(_FAMILIES[options.family])} addresses; check its ipFamilies")
-    ports = [(part, _port_of(part, options)) for part in filled if part.address_type == families[0]]
+    used = [part for part in filled if part.address_type == families[0]]
+    ports = [*zip(used, _ports_of(used, options), strict=True)]
     if not any(port for _, port in ports):
         names = {f"{port.name or port.port}/{port.protocol}" for part in filled for port in part.ports or ()}
         raise LookupError(
@@ -135,11 +136,21 @@ def _priority(conditions: _Conditions) -> int | None:
     return 1 if conditions.terminating and conditions.serving is not False else None
 
 
-def _port_of(part: EndpointSlice, options: KubernetesOptions) -> int | None:
+def _ports_of(slices: list[EndpointSlice], options: KubernetesOptions) -> list[int | None]:
+    """Return each slice's port. A slice omits the Service's ports that its pods do not have."""
     wanted, protocol = str(options.port), "UDP" if options.scheme == "udp" else "TCP"
+    tables = [
+        {port.name or "": port.port for port in part.ports or () if port.protocol == protocol}
+        for part in slices
+    ]
     if wanted.isdecimal():
-        return int(wanted)
-    ports = {port.name: port.port for port in part.ports or () if port.protocol == protocol}
-    if not wanted and len(ports) == 1:
-        return next(iter(ports.values()))
-    return ports.get(wanted or "rpc")
+        is_listed = any(int(wanted) in ports.values() for ports in tables)
+        return [None if is_listed and int(wanted) not in ports.values() else int(wanted) for ports in tables]
+    if wanted:
+        return [ports.get(wanted) for ports in tables]
+    # A port without a name is a Service's only port, and one with the same number everywhere is being renamed.
+    names = {name for ports in tables for name in ports if name}
+    is_only = len(names) < 2 or len({number for ports in tables for number in ports.values()}) == 1
+    return [
+        next(iter(ports.values()), None) if is_only else ports.get("rpc", ports.get("")) for ports in tables
+    ]

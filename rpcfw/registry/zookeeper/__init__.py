@@ -17,6 +17,7 @@ from urllib.parse import unquote
 
 from rpcfw._core.endpoint import without_password
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry.lease_keeper import LeaseKeeper
 from rpcfw.registry.registration import Registration
@@ -90,6 +91,7 @@ class ZooKeeperRegistry:
         self._problems = Problems(functools.partial(setattr, self, "problem"))
         self._followers: dict[str, tuple[ZooKeeperFollower, asyncio.Task[None]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
+        self._denied: set[str] = set()
         self._lease_keeper = LeaseKeeper(
             EphemeralNodes(self._session, paths),
             lease_s=lease_s,
@@ -135,12 +137,26 @@ class ZooKeeperRegistry:
         return self._hub.watch(service)
 
     async def services(self) -> frozenset[str]:
-        """Return the names of all registered services, or raise `RpcError` with `UNAVAILABLE`."""
+        """Return the names of the services that this user may read, or raise `RpcError` with `UNAVAILABLE`."""
+        from rpcfw.registry.zookeeper.session import AccessDenied
+
         layout, children = self._layout, self._session.children
+
+        async def readable(service: str) -> list[str]:
+            try:
+                return await children(layout.folder(service))
+            except AccessDenied as error:
+                if service not in self._denied:
+                    self._denied.add(service)
+                    get_logger("rpcfw.registry").warning(
+                        "not listing the service %.300r: %.500s", service, error
+                    )
+                return []
+
         try:
             async with asyncio.timeout(self._timeout_s):
                 services = [unquote(name) for name in await children(layout.root)]
-                nodes = await asyncio.gather(*(children(layout.folder(service)) for service in services))
+                nodes = await asyncio.gather(*map(readable, services))
         except StoreUnavailable as error:
             raise RpcError(Code.UNAVAILABLE, str(error)) from error
         except TimeoutError:

@@ -304,3 +304,22 @@ def test_an_ipv6_api_server_gets_brackets(monkeypatch, tmp_path):
     for name in ("token", "ca.crt"):
         (tmp_path / name).touch()
     assert KubernetesRegistry("shop", "greeter")._url == "https://[::1]:443"
+
+
+@pytest.mark.parametrize("port", ["", ":rpc", ":7000"])
+@pytest.mark.parametrize("own", [[("rpc", 7000)], [("rpc", 7000), ("metrics", 9090)]])
+async def test_a_slice_without_the_port_is_not_called(kube, port, own):
+    kube.slices = [
+        endpoint_slice("a", [pod("10.0.0.1")], own),
+        endpoint_slice("b", [pod("10.0.0.2")], [("metrics", 9090)]),
+    ]
+    assert await kube.watch(f"default/greeter{port}") == ["10.0.0.1:7000"]
+
+
+@pytest.mark.parametrize("old", ["", "grpc"])
+async def test_renaming_the_only_port_keeps_all_pods(kube, old):
+    kube.slices = [
+        endpoint_slice("a", [pod("10.0.0.1")], [(old, 7000)]),
+        endpoint_slice("b", [pod("10.0.0.2")], [("api", 7000)]),
+    ]
+    assert await kube.watch("default/greeter") == ["10.0.0.1:7000", "10.0.0.2:7000"]
