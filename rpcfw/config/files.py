@@ -47,7 +47,7 @@ class DiskSource:
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.name = os.fspath(path)
-        self._path = Path(path).expanduser().absolute()
+        self._path = self._permissions_of = Path(path).expanduser().absolute()
         self._accepted: dict[str, _Content] = {}
 
     def read_now(self) -> dict[str, Any]:
@@ -92,9 +92,17 @@ class DiskSource:
                     old = before.data if before else b""
                     document = change(parse_document(old, self.name, format))
                     data = dump_document(document, self.name, format, old)
-                    if data == old or await asyncio.to_thread(_replace, path, data, before):
+                    if data == old or await asyncio.to_thread(_replace, path, data, before, self._permissions_of):
                         return
         raise ConfigError(self.name, "", "another program keeps changing the file; try again")
+
+    def sibling(self, suffix: str) -> DiskSource | None:
+        """Return a hidden JSON file next to this file, with the same permissions. A folder has none."""
+        if os.path.isdir(path := Path(os.path.realpath(self._path))):
+            return None
+        sibling = DiskSource(path.with_name(f".{path.name}.{suffix}.json"))
+        sibling._permissions_of = path
+        return sibling
 
     async def close(self) -> None:
         """Do nothing, because no file stays open."""
@@ -225,7 +233,7 @@ async def _locked(folder: Path, name: str) -> AsyncIterator[None]:
         os.close(descriptor)
 
 
-def _replace(path: Path, data: bytes, before: _Content | None) -> bool:
+def _replace(path: Path, data: bytes, before: _Content | None, permissions_of: Path) -> bool:
     """Rename new contents into place. Returns False if an editor, which takes no lock, has changed the file."""
     with tempfile.TemporaryDirectory(dir=path.parent, prefix=".rpcfw-") as folder:
         draft = Path(folder, path.name)
@@ -233,11 +241,12 @@ def _replace(path: Path, data: bytes, before: _Content | None) -> bool:
             file.write(data)
             file.flush()
             os.fsync(file.fileno())
-        if before:
-            for owner in (-1, before.status.st_uid):
+        if permissions_of.exists():
+            status = permissions_of.stat()
+            for owner in (-1, status.st_uid):
                 with contextlib.suppress(PermissionError):
-                    os.chown(draft, owner, before.status.st_gid)
-            draft.chmod(stat.S_IMODE(before.status.st_mode))
+                    os.chown(draft, owner, status.st_gid)
+            draft.chmod(stat.S_IMODE(status.st_mode))
         os.utime(draft, ns=(time.time_ns(), time.time_ns()))  # unlike the ctime, which marks a rename
         if (_read(path).data if path.exists() else None) != (before.data if before else None):
             return False

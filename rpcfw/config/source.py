@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import io
 import json
+import math
 import os
 import re
 import tomllib
@@ -161,7 +162,8 @@ def _check_depth(value: Any, left: int) -> None:
 
 def _parse_toml(text: str) -> Any:
     try:
-        return tomllib.loads(text)
+        # With a single NaN object, equal documents compare equal.
+        return tomllib.loads(text, parse_float=lambda word: math.nan if "nan" in word else float(word))
     except tomllib.TOMLDecodeError as error:
         place = re.search(r"line (\d+), column (\d+)", str(error))
         hint = hint_at(text.split("\n")[int(place[1]) - 1], int(place[2]) - 1) if place else ""

@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import logging
+import os
 import re
+import time
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
@@ -17,6 +20,7 @@ from rpcfw._cli.output import CommandError, Exit, put, put_table, reporting, say
 from rpcfw._core.text.addresses import as_url
 
 if TYPE_CHECKING:
+    from rpcfw.config.rules.matching import RuleKey
     from rpcfw.config.source import Source
 
 T = TypeVar("T")
@@ -30,13 +34,26 @@ Kind = Annotated[
     str,
     typer.Argument(
         metavar="RULE",
-        help="timeout_s, retries, rate_limit, balancer, weight, disabled, canary, route or by_tag.",
+        help="timeout_s, retries, rate_limit, balancer, weight, disabled, canary, route, by_tag or force.",
     ),
 ]
 Key = Annotated[
     str | None,
     typer.Option(
         "--for", metavar="KEY", help="The instance's address (weight, disabled) or the route's name."
+    ),
+]
+Author = Annotated[
+    str, typer.Option(metavar="NAME", help="The name for the history. Default: your login name.")
+]
+Servers = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--registry",
+        "--endpoint",
+        "-e",
+        metavar="URL",
+        help="Warn if a rule matches nothing in this registry or these servers. Default: those in SOURCE.",
     ),
 ]
 
@@ -46,12 +63,19 @@ app = typer.Typer(
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)
-def show(source: Location, *, timeout: TimeoutOption = 10.0, as_json: JsonOption = False) -> None:
+def show(
+    source: Location, *, servers: Servers = None, timeout: TimeoutOption = 10.0, as_json: JsonOption = False
+) -> None:
     """List the rules in a source."""
-    from rpcfw.config.rules.editing import list_rules, read_rules
+    from rpcfw._cli.rule_check import warn_of_unmatched
+    from rpcfw.config.rules.document import validated
+    from rpcfw.config.rules.editing import Rule, list_rules
+
+    async def read(opened: Source) -> tuple[dict[str, Any], list[Rule]]:
+        return (document := await opened.read()), list_rules(validated(document, opened))
 
     with reporting(as_json=as_json):
-        rules = list_rules(_with_source(source, timeout, read_rules))
+        document, rules = _with_source(source, timeout, read)
         if as_json:
             put(to_json([rule._asdict() for rule in rules]))
         elif rules:
@@ -59,10 +83,12 @@ def show(source: Location, *, timeout: TimeoutOption = 10.0, as_json: JsonOption
             put_table(["Target", "Rule", "For", "Value"], rows)
         else:
             put("no rules")
+        if rules:
+            warn_of_unmatched(document, servers)
 
 
 @app.command("set", cls=Command, epilog=EXIT_CODES_SHORT)
-def set_(
+def set_(  # noqa: PLR0913  # one per option
     source: Location,
     target: Target,
     kind: Kind,
@@ -74,32 +100,105 @@ def set_(
     ],
     *,
     key: Key = None,
+    author: Author = "",
+    servers: Servers = None,
     timeout: TimeoutOption = 10.0,
 ) -> None:
     """Add or replace a rule. Running clients and servers follow the change."""
+    from rpcfw._cli.rule_check import warn_of_unmatched
     from rpcfw.config.rules.editing import set_rule
+    from rpcfw.config.rules.history import peek
     from rpcfw.config.rules.model import METHOD_RULES
 
+    async def write(opened: Source) -> tuple[dict[str, Any], RuleKey]:
+        document = await peek(opened)
+        rule = await set_rule(opened, target, kind, value, key, author=author)
+        if not (document or is_file):
+            say(f"created {opened.name}; only processes that read this source follow its rules")
+        return document, rule
+
     with reporting():
-        value = _value_of(values)
-        _with_source(source, timeout, lambda opened: set_rule(opened, target, kind, value, key))
+        value, is_file = _value_of(values), os.path.exists(os.path.expanduser(source))
+        document, rule = _with_source(source, timeout, write)
         put(f"set {kind} of {target}")
         if kind not in METHOD_RULES and (method := re.fullmatch(r"((?:.*\.)?[A-Z]\w*)\.([a-z]\w*)", target)):
             say(f"warning: {kind} has no effect on a method; if {target} is one, set it for {method[1]}")
+        warn_of_unmatched(document, servers, {rule[0]: {kind: value if key is None else {rule[2]: value}}})
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)
 def unset(
-    source: Location, target: Target, kind: Kind, *, key: Key = None, timeout: TimeoutOption = 10.0
+    source: Location,
+    target: Target,
+    kind: Kind,
+    *,
+    key: Key = None,
+    author: Author = "",
+    timeout: TimeoutOption = 10.0,
 ) -> None:
     """Remove a rule."""
     from rpcfw.config.rules.editing import unset_rule
 
     with reporting():
-        if not _with_source(source, timeout, lambda opened: unset_rule(opened, target, kind, key)):
+        if not _with_source(
+            source, timeout, lambda opened: unset_rule(opened, target, kind, key, author=author)
+        ):
             which = kind if key is None else f"{kind} for {key}"
             raise CommandError(f"{target} has no rule {which}; run rpcfw rules show to list the rules")
         put(f"removed {kind} of {target}")
+
+
+@app.command(cls=Command, epilog=EXIT_CODES_SHORT)
+def history(source: Location, *, timeout: TimeoutOption = 10.0, as_json: JsonOption = False) -> None:
+    """List the changes of the rules, newest first."""
+    import msgspec
+
+    from rpcfw.config.rules.history import Change, read_history
+
+    async def read(opened: Source) -> list[Change]:
+        if not (changes := await read_history(opened)):
+            await opened.read()  # reports a misspelled source
+        return changes
+
+    with reporting(as_json=as_json):
+        changes = _with_source(source, timeout, read)
+        if as_json or not changes:
+            put(to_json(msgspec.to_builtins(changes)) if as_json else "no recorded changes")
+            return
+        rows = [
+            [
+                str(each.id),
+                time.strftime("%F %T", time.gmtime(each.time)),
+                each.author,
+                " ".join(filter(None, each.rule)),
+            ]
+            + ["-" if value is None else to_json(value) for value in (each.previous, each.value)]
+            for each in changes
+        ]
+        put_table(["ID", "Time (UTC)", "Author", "Rule", "Previous", "Value"], rows)
+
+
+@app.command(cls=Command, epilog=EXIT_CODES_SHORT)
+def undo(
+    source: Location,
+    id: Annotated[int, typer.Argument(metavar="ID", help="The change's ID in rpcfw rules history.")],
+    *,
+    author: Author = "",
+    timeout: TimeoutOption = 10.0,
+) -> None:
+    """Restore the value that a change replaced, unless the rule has changed since."""
+    from rpcfw.config.rules.editing import undo_change
+
+    with reporting():
+        target, kind, _, value = _with_source(
+            source, timeout, lambda opened: undo_change(opened, id, author=author)
+        )
+        put(f"removed {kind} of {target}" if value is None else f"set {kind} of {target} to {to_json(value)}")
+
+
+class _Warnings(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        say(f"warning: {record.getMessage()}")
 
 
 def _with_source(location: str, timeout_s: float | None, use: Callable[[Source], Awaitable[T]]) -> T:
@@ -118,10 +217,13 @@ def _with_source(location: str, timeout_s: float | None, use: Callable[[Source],
         finally:
             await source.close()
 
+    logging.getLogger("rpcfw.rules").addHandler(handler := _Warnings(logging.WARNING))
     try:
         return asyncio.run(run())
     except ConfigError as error:
         raise CommandError(str(error), Exit.USAGE if error.key else Exit.FAILED) from None
+    finally:
+        logging.getLogger("rpcfw.rules").removeHandler(handler)
 
 
 def _value_of(words: list[str]) -> Any:

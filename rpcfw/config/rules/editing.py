@@ -5,21 +5,27 @@ from __future__ import annotations
 import contextlib
 import copy
 import difflib
+import getpass
+import json
 import re
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from rpcfw._core.text.addresses import as_url
 from rpcfw._core.text.method_names import snake_case, spellings
-from rpcfw.config.keys import select
+from rpcfw.config.keys import folded, select
+from rpcfw.config.rules.document import KEYED, by_key, normalized, stored_rules, validated
+from rpcfw.config.rules.history import log, read_history, update_recorded
+from rpcfw.config.rules.matching import RuleKey
 from rpcfw.config.rules.model import FORMAT, Rules, TargetRules, address_of
-from rpcfw.config.snapshot import Snapshot
 from rpcfw.config.source import ConfigError, Source
 
 KINDS = tuple(TargetRules.model_fields)
-KEYED = ("weight", "disabled", "route")
-"""The kinds of rule that have a key: an instance's address, or a route's name."""
 _SECTION = ("rpcfw", "rules")
+
+
+class StaleRule(ConfigError):
+    """Raised when a rule no longer has the value that an edit expects."""
 
 
 class Rule(NamedTuple):
@@ -33,67 +39,117 @@ class Rule(NamedTuple):
 
 async def read_rules(source: Source) -> Rules:
     """Return the rules that a source holds. Raises ConfigError if it is unavailable or the rules are invalid."""
-    return _validated(await source.read(), source)
+    return validated(await source.read(), source)
 
 
 def list_rules(rules: Rules) -> list[Rule]:
     """Return the rules as a flat list, sorted by target."""
-    found: list[Rule] = []
-    for target, table in sorted(rules.services.items()):
-        for kind, value in table.model_dump(exclude_defaults=True).items():
-            values = sorted(value.items()) if kind in KEYED else [(None, value)]
-            found += [Rule(target, kind, key, each) for key, each in values]
-    return found
+    services = rules.model_dump(exclude_defaults=True).get("services", {})
+    return [Rule(*rule, value) for rule, value in by_key(services).items()]
 
 
-async def set_rule(source: Source, target: str, kind: str, value: Any, key: str | None = None) -> None:
-    """Add or replace one rule. Raises ConfigError, and changes nothing, if the resulting rules are invalid."""
+async def set_rule(  # noqa: PLR0913  # four of them are the rule
+    source: Source,
+    target: str,
+    kind: str,
+    value: Any,
+    key: str | None = None,
+    *,
+    author: str = "",
+    expected: Any = ...,
+) -> RuleKey:
+    """Add or replace one rule, and return it in its stored spelling. `author` defaults to the login name.
+
+    Raises:
+        StaleRule: `expected` is given, and is not the value that `list_rules` shows (None for no rule).
+        ConfigError: The rule is invalid, or the source cannot be updated.
+    """
     _check_kind(kind, key, source)
     if value is None:
         raise ConfigError(source.name, kind, "the value is missing; use unset to remove a rule")
     key = as_url(key) if key and kind != "route" else key
-    services = {target: {kind: value if key is None else {key: value}}}
-    _validated({"rpcfw": {"rules": {"services": services}}}, source)
+    normalized((target, kind, key), value, source)
+    return (await _edit(source, Rule(target, kind, key, value), author, expected))[0]
 
-    def change(document: dict[str, Any]) -> dict[str, Any]:
-        select(document, list(_SECTION), source.name)  # reports a misspelled table
-        document = copy.deepcopy(document)
-        section = _table(document, _SECTION, source)
+
+async def unset_rule(
+    source: Source, target: str, kind: str, key: str | None = None, *, author: str = "", expected: Any = ...
+) -> bool:
+    """Remove one rule, even an invalid one, and return whether it existed. Raises the errors of `set_rule`."""
+    return (await _edit(source, Rule(target, kind, key, None), author, expected))[1]
+
+
+async def undo_change(source: Source, id: int, *, author: str = "") -> Rule:
+    """Restore and return the rule that a change replaced. Raises StaleRule if the rule has changed since."""
+    change = next((each for each in await read_history(source) if each.id == id), None)
+    if change is None:
+        raise ConfigError(source.name, "", f"there is no change {id}; run rpcfw rules history to list them")
+    if change.previous is not None:
+        normalized(change.rule, change.previous, source)
+    await _edit(source, rule := Rule(*change.rule, change.previous), author, change.value)
+    return rule
+
+
+async def _edit(source: Source, rule: Rule, author: str, expected: Any) -> tuple[RuleKey, bool]:
+    """Write a rule, or remove it if its value is None. Return its stored spelling, and whether it existed."""
+    target, kind, key, value = rule
+    stored: RuleKey = rule[:3]
+    existed, problem = False, None
+    if len(author) > 200 or not author.isprintable():
+        raise ConfigError(source.name, "author", f"use up to 200 printable characters, got {author[:40]!r}")
+
+    def change(document: dict[str, Any]) -> tuple[dict[str, Any], RuleKey]:
+        nonlocal existed, problem, stored
+        format = select(document, list(_SECTION), source.name).get("format", FORMAT)
+        validated({"rpcfw": {"rules": {"format": format}}}, source)
+        section = _table(changed := copy.deepcopy(document), _SECTION, source)
         section.setdefault("format", FORMAT)
-        stored = _stored_target(_table(section, ["services"], source), target)
-        table = _table(section, ("services", stored) if key is None else ("services", stored, kind), source)
-        table[kind if key is None else _stored_key(table, kind, key)] = value
-        _validated(document, source)
-        return document
-
-    await source.update(change)
-
-
-async def unset_rule(source: Source, target: str, kind: str, key: str | None = None) -> bool:
-    """Remove one rule, even an invalid one, and return whether it existed. Raises ConfigError."""
-    existed = False
-
-    def change(document: dict[str, Any]) -> dict[str, Any]:
-        nonlocal existed
-        changed = copy.deepcopy(document)
-        section = _table(changed, _SECTION, source)
-        _validated({"rpcfw": {"rules": {"format": section.get("format", FORMAT)}}}, source)
-        stored = _stored_target(_table(section, ["services"], source), target)
-        path = ["services", stored] if key is None else ["services", stored, kind]
+        services = _table(section, ["services"], source)
+        own = _stored_target(services, target)
+        services.setdefault(own, {})  # unlike other keys, a target is case-sensitive
+        path = ["services", own] if key is None else ["services", own, kind]
         table = _table(section, path, source)
-        name = kind if key is None else _stored_key(table, kind, key)
-        existed = name in table
-        if not existed or (key is None and kind in KEYED and isinstance(table[name], dict)):
+        names = _stored_names(table, kind, key)
+        existed = names[0] in table
+        before = stored_rules(document, source, own)
+        stored = next(
+            (each for name in names if (each := (own, kind, name)) in before),
+            (own, folded(kind), key and names[-1]),
+        )
+        if expected is not ... and before.get(stored) != expected:
+            now = json.dumps(before[stored]) if stored in before else "not set"
+            raise StaleRule(
+                source.name, "", f"{kind} of {target} has changed and is now {now}; check it first"
+            )
+        if value is None and (
+            not existed or (key is None and kind in KEYED and isinstance(table[names[0]], dict))
+        ):
             _check_kind(kind, key, source)
-            return document
-        del table[name]
+            return document, stored
+        table[names[0]] = value
+        for name in {*names} - (set() if value is None else {names[0]}):
+            table.pop(name, None)
         while path and not _table(section, path, source):
-            del _table(section, path[:-1], source)[path[-1]]
-            path.pop()
-        return changed
+            parent = _table(section, path[:-1], source)
+            del parent[_spelling(parent, path.pop())]
+        if (problem := _problem(changed, source)) and not _problem(document, source):
+            raise problem
+        return changed, stored
 
-    await source.update(change)
-    return existed
+    with contextlib.suppress(KeyError, OSError):  # a container's user may have no name
+        author = author or getpass.getuser()
+    await update_recorded(source, change, author or "unknown")
+    if problem:
+        log.warning("another rule is invalid, so rpcfw 0.3 ignores this change until you fix it: %s", problem)
+    return stored, existed
+
+
+def _problem(document: dict[str, Any], source: Source) -> ConfigError | None:
+    try:
+        validated(document, source)
+    except ConfigError as error:
+        return error
+    return None
 
 
 def _check_kind(kind: str, key: str | None, source: Source) -> None:
@@ -121,27 +177,29 @@ def _stored_target(targets: dict[str, Any], target: str) -> str:
     )  # older readers reject the slash
 
 
-def _stored_key(keys: Iterable[str], kind: str, key: str) -> str:
-    """Return the existing key for the same instance as `key`, because an address has several spellings."""
+def _stored_names(names: Iterable[str], kind: str, key: str | None) -> list[str]:
+    """Return all existing spellings of a rule's name or address, followed by the standard one."""
 
-    def normalized(text: str) -> str:
+    def standard(text: str) -> str:
         with contextlib.suppress(ValueError):
-            return text if kind == "route" else address_of(as_url(text))
+            return folded(text) if key is None else text if kind == "route" else address_of(as_url(text))
         return text
 
-    return next((stored for stored in keys if normalized(stored) == normalized(key)), normalized(key))
+    wanted = standard(kind if key is None else key)
+    return [*(name for name in names if standard(name) == wanted), wanted]
+
+
+def _spelling(table: dict[str, Any], name: str) -> str:
+    return name if name in table else _stored_names(table, name, None)[0]
 
 
 def _table(document: dict[str, Any], path: Sequence[str], source: Source) -> dict[str, Any]:
     """Return the table at `path`, creating it if necessary."""
-    for name in path:
+    for part in path:
+        name = _spelling(document, part)
         if document.get(name) is None:
             document[name] = {}
         if not isinstance(document[name], dict):
             raise ConfigError(source.name, name, "expected a table")
         document = document[name]
     return document
-
-
-def _validated(document: dict[str, Any], source: Source) -> Rules:
-    return Snapshot(Rules, ".".join(_SECTION), [(source.name, document)], {}).value

@@ -23,7 +23,10 @@ class EtcdSource(StoreSource):
     def __init__(self, url: str, key: str, gateway: Gateway) -> None:
         super().__init__(url, key)
         self._gateway = gateway
-        self._target = {"key": base64_of(key)}
+
+    @property
+    def _target(self) -> dict[str, str]:
+        return {"key": base64_of(self._key)}
 
     @classmethod
     def from_url(cls, url: str) -> Self:

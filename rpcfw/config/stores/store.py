@@ -9,6 +9,7 @@ from __future__ import annotations
 import abc
 import asyncio
 import contextlib
+import copy
 from collections.abc import AsyncGenerator, Callable, Iterator
 from typing import Any, NamedTuple
 from urllib.parse import SplitResult, unquote
@@ -121,6 +122,13 @@ class StoreSource(abc.ABC):
                         await notified.wait()
         finally:
             self._followers.discard(notified)
+
+    def sibling(self, suffix: str) -> StoreSource:
+        """Return the JSON document at `KEY.suffix`, for updates only. It shares this source's connection."""
+        sibling = copy.copy(self)
+        sibling.name = f"{self.name} ({suffix})"
+        sibling._key, sibling._format = f"{self._key}.{suffix}", "json"
+        return sibling
 
     async def close(self) -> None:
         """Close the connection and end all `changes()` iterators. Safe to call more than once."""

@@ -1,11 +1,16 @@
 """`rpcfw rules`, and the editing functions behind it."""
 
+import asyncio
 import json
+import socket
 
 import pytest
 from typer.testing import CliRunner
 
+import rpcfw
+from rpcfw._cli import rule_check
 from rpcfw._cli.main import app
+from tests.config.rules.fleet import Warehouse
 
 
 @pytest.fixture
@@ -98,3 +103,75 @@ def test_newer_format_is_not_edited(path):
     path.write_text('[rpcfw.rules]\nformat = 2\nservices."shop.Orders".retries = 1\n')
     assert "format 2" in rules("set", path, "shop.Orders retries 2").stderr
     assert "format 2" in rules("unset", path, "shop.Orders retries").stderr
+
+
+def test_history_and_undo(path, monkeypatch):
+    monkeypatch.setenv("LOGNAME", "bob")
+    path.chmod(0o640)
+    assert rules("history", path).stdout == "no recorded changes\n"
+    rules("set", path, "shop.Orders retries 1 --author alice")
+    rules("unset", path, "shop.Orders retries")
+    assert "has changed" in rules("undo", path, "1").stderr
+    assert "no change 9" in rules("undo", path, "9").stderr
+    assert rules("undo", path, "2").stdout == "set retries of shop.Orders to 1\n"
+    found = json.loads(rules("history", path, "--json").stdout)
+    assert [(each["author"], each["previous"]) for each in found] == [
+        ("bob", None),
+        ("bob", 1),
+        ("alice", None),
+    ]
+    assert "alice" in rules("history", path).stdout
+    assert [each.stat().st_mode & 0o777 for each in path.parent.iterdir()] == [0o640, 0o640]
+
+
+def test_set_says_when_it_creates_a_source(tmp_path):
+    assert rules("history", tmp_path / "new.toml").exit_code == 1
+    assert "created" in rules("set", tmp_path / "new.toml", "shop.Orders retries 1").stderr
+    assert not rules("set", tmp_path / "new.toml", "shop.Orders retries 2").stderr
+
+
+@pytest.mark.parametrize("invalid", ["timeot = 1", "timeout_s = nan", "retries = 2026-01-01", "weight = 3"])
+def test_an_invalid_rule_and_an_unwritable_history_do_not_block_a_rollback(path, invalid):
+    path.write_text(f'[rpcfw.rules.services."shop.Orders"]\n{invalid}\n')
+    assert "another rule is invalid" in rules("set", path, "shop.Orders canary percent=5 version=2").stderr
+    assert rules("undo", path, "1").exit_code == 0
+    (history := path.with_name(".rpcfw.toml.history.json")).unlink()
+    history.mkdir()
+    result = rules("set", path, "shop.Orders canary percent=0 version=2")
+    assert (result.exit_code, "percent = 0" in path.read_text()) == (0, True)
+    assert "warning: cannot record" in result.stderr
+
+
+@pytest.mark.parametrize("way", ["option", "client.servers", "server.registries"])
+async def test_rules_that_match_nothing_are_reported(path, way, monkeypatch):
+    monkeypatch.setattr(rule_check, "TIMEOUT_S", 30)
+    async with rpcfw.serve(Warehouse("a"), listen="tcp://127.0.0.1:0") as server:
+        url = address = server.endpoints[0].address
+        if way == "server.registries":
+            (listing := path.with_name("list.toml")).write_text(f'[services]\n"shop.Stock" = ["{url}"]\n')
+            url = f"file://{listing}"
+        option = f"-e {url}" * (way == "option")
+        path.write_text("" if option else f'[rpcfw]\n{way} = ["{url}"]\n')
+        for line, reason in (
+            ("shop.Stok retries 1", "did you mean shop.Stock?"),
+            ("shop.Stock/tak retries 1", "no such method"),
+            (f"shop.Stock disabled true --for {address.replace('tcp', 'tls')}", "the address tls://"),
+            ("shop.Stock canary percent=1 labels.tag=x", "the label tag=x"),
+            (f"shop.Stock disabled true --for {address}", ""),
+        ):
+            result = await asyncio.to_thread(rules, "set", path, f"{line} {option}")
+            assert (result.exit_code, result.stderr.count("warning")) == (0, bool(reason))
+            assert reason in result.stderr
+        result = await asyncio.to_thread(rules, "show", path, f"--json {option}")
+        assert (len(json.loads(result.stdout)), result.stderr.count("matches nothing")) == (5, 4)
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "etcd", "redis", "rpcfw", "typo"])
+def test_a_silent_registry_only_causes_a_warning(path, scheme, monkeypatch):
+    monkeypatch.setattr(rule_check, "TIMEOUT_S", 0.05)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        result = rules(
+            "set", path, f"shop.Orders retries 1 --registry {scheme}://127.0.0.1:{silent.getsockname()[1]}"
+        )
+    assert (result.exit_code, result.stdout) == (0, "set retries of shop.Orders\n")
+    assert "cannot check the rules" in result.stderr

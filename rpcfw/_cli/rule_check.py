@@ -1,0 +1,81 @@
+"""Compares traffic rules with the running servers, for the warnings of `rpcfw rules`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+from typing import Any
+
+from rpcfw._cli.access import Access
+from rpcfw._cli.output import CommandError, describe_error, say
+from rpcfw._cli.targets import TargetServers, first_snapshot
+from rpcfw._core.endpoint import Endpoint, without_password
+from rpcfw._core.text.addresses import as_url
+from rpcfw.config.keys import select
+from rpcfw.config.options import ClientTable
+from rpcfw.config.rules.matching import unmatched
+from rpcfw.config.rules.model import Rules
+from rpcfw.config.snapshot import Snapshot
+from rpcfw.errors import Code, RpcError
+from rpcfw.registry.registration import Registration
+
+TIMEOUT_S = 2.0
+
+
+def warn_of_unmatched(
+    document: dict[str, Any], urls: list[str] | None, services: dict[str, Any] | None = None
+) -> None:
+    """Check a `services` table against `urls`. Both default to those in the document."""
+    for table, name in (("client", "servers"), ("server", "registries")):
+        with contextlib.suppress(ValueError):
+            configured = select(document, ["rpcfw", table], "").get(name, [])
+            urls = urls or ClientTable(servers=configured).servers
+    if urls:
+        checked = {"rpcfw": {"rules": {"services": services}}} if services else document
+        for warning in asyncio.run(_check(Snapshot(Rules, "rpcfw.rules", [("", checked)], {}).value, urls)):
+            say(f"warning: {warning}")
+
+
+async def _check(rules: Rules, urls: Sequence[str]) -> list[str]:
+    """Return a warning for each rule that matches nothing, or for each server or registry that cannot be queried."""
+    instances: dict[str, list[Registration]] = {}
+    methods: dict[str, set[str]] = {}
+
+    async def ask(url: str) -> str:
+        is_listed = False
+        try:
+            async with (
+                asyncio.timeout(TIMEOUT_S),
+                TargetServers(Access(url), TIMEOUT_S * 0.75, show_notices=False) as servers,
+            ):
+                if (registry := servers.registry) is not None:
+                    names = frozenset(target.removeprefix("/").partition("/")[0] for target in rules.services)
+                    with contextlib.suppress(RpcError):  # DNS and Kubernetes cannot list their services
+                        names = await registry.services()
+                    for name in names:
+                        found, problem = await first_snapshot(registry, name, TIMEOUT_S * 0.75, servers.where)
+                        if problem and not found:
+                            raise RpcError(Code.UNAVAILABLE, problem)
+                        instances.setdefault(name, []).extend(found)
+                    is_listed = True
+                for info in await servers.infos():
+                    if registry is None:
+                        instances.setdefault(info.name, []).append(
+                            Registration(info.name, Endpoint.parse(url), info.version)
+                        )
+                    if info.methods:
+                        methods.setdefault(info.name, set()).update(info.methods)
+        except (CommandError, RpcError, OSError, ValueError, ImportError) as error:
+            if not is_listed:
+                reason = (
+                    "it did not reply in time" if isinstance(error, TimeoutError) else describe_error(error)
+                )
+                return f"cannot check the rules against {without_password(url)}: {reason}"
+        return ""
+
+    failures = await asyncio.gather(*(ask(as_url(url)) for url in urls))
+    return [*filter(None, failures)] or [
+        f"{' '.join(filter(None, rule))} matches nothing: {reason}"
+        for rule, reason in unmatched(rules, instances, methods).items()
+    ]

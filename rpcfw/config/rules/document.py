@@ -1,0 +1,57 @@
+"""Lists the rules of one document individually, so that two versions of it can be compared."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from rpcfw.config.keys import folded, select
+from rpcfw.config.rules.matching import RuleKey
+from rpcfw.config.rules.model import Rules
+from rpcfw.config.snapshot import Snapshot
+from rpcfw.config.source import ConfigError, Source
+
+KEYED = ("weight", "disabled", "route")
+"""The kinds of rule that have a key: an instance's address, or a route's name."""
+
+
+def stored_rules(document: dict[str, Any], source: Source, target: str = "") -> dict[RuleKey, Any]:
+    """Return each valid rule as `list_rules` shows it, and each invalid rule as it is written.
+
+    With `target`, the rules of other targets may be omitted to save time.
+    """
+    try:
+        return by_key(validated(document, source).model_dump(exclude_defaults=True).get("services", {}))
+    except ConfigError:
+        services = select(document, ["rpcfw", "rules", "services"], source.name)
+    found: dict[RuleKey, Any] = {}
+    for rule, value in by_key({target: services.get(target)} if target else services).items():
+        try:
+            found |= normalized(rule, value, source)
+        except ConfigError:
+            found[rule] = msgspec.json.decode(msgspec.json.encode(value, enc_hook=str))
+    return found
+
+
+def normalized(rule: RuleKey, value: Any, source: Source) -> dict[RuleKey, Any]:
+    """Return one rule as `list_rules` shows it. Raises ConfigError if it is invalid."""
+    target, kind, key = rule
+    services = {target: {kind: value if key is None else {key: value}}}
+    rules = validated({"rpcfw": {"rules": {"services": services}}}, source)
+    return by_key(rules.model_dump(exclude_defaults=True)["services"])
+
+
+def by_key(services: dict[str, Any]) -> dict[RuleKey, Any]:
+    """Return the rules of a `services` table by target, kind and key."""
+    found: dict[RuleKey, Any] = {}
+    for target, table in sorted(services.items()):
+        for kind, value in table.items() if isinstance(table, dict) else ():
+            values = sorted(value.items()) if kind in KEYED and isinstance(value, dict) else [(None, value)]
+            found |= {(target, folded(kind), key): each for key, each in values}
+    return found
+
+
+def validated(document: dict[str, Any], source: Source) -> Rules:
+    """Return the rules of a document. Raises ConfigError if any is invalid."""
+    return Snapshot(Rules, "rpcfw.rules", [(source.name, document)], {}).value

@@ -1,0 +1,199 @@
+"""The history of a source's traffic rules. It is a separate document, which clients and servers never read.
+
+A writer announces its change here, writes the rule, and confirms the change. The announcement makes other writers wait,
+and names the author after a crash. Any other difference from the last known rules is a change made by hand.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import msgspec
+
+from rpcfw._core.text.logs import get_logger
+from rpcfw.config.files import DiskSource
+from rpcfw.config.rules.document import stored_rules
+from rpcfw.config.rules.matching import RuleKey
+from rpcfw.config.source import ConfigError, Source
+from rpcfw.config.stores.store import StoreSource
+
+log = get_logger("rpcfw.rules")
+
+FORMAT = 1
+BY_HAND = "(by hand)"
+MAX_CHANGES, MAX_BYTES = 200, 200_000
+_LEASE_S = 2.0
+"""How long other writers wait for an announced change."""
+_TIMEOUT_S = 3.0
+
+Edit = Callable[[dict[str, Any]], tuple[dict[str, Any], RuleKey]]
+"""Returns a copy of a document with one rule changed, and that rule."""
+
+
+class Change(msgspec.Struct):
+    """One change of one rule, at a Unix time. `previous` or `value` is None if the rule was absent."""
+
+    id: int
+    time: float
+    author: str
+    target: str
+    kind: str
+    key: str | None
+    previous: Any
+    value: Any
+
+    @property
+    def rule(self) -> RuleKey:
+        """The target, the kind and the key."""
+        return self.target, self.kind, self.key
+
+
+class _History(msgspec.Struct):
+    format: int = FORMAT
+    last_id: int = 0
+    announced: Change | None = None
+    changes: list[Change] = []
+    rules: list[tuple[RuleKey, Any]] | None = None
+
+    def notice(self, rules: dict[RuleKey, Any]) -> None:
+        """Record the differences from the last known rules."""
+        known = rules if self.rules is None else dict(self.rules)
+        for rule in known | rules:
+            if known.get(rule) != rules.get(rule):
+                change = Change(0, time.time(), BY_HAND, *rule, known.get(rule), rules.get(rule))
+                if (own := self.announced) and (own.rule, own.value) == (rule, change.value):
+                    change.time, change.author, self.announced = own.time, own.author, None
+                self._add(change)
+        self.rules = [*rules.items()]
+
+    def confirm(self, own: Change) -> None:
+        """Record a change, unless another process has noticed it since the change with the number `own.id`."""
+        if self.announced and (self.announced.time, self.announced.author) == (own.time, own.author):
+            self.announced = None
+        for change in self.changes:
+            is_same = change.id > own.id and (change.rule, change.value) == (own.rule, own.value)
+            if is_same and (change.author == BY_HAND or change.time == own.time):
+                change.author = own.author
+                return
+        if own.previous != own.value:
+            self._add(own)
+            known = dict(self.rules or ()) | {own.rule: own.value}
+            self.rules = [(rule, value) for rule, value in known.items() if value is not None]
+
+    def _add(self, change: Change) -> None:
+        self.last_id += 1
+        self.changes = [msgspec.structs.replace(change, id=self.last_id), *self.changes[: MAX_CHANGES - 1]]
+        while self.changes[1:] and len(msgspec.json.encode(self.changes)) > MAX_BYTES:
+            self.changes.pop()
+
+
+class _Abort(Exception):
+    """Ends an update without writing."""
+
+
+async def read_history(source: Source) -> list[Change]:
+    """Return the changes, newest first. Folders and custom sources have none. Raises ConfigError."""
+    if (place := _place(source)) is None:
+        return []
+    history = _parse(stored := await peek(place), place)
+    if stored:
+        with contextlib.suppress(ConfigError):  # the source may be broken, or this user may only read
+            history.notice(stored_rules(await source.read(), source))
+            if history.last_id != stored.get("last_id") and not await _swap(place, stored, history):
+                history = _parse(await peek(place), place)
+    return history.changes
+
+
+async def update_recorded(source: Source, edit: Edit, author: str) -> None:
+    """Apply an edit and record it. If only the history fails, log a warning."""
+    own = Change(0, 0, author, "", "", None, None, None)
+
+    def change(document: dict[str, Any]) -> dict[str, Any]:
+        changed, (own.target, own.kind, own.key) = edit(document)
+        own.previous, own.value = (
+            stored_rules(each, source, own.target).get(own.rule) for each in (document, changed)
+        )
+        return changed
+
+    if (place := _place(source)) is None:
+        return await source.update(change)
+
+    def confirm(stored: dict[str, Any]) -> dict[str, Any]:
+        (history := _parse(stored, place)).confirm(own)
+        return _dump(history)
+
+    if change(document := await peek(source)) == document:
+        return None
+    is_announced = False
+    async with _optional(place, source):
+        while not is_announced:
+            history = _parse(stored := await peek(place), place)
+            if history.announced and abs(time.time() - history.announced.time) < _LEASE_S:
+                await asyncio.sleep(0.02)
+                continue
+            change(document := await peek(source))
+            history.notice(stored_rules(document, source))
+            own.id, own.time, history.announced = history.last_id, time.time(), own
+            is_announced = await _swap(place, stored, history)
+    await source.update(change)
+    if is_announced:
+        async with _optional(place, source):
+            await place.update(confirm)
+    return None
+
+
+async def peek(source: Source) -> dict[str, Any]:
+    """Return the document that an update would start from. Unlike `read`, this accepts a missing file or key."""
+    found: dict[str, Any] = {}
+
+    def abort(document: dict[str, Any]) -> dict[str, Any]:
+        found.update(document)
+        raise _Abort
+
+    with contextlib.suppress(_Abort):
+        await source.update(abort)
+    return found
+
+
+async def _swap(place: Source, expected: dict[str, Any], history: _History) -> bool:
+    def replace(stored: dict[str, Any]) -> dict[str, Any]:
+        if stored != expected:
+            raise _Abort
+        return _dump(history)
+
+    with contextlib.suppress(_Abort):
+        await place.update(replace)
+        return True
+    return False
+
+
+@contextlib.asynccontextmanager
+async def _optional(place: Source, source: Source) -> AsyncIterator[None]:
+    try:
+        async with asyncio.timeout(_TIMEOUT_S):
+            yield
+    except (ConfigError, TimeoutError) as error:
+        if isinstance(error, ConfigError) and error.source == source.name:
+            raise
+        log.warning("cannot record the change in the history: %s", str(error) or f"{place.name}: timed out")
+
+
+def _place(source: Source) -> Source | None:
+    return source.sibling("history") if isinstance(source, DiskSource | StoreSource) else None
+
+
+def _parse(stored: dict[str, Any], place: Source) -> _History:
+    if stored and stored.get("format") != FORMAT:
+        raise ConfigError(place.name, "", f"unknown format {stored.get('format')}; upgrade rpcfw")
+    try:
+        return msgspec.convert(stored, _History)
+    except msgspec.ValidationError as error:
+        raise ConfigError(place.name, "", f"{error}; delete it to start a new history") from None
+
+
+def _dump(history: _History) -> dict[str, Any]:
+    return msgspec.json.decode(msgspec.json.encode(history), type=dict[str, Any])

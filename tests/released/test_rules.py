@@ -1,0 +1,31 @@
+"""Rules that a release wrote load unchanged, and today's edits write nothing that the release did not write itself."""
+
+import json
+import shutil
+import tomllib
+
+import pytest
+
+from rpcfw.config.opening import open_source
+from rpcfw.config.rules.editing import list_rules, read_rules, set_rule, undo_change, unset_rule
+from rpcfw.config.rules.history import read_history
+from tests.released.releases import RELEASES
+
+STORED = [path for release in RELEASES for path in release.glob("stored/rules.toml")]
+
+
+@pytest.mark.parametrize("stored", STORED, ids=lambda path: path.parts[-3])
+@pytest.mark.parametrize("restore", ["set", "undo"])
+async def test_rewriting_every_rule_gives_the_document_of_the_release(stored, restore, tmp_path):
+    source = open_source(path := shutil.copyfile(stored, tmp_path / "rules.toml"))
+    rules = list_rules(await read_rules(source))
+    assert [rule._asdict() for rule in rules] == json.loads(stored.with_suffix(".json").read_text())
+    for target, kind, key, value in rules:
+        assert await unset_rule(source, target, kind, key, expected=value)
+        if restore == "set":
+            await set_rule(source, target, kind, value, key)
+        else:
+            await undo_change(source, (await read_history(source))[0].id)
+    assert tomllib.loads(path.read_text()) == tomllib.loads(stored.read_text())
+    # A release that reads the whole folder skips hidden files.
+    assert [each for each in tmp_path.iterdir() if not each.name.startswith(".")] == [path]
