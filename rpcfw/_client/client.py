@@ -283,6 +283,8 @@ class Client:
 
         Calls in progress fail with UNAVAILABLE. It is safe to call this more than once.
         """
+        if self.rules is not None:
+            self.rules.report()
         self._closed = True
         if self._sole is not None:
             await self._sole.close()

@@ -17,13 +17,17 @@ class ClientView(NamedTuple):
     cluster: Any
     sole: Any
 
+    def sole_registration(self, service: str) -> Registration:
+        """Describe the only server."""
+        return Registration(service, self.sole.endpoint, version=offered_by(self.sole).get(service, ("",))[0])
+
     def survey(self, services: Iterable[str]) -> tuple[dict[str, list[Any]], dict[str, set[str]]]:
         """Return the nodes or registrations of each service, and the methods of those whose servers list them."""
         instances, methods = dict[str, list[Any]](), dict[str, set[str]]()
         for name in services:
             if self.sole:
                 offers = [offered_by(self.sole).get(name, ("", {}))]
-                instances[name] = [Registration(name, self.sole.endpoint, version=offers[0][0])]
+                instances[name] = [self.sole_registration(name)]
             elif pool := self.cluster._pools.get(name):
                 offers = [node.peer.offered.get(name, ("", {})) for node in pool.nodes.values()]
                 instances[name] = [*(pool.listed | pool.nodes).values()]
@@ -31,7 +35,12 @@ class ClientView(NamedTuple):
                 continue
             if names := {method for _, each in offers for method in each}:
                 methods[name] = names
-        return instances, methods
+        offered = (
+            offered_by(self.sole)
+            if self.sole
+            else (name for peer in self.cluster.peers for name in peer.offered)
+        )
+        return {name: list[Any]() for name in offered} | instances, methods
 
 
 class ClientRules(Protocol):
@@ -49,6 +58,9 @@ class ClientRules(Protocol):
     def without_timeouts(self, handler: Handler) -> Handler:
         """Wrap a handler so that calls get their rules, but keep their deadline."""
         ...
+
+    def report(self) -> None:
+        """Log the rules that match none of the servers."""
 
     async def close(self) -> None:
         """Stop following the rules."""

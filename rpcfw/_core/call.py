@@ -188,7 +188,7 @@ class Candidates(Protocol):
     """The nodes of a service that traffic rules choose from.
 
     Attributes:
-        known: All nodes.
+        known: All nodes, and the registrations outside the subset.
         reachable: The nodes that can take the call, including ejected, stalled and standby ones.
     """
 
@@ -200,23 +200,25 @@ class Candidates(Protocol):
         ...
 
     def is_failing(self, nodes: Sequence[Any], among: Sequence[Any], call: Call) -> bool:
-        """Return whether each of `nodes` has failed this call, or is worse than the best of `among`."""
+        """Return whether each of `nodes` has failed this call, or is suspected while one of `among` is not."""
         ...
 
 
-class CallRules(Protocol):
-    """One version of the traffic rules for a method, as a client's retries and node selection use them."""
+class CallRouting(Protocol):
+    """One version of the routing rules of a service. `known` is `Candidates.known`."""
 
-    @property
-    def routing(self) -> object:
-        """The routing rules, or None if there are none. The other methods that take candidates require some."""
-
-    def attempts(self, call: Call) -> int | None:
-        """Return the maximum number of attempts, or None if no rule sets it."""
+    def permitted(
+        self, nodes: Sequence[Any], known: Sequence[Any], call: RuledCall
+    ) -> tuple[Sequence[Any], int, bool]:
+        """Return the permitted ones of `nodes`, the number of rules that leave none, and whether one is forced."""
         ...
 
-    def lacking(self, candidates: Candidates, call: RuledCall) -> set[str]:
-        """Return the kinds of the rules that leave no node for the call: "forced", "exclusion" or "other"."""
+    def can_move(self, nodes: Sequence[Any], known: Sequence[Any], call: RuledCall) -> bool:
+        """Return whether the call may go to one of `nodes` that has not stalled."""
+        ...
+
+    def excludes(self, node: Any) -> bool:
+        """Return whether a node is disabled, drained or part of a canary at 0%."""
         ...
 
     def choose(
@@ -227,6 +229,18 @@ class CallRules(Protocol):
         pick: Callable[[Sequence[Any], Any], Any],
     ) -> Any:
         """Return the node for a call. `pick` takes candidates and a balancer, and raises RpcError if none fits."""
+        ...
+
+
+class CallRules(Protocol):
+    """One version of the traffic rules for a method, as a client's retries and node selection use them."""
+
+    @property
+    def routing(self) -> CallRouting | None:
+        """The routing rules, if there are any."""
+
+    def attempts(self, call: Call) -> int | None:
+        """Return the maximum number of attempts, or None if no rule sets it."""
         ...
 
 

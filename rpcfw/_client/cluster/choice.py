@@ -7,12 +7,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.options import ClusterOptions
-from rpcfw._core.call import Call, RuledCall
+from rpcfw._core.call import Call, CallRouting, RuledCall
 from rpcfw.balancer import Balancer
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.router.derived import Derived
@@ -22,18 +22,24 @@ class RuledNodes:
     """The state of a service's nodes at one time. Implements `Candidates`.
 
     Args:
-        known: All nodes.
+        nodes: All nodes.
+        others: The registrations outside the subset.
         ready: The nodes that calls without rules use.
         is_oneway: Whether the calls need no reply.
         lacking: The addresses of the nodes that do not have the called method.
     """
 
     def __init__(
-        self, known: Iterable[Node], ready: Sequence[Node], is_oneway: bool, lacking: frozenset[str]
+        self,
+        nodes: Collection[Node],
+        others: Sequence[Any],
+        ready: Sequence[Node],
+        is_oneway: bool,
+        lacking: frozenset[str],
     ) -> None:
-        self.known: Sequence[Any] = tuple(known)
+        self.known: Sequence[Any] = (*nodes, *others)
         self.reachable: Sequence[Any] = tuple(
-            node for node in self.known if node.available and (is_oneway or not node.peer.one_way)
+            node for node in nodes if node.available and (is_oneway or not node.peer.one_way)
         )
         self._lacking, usual = lacking, set(ready)
         self._ranks = {
@@ -43,7 +49,8 @@ class RuledNodes:
             )
             for node in self.reachable
         }
-        self.state = self._ranks, [(node, node.registration, node.served_version) for node in self.known]
+        self.state = self._ranks, [(node, node.registration, node.served_version) for node in nodes], others
+        self.wider = (*self.reachable, *others) if others else ()
         self.best: Callable[[Sequence[Any]], Sequence[Node]] = Derived(self._best).of
 
     def _best(self, nodes: Sequence[Any]) -> Sequence[Node]:
@@ -56,8 +63,11 @@ class RuledNodes:
 
     def is_failing(self, nodes: Sequence[Node], among: Sequence[Node], call: Call) -> bool:
         """See `Candidates.is_failing`."""
-        tried, lowest = call.route.tried if call.route else (), self._ranks[self.best(among)[0]]
-        return all(node.address in tried or self._ranks[node] != lowest for node in nodes)
+        tried, has_better = (
+            call.route.tried if call.route else (),
+            not any(self._ranks[self.best(among)[0]][1:3]),
+        )
+        return all(node.address in tried or (has_better and any(self._ranks[node][1:3])) for node in nodes)
 
 
 class Choice:
@@ -124,19 +134,21 @@ class Choice:
         found: Node = node
         return found
 
-    def by_rules(self, candidates: RuledNodes, call: RuledCall, now: float) -> Node:
+    def by_rules(self, routing: CallRouting, candidates: RuledNodes, call: RuledCall, now: float) -> Node:
         """Select the best of the nodes that the traffic rules permit. Raises RpcError like `narrow`."""
 
         def pick(permitted: Sequence[Node], balancer: Balancer) -> Node:
             best = candidates.best(permitted)
             try:
                 return self.narrow(best, call, now, balancer)
-            except RpcError as error:
-                if len(best) == len(permitted) or "retry_after_s" in error.details:
+            except RpcError:
+                if len(best) == len(permitted):
                     raise
-                return self.narrow(permitted, call, now, balancer)  # the routers only allow a suspected node
+                return self.narrow(
+                    permitted, call, now, balancer
+                )  # routers or breakers only allow the others
 
-        node: Node = call.rules.choose(candidates, call, self._balancer, pick)
+        node: Node = routing.choose(candidates, call, self._balancer, pick)
         return node
 
     def _all_open(self, nodes: Sequence[Node], call: Call, now: float) -> RpcError:

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable
 import msgspec
 
 from rpcfw._client.cluster.node import Node
-from rpcfw._core.call import Call
+from rpcfw._core.call import Call, RuledCall
 from rpcfw._core.call_route import CallRoute
 from rpcfw._protocols.calls.attempts import Abandoned
 from rpcfw._protocols.native.client.channel import Channel
@@ -40,11 +40,18 @@ class Handover:
         self._budget.deposit(now, max(0, answered - self._answered))
         self._answered = answered
 
+        known, reachable = tuple(nodes), [node for node in nodes if node.available]
+
+        def has_target(call: Call) -> bool:
+            if not (isinstance(call, RuledCall) and call.rules.routing):
+                return True
+            return call.rules.routing.can_move(reachable, known, call)
+
         def take(call: Call) -> bool:
-            return call.method.service == self._service and _may_move(call) and self._budget.withdraw(now)
+            return can_reroute(call) and _may_move(call) and self._budget.withdraw(now)
 
         def can_reroute(call: Call) -> bool:
-            return call.method.service == self._service and not _is_bound(call)
+            return call.method.service == self._service and not _is_bound(call) and has_target(call)
 
         for node in stalled:
             if isinstance(node.channel, Channel):

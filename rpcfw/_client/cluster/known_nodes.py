@@ -73,7 +73,8 @@ class KnownNodes:
         self.service = service
         self.nodes: dict[str, Node] = {}
         self.listed: dict[str, Registration] = {}
-        self._subset, self._refreshes = owner.options.subset, 0
+        self._added: set[str] = set()  # the addresses that traffic rules need beyond the subset
+        self._refreshes = 0
         self._owner = owner
         # Returns one of the nodes passed in.
         self._pick: Callable[[Sequence[Any], Call], Any] = owner.balancer.pick
@@ -112,8 +113,10 @@ class KnownNodes:
         """Update the service's nodes to match the entries that the service registry currently lists."""
         now, self._known = self._loop.time(), True
         wanted = self.listed = {registration.endpoint.address: registration for registration in registrations}
-        if self._subset is not None:
-            wanted = subset_of_each(wanted, self._owner.client_id, self._subset)
+        if self._options.subset is not None:
+            wanted = subset_of_each(wanted, self._owner.client_id, self._options.subset)
+            self._added &= self.listed.keys()
+            wanted |= {address: self.listed[address] for address in sorted(self._added)}
         for address, registration in wanted.items():
             node = self.nodes.get(address)
             if node is None:

@@ -17,13 +17,14 @@ from rpcfw._client.cluster.handover import moved
 from rpcfw._client.cluster.known_nodes import KnownNodes, PoolOwner
 from rpcfw._client.cluster.missing_methods import Reroute
 from rpcfw._client.cluster.node import Node
-from rpcfw._client.cluster.priority import active_priority
-from rpcfw._core.call import Call, Recover, RuledCall
+from rpcfw._client.cluster.priority import active_priority, subset_of_each
+from rpcfw._core.call import Call, CallRouting, Recover, RuledCall
 from rpcfw._core.call_route import CallRoute, ExactRoute, Outcomes
 from rpcfw._core.items import Items
 from rpcfw._core.runtime.deadlines import LATE_S
 from rpcfw._protocols.calls.attempts import Abandoned, Unsent
 from rpcfw.balancer import ClockAware
+from rpcfw.detector import EjectionDecision
 from rpcfw.errors import Code, RpcError
 from rpcfw.middleware.repeated_streams import RepeatedReply, with_source
 
@@ -178,26 +179,55 @@ class Pool(KnownNodes):
         """Return the node for a call that has routing rules, or None if the call should wait."""
         key = call.method.oneway, frozenset(self._missing.get(call.method.path, ()))
         if key not in self._ruled or self._ruled[key][0] != self._refreshes:
-            new, old = RuledNodes(self.nodes.values(), ready, *key), self._ruled.get(key)
+            others = [
+                each
+                for address, each in self.listed.items()
+                if address not in self.nodes and address not in self._added
+            ]
+            new, old = RuledNodes(self.nodes.values(), others, ready, *key), self._ruled.get(key)
             self._ruled = {
                 each: known for each, known in self._ruled.items() if known[0] >= self._refreshes - 1
             }
             # Balancers keep their position for as long as they receive the same list.
             self._ruled[key] = self._refreshes, old[1] if old and old[1].state == new.state else new
-        nodes = self._ruled[key][1]
-        if may_wait and (len(nodes.reachable) < max(len(self.listed), len(self.nodes)) or self._waits(call)):
-            lacking = call.rules.lacking(nodes, call)
-            if (lacking or not nodes.has_method(nodes.reachable)) and any(
-                node.peer.is_connecting for node in nodes.known
-            ):
-                return None
-            if lacking - {"other"} and self._subset and self._subset < len(self.listed):
-                self._subset *= 2  # a permitted node may be outside the subset
+        nodes, routing = self._ruled[key][1], call.rules.routing
+        assert routing is not None
+        if (
+            len(nodes.reachable) < len(nodes.known)
+            and self._expects_better(routing, nodes, call)
+            and may_wait
+        ):
+            return None
+        node = self._choice.by_rules(routing, nodes, call, now)
+        if self._outlier is not None and self._outlier.out and not routing.excludes(node):
+            for each in self.nodes.values():  # excluded nodes must not count toward `max_ejected`
+                if each.ejected and routing.excludes(each):
+                    returned = EjectionDecision(each.address, False, now, "a traffic rule excludes it")
+                    self._apply([returned, *self._outlier.forget(each.address)])
+                    self._refresh_soon()
+        return node
+
+    def _expects_better(self, routing: CallRouting, nodes: RuledNodes, call: RuledCall) -> bool:
+        """Return whether a call should wait for a node. Extends the subset if only other nodes satisfy the rules."""
+        permitted, ignored, is_forced = routing.permitted(nodes.reachable, nodes.known, call)
+        if connecting := [node for node in self.nodes.values() if node.peer.is_connecting]:
+            lowest = min(node.registration.priority for node in permitted)
+            return (
+                bool(ignored)
+                or not nodes.has_method(permitted)
+                or any(node.registration.priority < lowest for node in connecting)
+            )
+        if ignored and nodes.wider and (size := self._options.subset):
+            found, still_ignored, _ = routing.permitted(nodes.wider, nodes.known, call)
+            wanted = {each.endpoint.address: each for each in found if not isinstance(each, Node)}
+            if wanted and still_ignored < ignored:
+                self._added |= subset_of_each(wanted, self._owner.client_id, size).keys()
                 self.update([*self.listed.values()])
-                return self._by_rules(self._ready if key[0] else self._replying, call, now, may_wait=True)
-            if "forced" in lacking:
-                return None
-        return self._choice.by_rules(nodes, call, now) if nodes.reachable else None
+                self._refresh_soon()  # another service may already have connected to them
+                return True
+        # A call keeps its rules, so it must not wait forever for a rule that the operator may remove.
+        is_bounded = call.deadline < math.inf or not self._waits(call)
+        return is_forced and is_bounded and not routing.permitted(nodes.known, nodes.known, call)[2]
 
     def _node_with_method(self, ready: Sequence[Node], call: Call, now: float) -> Node | None:
         """Select a node that is not known to lack the call's method. Ejected and standby nodes are a last resort."""

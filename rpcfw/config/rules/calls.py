@@ -11,16 +11,16 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from rpcfw._client.rules import ClientView
-from rpcfw._core.call import Call, Candidates, Handler, RuledCall, serving
+from rpcfw._core.call import Call, Handler, RuledCall, serving
 from rpcfw._core.call_route import CallRoute
 from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.method_names import selectors
-from rpcfw.balancer import Balancer, ClockAware, Node
+from rpcfw.balancer import Balancer, ClockAware
 from rpcfw.config.rules.follower import Follower
 from rpcfw.config.rules.matching import RuleKey, unmatched
 from rpcfw.config.rules.model import METHOD_RULES, Rules, TargetRules
-from rpcfw.config.rules.routing import Pick, Routing, blame, logger, new_balancer, note
+from rpcfw.config.rules.routing import Routing, blame, logger, new_balancer, note
 from rpcfw.errors import Code, RpcError
 
 _CHECK_S = 2.0
@@ -42,14 +42,6 @@ class _MethodRules:
             return None
         note(call, f"{self.retries[1]} retries: {self.retries[0]}")
         return self.retries[0] + 1
-
-    def lacking(self, candidates: Candidates, call: RuledCall) -> set[str]:
-        assert self.routing is not None
-        return self.routing.lacking(candidates, call)
-
-    def choose(self, candidates: Candidates, call: RuledCall, balancer: Balancer, pick: Pick) -> Node:
-        assert self.routing is not None
-        return self.routing.choose(candidates, call, balancer, pick)
 
 
 class Subscription:
@@ -80,8 +72,7 @@ class Subscription:
     async def close(self) -> None:
         """Stop following the rules."""
         follower, self._follower, self._closed = self._follower, None, True
-        if self._timer is not None:
-            self._timer.cancel()
+        self.view = None
         if follower is not None:
             await follower.release()
 
@@ -107,7 +98,7 @@ class Subscription:
         if self._timer is None and version.services:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(
-                _CHECK_S, self._report, context=getattr(loop, "own_context", contextvars.Context)()
+                _CHECK_S, self.report, context=getattr(loop, "own_context", contextvars.Context)()
             )
         method = call.method
         if method.path not in self._targets:
@@ -121,8 +112,11 @@ class Subscription:
             return _name_timeout(handler, ruled, f"{rules.timeout[1]} timeout_s")
         return handler(ruled)
 
-    def _report(self) -> None:
+    def report(self) -> None:
         """Log the rules that match nothing. The next call schedules the next check."""
+        if self._timer is None:
+            return
+        self._timer.cancel()
         self._timer = None
         if self.view and self._version:
             found = unmatched(
@@ -211,7 +205,11 @@ def log_unmatched(found: dict[RuleKey, str]) -> None:
 
 async def _send_to_sole(handler: Handler, routing: Routing, view: ClientView, call: Any) -> Any:
     if call.route.pinned is None and not call.route.every:
-        routing.check_sole(view.survey([call.method.service])[0][call.method.service], call)
+        if routing.forces_versions and getattr(view.sole, "connections", None) == ():
+            await view.sole._connected_in_time(call)  # the handshake has the version
+        servers = [view.sole_registration(call.method.service)]
+        if servers[0].version or routing.is_forced or not routing.uses_versions:
+            routing.check_sole(servers, call)
     return await handler(call)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -18,7 +19,7 @@ def selects(selector: Selector, instance: Any) -> bool:
     endpoint = instance.endpoint
     return (
         all(endpoint.labels.get(name) == value for name, value in selector.labels.items())
-        and (not selector.version or selector.version == _version(instance))
+        and (not selector.version or selector.version == version_of(instance))
         and (not selector.addresses or endpoint.address in selector.addresses)
     )
 
@@ -55,7 +56,11 @@ def unmatched(
         reason = _target_problem(target, instances, methods, is_complete)
         for kind, value in table.model_dump(exclude_defaults=True).items():
             own = reason
-            if kind not in METHOD_RULES and not reason and is_complete:
+            if (
+                kind not in METHOD_RULES
+                and not reason
+                and (is_complete or target.rpartition(".")[0] in methods)
+            ):
                 own = f"there is no service {target}, and {kind} does not apply to a method"
             if own:
                 found |= {
@@ -76,9 +81,12 @@ def _target_problem(
         each not in methods or any(target in selectors(each, one) for one in methods[each]) for each in owners
     ):
         return ""
-    if owners and (is_complete or name.partition("/")[0] in owners or name.rpartition(".")[2][:1].islower()):
+    if owners and (is_complete or re.sub(r"[./]\w+$", "", name) in owners):
         return f"{max(owners)} has no such method; it has {_listed(methods[max(owners)])}"
-    name, by_case = name.partition("/")[0], {each.lower(): each for each in services}
+    name, by_case = (
+        re.sub(r"/\w+$|\.[a-z]\w*$", "", name) if name != name.lower() else name.partition("/")[0],
+        {each.lower(): each for each in services},
+    )
     by_case |= {each.rpartition(".")[2].lower(): each for each in services}
     if near := difflib.get_close_matches(name.lower(), by_case, 1, 1 - 1.5 / max(len(name), 8)):
         return f"no service {name} is known; did you mean {by_case[near[0]]}?"
@@ -116,20 +124,24 @@ def _selector_problem(selector: Selector, instances: Sequence[Any], addresses: s
         reasons.append(
             _missing("label", f"{name}={value}", {each for each in labels if each.startswith(f"{name}=")})
         )
-    if selector.version and (unknown := [each.endpoint for each in instances if not _version(each)]):
-        if any(each.is_grpc for each in unknown):  # a native client reads the version in the handshake
-            reasons.append(
-                "the gRPC instances have no version in this registry; select them by labels or addresses"
-            )
+    if selector.version and any(each.endpoint.is_grpc and not version_of(each) for each in instances):
+        reasons.append(
+            "the gRPC instances have no version in this registry; select them by labels or addresses"
+        )
+    elif selector.version and not any(map(version_of, instances)):
+        pass  # a native client reads the version in the handshake
     elif not any(selects(selector, each) for each in instances):
         reasons.append(
-            _missing("version", selector.version, {*map(_version, instances)}) if selector.version else ""
+            _missing("version", selector.version, {*map(version_of, instances)} - {""})
+            if selector.version
+            else ""
         )
         reasons.append("no instance meets all of its conditions")
     return next(filter(None, reasons), "")
 
 
-def _version(instance: Any) -> str:
+def version_of(instance: Any) -> str:
+    """Return the version of a node or a registration, or an empty string if it is unknown."""
     return str(getattr(instance, "served_version", instance.version))
 
 

@@ -8,19 +8,20 @@ Istio, a canary's percentage does not depend on the number of its nodes.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+import dataclasses
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple, cast
 
 from rpcfw import balancer as balancers
 from rpcfw._client.cluster.choice import unavailable
 from rpcfw._core.call import Call, Candidates, RuledCall
+from rpcfw._core.metadata import grouped
 from rpcfw._core.text.logs import get_logger
 from rpcfw.balancer import Balancer, Node
-from rpcfw.config.rules.matching import is_named, selects
+from rpcfw.config.rules.matching import is_named, selects, version_of
 from rpcfw.config.rules.model import Route, Selector, TargetRules
 from rpcfw.config.rules.weights import WeightRule
-from rpcfw.errors import RpcError
-from rpcfw.router import ByTag
+from rpcfw.errors import Code, RpcError
 from rpcfw.router.derived import Derived, weighted
 
 logger = get_logger("rpcfw.rules")
@@ -32,6 +33,15 @@ class _Filter(NamedTuple):
     name: str
     apply: Callable[[Sequence[Node], Call], Sequence[Node]]
     is_forced: bool = False
+
+
+@dataclasses.dataclass(slots=True)
+class _Plan:
+    """The nodes that the rules permit, the rules that applied with their node counts, and those that left none."""
+
+    nodes: Sequence[Node]
+    applied: list[tuple[_Filter, int, int]] = dataclasses.field(default_factory=list)
+    ignored: list[_Filter] = dataclasses.field(default_factory=list)
 
 
 def new_balancer(name: str) -> Balancer:
@@ -81,9 +91,19 @@ class Routing:
         routes = sorted(rules.route.items(), key=lambda item: (-_conditions(item[1]), item[0]))
         self._routes = [(route, self._selecting(f"route {name}", route)) for name, route in routes]
         self._tag: list[_Filter] = []
-        if rules.by_tag is not None:
-            router = ByTag(rules.by_tag, label=rules.by_tag, fallback=not rules.force)
-            self._tag.append(_Filter(f"{service} by_tag", router.route, bool(rules.force)))
+        self._untagged: list[_Filter] = []
+        if (tag := rules.by_tag) is not None:
+            self._untagged.append(self._filter("by_tag", lambda node: not node.endpoint.labels.get(tag)))
+            groups = Derived(
+                lambda nodes: grouped((node.endpoint.labels.get(tag), node) for node in _serving(nodes))
+            )
+            self._tag.append(
+                _Filter(
+                    f"{service} by_tag",
+                    lambda nodes, call: groups.of(nodes).get(_text(call.metadata[tag]), ()),
+                    bool(rules.force),
+                )
+            )
         self._canary: list[_Filter] = []
         self._stable: list[_Filter] = []
         if (canary := rules.canary) is not None:
@@ -94,6 +114,13 @@ class Routing:
             )
         self._rolled_back = self._stable if canary and not canary.percent else []
         self._exclusions = self._enabled + self._rolled_back
+        self._mixed: set[tuple[str, str]] = set()  # the routes and tags that have selected a stable node
+        self.is_forced = any(each and each.force for each in (rules, canary, *rules.route.values()))
+        versioned = [each for each in (canary, *rules.route.values()) if each and each.version]
+        self.uses_versions, self.forces_versions = (
+            bool(versioned),
+            any(each.force or rules.force for each in versioned),
+        )
 
     @property
     def is_empty(self) -> bool:
@@ -102,96 +129,145 @@ class Routing:
             self._enabled or self._routes or self._tag or self._canary or self._weights or self._balancer
         )
 
-    def lacking(self, candidates: Candidates, call: RuledCall) -> set[str]:
-        """See `CallRules.lacking`."""
-        nodes, found = candidates.reachable, set[str]()
-        for rule in self._filters(call, candidates.known):
-            if not (left := nodes and rule.apply(nodes, call)):
-                found.add(
-                    "forced" if rule.is_forced else "exclusion" if rule in self._exclusions else "other"
-                )
-            nodes = left or nodes
-        return found
+    def permitted(
+        self, nodes: Sequence[Node], known: Sequence[Node], call: RuledCall
+    ) -> tuple[Sequence[Node], int, bool]:
+        """See `CallRouting.permitted`."""
+        plan = self._plan(nodes, known, call, lambda *_: True)
+        return plan.nodes, len(plan.ignored), any(rule.is_forced for rule in plan.ignored)
+
+    def can_move(self, nodes: Sequence[Any], known: Sequence[Node], call: RuledCall) -> bool:
+        """See `CallRouting.can_move`."""
+        return any(
+            not cast("Any", node).peer.stalled
+            for node in self._plan(nodes, known, call, lambda rule, *_: not self._yields(rule)).nodes
+        )
+
+    def excludes(self, node: Node) -> bool:
+        """See `CallRouting.excludes`."""
+        rules, address = self._rules, node.endpoint.address
+        is_rolled_back = rules.canary and not rules.canary.percent and selects(rules.canary, node)
+        return bool(rules.disabled.get(address) or rules.weight.get(address) == 0 or is_rolled_back)
 
     def check_sole(self, nodes: Sequence[Any], call: RuledCall) -> None:
         """Raise RpcError if a forced rule excludes the only server of a client."""
-        for rule in self._filters(call, nodes):
-            if not rule.apply(nodes, call):
-                self._ignore(rule, call)
+        for rule in self._plan(nodes, nodes, call, lambda *_: True).ignored:
+            self._ignore(rule, call)
 
     def choose(self, candidates: Candidates, call: RuledCall, balancer: Balancer, pick: Pick) -> Node:
-        """Return the node for a call. See `CallRules.choose`."""
+        """Return the node for a call. See `CallRouting.choose`."""
         if self._balancer is not None:
             balancer = self._balancer
             note(call, f"{self._service} balancer: {self._rules.balancer}")
         if self._weights:
             balancer = self._weighted = self._weighted or WeightRule(self._weights, balancer)
             note(call, f"{self._service} weight: set for {len(self._weights)} nodes")
-        applied: list[tuple[_Filter, Sequence[Node]]] = []
-        nodes = candidates.reachable
-        for rule in self._filters(call, candidates.known):
-            left = rule.apply(nodes, call)
-            if not left or not (rule in self._exclusions or candidates.has_method(left)):
-                self._ignore(rule, call)
-            elif self._yields(rule) and candidates.is_failing(left, nodes, call):
-                note(call, f"{rule.name}: ignored, because its instances are failing")
-            else:
-                note(call, f"{rule.name}: selected {len(left)} of {len(nodes)} nodes")
-                applied += [(rule, nodes)] * (len(left) < len(nodes))
-                nodes = left
         dropped: list[_Filter] = []
+
+        def is_usable(rule: _Filter, left: Sequence[Node], nodes: Sequence[Node]) -> bool:
+            if rule in dropped or (self._yields(rule) and candidates.is_failing(left, nodes, call)):
+                return False
+            return (
+                rule.is_forced
+                or rule in self._exclusions
+                or candidates.has_method(left)
+                or not candidates.has_method(nodes)
+            )
+
         while True:
+            plan = self._plan(candidates.reachable, candidates.known, call, is_usable)
+            for rule in filter(lambda rule: rule.is_forced, plan.ignored):
+                self._ignore(rule, call)
+            for rule, before, after in plan.applied:
+                note(call, f"{rule.name}: selected {after} of {before} nodes")
+            narrowed = [rule for rule, before, after in plan.applied if after < before]
             try:
-                node = pick(nodes, balancer)
+                node = pick(plan.nodes, balancer)
                 break
-            except RpcError as error:  # the client's routers or circuit breakers exclude all of `nodes`
-                if not applied:
+            except RpcError as error:  # the client's routers or circuit breakers exclude all of the nodes
+                if not narrowed:
                     raise
-                rule, nodes = applied.pop()
-                if rule.is_forced or ("retry_after_s" in error.details and not self._yields(rule)):
+                if (rule := narrowed[-1]).is_forced or (
+                    "retry_after_s" in error.details and not self._yields(rule)
+                ):
                     raise blame(error, rule.name) from None
                 dropped.append(rule)
-        for rule in dropped:
+        for rule in plan.ignored:
             self._ignore(rule, call)
+        if not (candidates.has_method(plan.nodes) or node.endpoint.is_grpc) and candidates.has_method(
+            candidates.reachable
+        ):
+            raise blame(
+                RpcError(Code.UNIMPLEMENTED, f"no permitted instance has {call.method.path}", executed=False),
+                narrowed[0].name,
+            )
         return node
 
     def _yields(self, rule: _Filter) -> bool:
         """Return whether a rule gives way to failures. Only a canary's share does, which stable instances take."""
         return rule in self._canary and not rule.is_forced
 
-    def _filters(self, call: RuledCall, known: Sequence[Node]) -> list[_Filter]:
-        """Return the filters for a call. A matching route takes precedence over a tag, and a tag over the canary."""
+    def _plan(
+        self, nodes: Sequence[Node], known: Sequence[Node], call: RuledCall, is_usable: Callable[..., bool]
+    ) -> _Plan:
+        """Apply the exclusions, and then the first route, tag or share of the canary that leaves a usable node."""
+        plan, pending = _Plan(nodes), [*self._rolled_back]
+
+        def apply(rule: _Filter) -> bool:
+            if (left := plan.nodes and rule.apply(plan.nodes, call)) and is_usable(rule, left, plan.nodes):
+                plan.applied.append((rule, len(plan.nodes), len(left)))
+                plan.nodes = left
+                return True
+            plan.ignored.append(rule)
+            return False
+
+        for rule in self._enabled:
+            apply(rule)
+        is_tagged = False
+        for rule, route, tag in self._matching(call):
+            if pending and not self._is_preview(rule, route, tag, known, call):
+                apply(pending.pop())
+            if apply(rule):
+                return plan
+            is_tagged = bool(tag)
+        canary = self._rules.canary
+        if not (canary and not is_tagged and call.draw < canary.percent and apply(self._canary[0])):
+            for rule in (*(pending if self._rolled_back else self._stable), *self._untagged):
+                apply(rule)
+        return plan
+
+    def _matching(self, call: Call) -> Iterator[tuple[_Filter, Route | None, str]]:
+        """Yield the filter of each route that matches a call, and then that of its tag."""
         metadata = call.metadata if self._routes or self._tag else {}
         for route, rule in self._routes:
             is_method = not route.methods or is_named(call.method.service, call.method.name, route.methods)
             if is_method and all(
                 metadata.get(key) in (text, text.encode()) for key, text in route.metadata.items()
             ):
-                return self._with_exclusions(rule, call, known)
+                yield rule, route, ""
+        if tag := metadata.get(self._rules.by_tag or ""):
+            yield self._tag[0], None, _text(tag)
+
+    def _is_preview(
+        self, rule: _Filter, route: Route | None, tag: str, known: Sequence[Node], call: Call
+    ) -> bool:
+        """Return whether a route or tag is meant to reach the canary, although its share is 0%."""
         canary = self._rules.canary
-        if metadata.get(self._rules.by_tag or ""):
-            return self._with_exclusions(self._tag[0], call, known)
-        if canary is not None and call.draw < canary.percent:
-            return [*self._enabled, *self._canary]
-        return [*self._enabled, *self._stable, *self._tag]
-
-    def _with_exclusions(self, rule: _Filter, call: Call, known: Sequence[Node]) -> list[_Filter]:
-        """Return the filters for a route or tag. It only reaches a canary at 0% if it selects nothing else."""
-        for stable in self._rolled_back:
-            if (selected := rule.apply(known, call)) and not stable.apply(selected, call):
-                return [*self._enabled, self._previews(rule, stable)]
-        return [*self._exclusions, rule]
-
-    def _previews(self, rule: _Filter, stable: _Filter) -> _Filter:
-        def apply(nodes: Sequence[Node], call: Call) -> Sequence[Node]:
-            left = rule.apply(nodes, call)
-            return (
-                (left and stable.apply(left, call))
-                or left
-                or ([] if rule.is_forced else stable.apply(nodes, call))
-            )
-
-        return rule._replace(apply=apply)
+        assert canary is not None
+        if (rule.name, tag) in self._mixed:
+            return False
+        if any(
+            not selects(canary, node) and (version_of(node) or not canary.version)
+            for node in rule.apply(known, call)
+        ):
+            self._mixed.add((rule.name, tag))  # a restart of that node must not make it a preview
+            return False
+        if route is None or route.addresses or not self._stable[0].is_forced:
+            return True
+        return bool(
+            route.labels.items() & canary.labels.items()
+            or (route.version and route.version == canary.version)
+        )
 
     def _selecting(self, name: str, selector: Selector) -> _Filter:
         return self._filter(name, lambda node: selects(selector, node), selector.force)
@@ -199,11 +275,11 @@ class Routing:
     def _filter(self, name: str, keeps: Callable[[Node], bool], force: bool = False) -> _Filter:
         def select(nodes: Sequence[Node]) -> Sequence[Node]:
             # Nodes that registered with weight 0 must not receive calls only because a rule leaves no others.
-            serving = set(weighted(nodes))
+            serving = {*map(id, _serving(nodes))}
             left = [node for node in nodes if keeps(node)]
             return (
                 left
-                if any(node in serving or node.endpoint.address in self._weights for node in left)
+                if any(id(node) in serving or node.endpoint.address in self._weights for node in left)
                 else []
             )
 
@@ -218,11 +294,24 @@ class Routing:
                 unavailable(f"no permitted instance is reachable for {call.method.path}", {"waited_s": 0.0}),
                 rule.name,
             )
+        if rule in self._canary and call.route is not None and call.route.tried:
+            note(call, f"{rule.name}: ignored, because the call already failed there")
+            return
         note(call, f"{rule.name}: ignored, because it would leave no instance")
-        if rule.name not in self._reported:
+        if rule.name not in self._reported and rule not in self._tag:  # a caller can send any tag
             self._reported.add(rule.name)
             logger.warning("ignoring the rule %r while it would leave no instance", rule.name)
 
 
 def _conditions(route: Route) -> int:
     return len(route.metadata) + bool(route.methods)
+
+
+def _serving(nodes: Sequence[Any]) -> list[Node]:
+    """Return the nodes that their registered weights allow to receive calls, within each priority."""
+    groups = grouped((getattr(node, "registration", node).priority, node) for node in nodes)
+    return [node for group in groups.values() for node in weighted(group)]
+
+
+def _text(value: str | bytes) -> str:
+    return value.decode(errors="replace") if isinstance(value, bytes) else value

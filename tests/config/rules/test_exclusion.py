@@ -89,3 +89,24 @@ def test_the_reason_names_what_is_missing(target, table, reason):
     rules = Rules(services={target: table, "/shop.Stock/Take": {"retries": 1}})
     (found,) = unmatched(rules, instances, {SERVICE: ["take"]}).values()
     assert reason in found
+
+
+@pytest.mark.parametrize("subset", [None, 1, 2])
+@pytest.mark.parametrize("zone", ["eu", "nowhere"])
+@pytest.mark.parametrize("tag", ["", "unknown"])
+@virtual_time
+async def test_a_route_or_tag_does_not_bypass_a_rolled_back_canary(subset, zone, tag):
+    await (store := Store()).set("canary", {"percent": 0, "labels": {"track": "new"}})
+    await store.set("route", {"labels": {"zone": zone}}, "near")
+    await store.set("by_tag", "tag")
+    names = "eu?zone=eu", "bad?zone=eu&track=new", "dev?tag=dev"
+    async with fleet(store, *names, cluster=rpcfw.ClusterOptions(subset=subset)) as (stub, _, _):
+        assert await spread(rpcfw.with_options(stub, metadata={"tag": tag})) == {"eu": 30}
+
+
+@virtual_time
+async def test_a_forced_version_applies_to_the_first_call_to_a_single_server():
+    await (store := Store()).set("canary", {"percent": 0, "version": "1.0", "force": True})
+    async with fleet(store, "a") as (stub, _, _):
+        with pytest.raises(rpcfw.RpcError, match="canary 0%"):
+            await stub.take()
