@@ -14,6 +14,7 @@ from rpcfw._cli.output import CommandError, Exit
 from rpcfw._core.text.logs import get_logger
 from rpcfw.config.config import SOURCES_VARIABLE, Config, default_sources
 from rpcfw.config.options import Options, ServerTable
+from rpcfw.config.rules.layers import OtherOptions, combine, environment
 from rpcfw.config.rules.traffic import TrafficRules
 from rpcfw.config.source import ConfigError
 from rpcfw.middleware import IdempotencyCache
@@ -24,7 +25,7 @@ log = get_logger("rpcfw.config")
 def load(sources: Sequence[str], flags: dict[str, Any]) -> dict[str, Any]:
     """Return the server and log options that are set anywhere, and publish the sources in `RPCFW_CONFIG`."""
     try:
-        options = asyncio.run(Config(Options, *sources, section="rpcfw", overrides=flags).reload())
+        options = asyncio.run(Config(OtherOptions, *sources, section="rpcfw", overrides=flags).reload())
     except ConfigError as error:
         raise CommandError(str(error), Exit.USAGE) from error
     if sources:
@@ -39,7 +40,8 @@ def override(
     rules = [
         one for wrap in middleware for one in getattr(wrap, "scoped", [wrap]) if isinstance(one, TrafficRules)
     ]
-    if set(default_sources()) - {str(source) for one in rules for source in one._sources}:
+    followed = {str(source) for one in rules for source in one._sources}
+    if set(default_sources()) - followed or (not rules and environment()[1]):
         # After authentication, but before the cache, which would store a rejection.
         at = next(
             (n for n, wrap in enumerate(middleware) if isinstance(wrap, IdempotencyCache)), len(middleware)
@@ -53,7 +55,7 @@ async def following(server: rpcfw.Server, flags: dict[str, Any]) -> AsyncIterato
     """Apply changes of the log level, and report the changes that cannot be applied."""
     root = logging.getLogger()
     has_rules = any(isinstance(middleware, TrafficRules) for middleware in server.middleware)
-    async with Config(Options, section="rpcfw", overrides=flags) as config:
+    async with Config(OtherOptions, section="rpcfw", overrides=flags) as config:
         first = config.latest
         has_level = False
 
@@ -65,7 +67,8 @@ async def following(server: rpcfw.Server, flags: dict[str, Any]) -> AsyncIterato
             changed = [f"server.{name}" for name, value in new.server if value != getattr(first.server, name)]
             if changed := changed + ["log.format"] * (new.log.format != first.log.format):
                 log.warning("restart `rpcfw run` to apply the change of %s", ", ".join(changed))
-            if not has_rules and any(rules.rate_limit for rules in new.rules.services.values()):
+            layers = [] if has_rules else [("", {"rpcfw": {"rules": new.rules}})]
+            if any(kind == "rate_limit" for _, kind, _ in combine(layers).origins):
                 log.warning("rate limit rules require rpcfw.config.TrafficRules() in the server's middleware")
 
         apply(first)

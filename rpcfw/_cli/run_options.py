@@ -16,7 +16,7 @@ from rpcfw._cli.serve.run import RunOptions
 from rpcfw._core.text.addresses import as_host_and_port, as_url
 
 _LOG_CHOICES = {"level": ("debug", "info", "warning", "error", "critical"), "format": ("text", "json")}
-_VARIABLES = re.compile(r"RPCFW_(CONFIG$|SERVER__|LOG__)", re.IGNORECASE)
+_VARIABLES = re.compile(r"RPCFW_(CONFIG$|SERVER__|LOG__|RULES$|RULES__)", re.IGNORECASE)
 
 
 def resolve(

@@ -162,6 +162,9 @@ class Server:
         served = services_of(implementations)
         self.specs = [spec for _, spec in served]
         check_handled((method for spec in self.specs for method in spec.methods.values()), middleware)
+        for one in (one for wrap in middleware for one in getattr(wrap, "scoped", [wrap])):
+            if hasattr(type(one), "_add_services"):  # TrafficRules, which is in a higher layer
+                cast(Any, one)._add_services(self.specs)
         self.health = Health(spec.name for spec in self.specs)
         sources = [
             cast(Any, wrap).server_lifespan for wrap in middleware if hasattr(type(wrap), "server_lifespan")

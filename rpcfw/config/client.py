@@ -8,8 +8,9 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 from rpcfw._client import client
+from rpcfw._core.text.logs import get_logger
 from rpcfw.config.config import Config, default_sources
-from rpcfw.config.options import Options
+from rpcfw.config.rules.layers import OtherOptions, environment
 from rpcfw.config.rules.routing import new_balancer
 from rpcfw.config.rules.traffic import TrafficRules
 from rpcfw.config.source import ConfigError, Source
@@ -28,7 +29,7 @@ async def connect(
         arguments: Arguments of `rpcfw.connect`, which override the configuration.
 
     Raises:
-        ConfigError: A source is unavailable or invalid, or no server is configured.
+        ConfigError: A file is unreadable, an option is invalid, or no server is configured.
 
     Example:
         ```python
@@ -36,8 +37,14 @@ async def connect(
             order = await client.stub(Orders).get(7)
         ```
     """
-    table = (await Config(Options, *sources, section="rpcfw").reload()).client
+    config = Config(OtherOptions, *sources, section="rpcfw")
+    skipped = config._skipped = list[ConfigError]()
+    table = (await config.reload()).client
     servers = [servers] if isinstance(servers, str) else servers or table.servers
+    for error in skipped:
+        if not servers:
+            raise error
+        get_logger("rpcfw.config").warning("connecting without the client options of %s", error)
     if not servers:
         raise ConfigError("", "rpcfw.client.servers", "not set; list the endpoints or a registry URL")
     configured: dict[str, Any] = {
@@ -51,7 +58,7 @@ async def connect(
         configured["balancer"] = new_balancer(table.balancer)
     if table.retries is not None:
         configured["retry"] = Retry(table.retries + 1)
-    if sources or default_sources():
+    if sources or default_sources() or environment()[1]:
         configured["rules"] = TrafficRules(*sources)
     async with client.connect(*servers, **configured | arguments) as opened:
         yield opened

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import inspect
 import os
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any, Generic, Self
 
 from pydantic import BaseModel
@@ -14,10 +15,11 @@ from pydantic import BaseModel
 from rpcfw._core.call import CallContext, outside_call, serving
 from rpcfw._core.text.logs import get_logger
 from rpcfw._server.worker_state import IN_POOL_CALL
+from rpcfw.config.copies import Checkpoint, Copy, checkpoint_of
 from rpcfw.config.files import DiskSource
 from rpcfw.config.opening import open_source
-from rpcfw.config.snapshot import Setting, Snapshot, T
-from rpcfw.config.source import ConfigError, Source
+from rpcfw.config.snapshot import Layer, Setting, Snapshot, T
+from rpcfw.config.source import ConfigError, Folder, Source
 
 SOURCES_VARIABLE = "RPCFW_CONFIG"
 _RETRY_S = 1.0
@@ -71,7 +73,11 @@ class Config(Generic[T]):
         self._tasks: set[asyncio.Task[None]] = set()
         self._entering = asyncio.Lock()
         self._users = 0
-        self._expects_following = bool(self._given) and not sources
+        self._expects_following = bool(self._given) and serving() is None
+        reader = f"{settings.__module__}.{settings.__qualname__} {self._section}"
+        self._copies = {index: Copy(source, reader) for index, source in enumerate(self._sources)}
+        self._unsaved: dict[int, Checkpoint] = {}
+        self._skipped: list[ConfigError] | None = None  # if set, unreadable stores are collected here
 
     @property
     def current(self) -> T:
@@ -84,11 +90,6 @@ class Config(Generic[T]):
         context = context.locate()[0] if hasattr(context, "locate") else context
         pinned = self._pinned.get(id(context))
         if pinned is None:
-            if self._expects_following and not self._users:
-                self._expects_following = False
-                _log.warning(
-                    "%s is not reloaded; pass lifespan=config to the server", self._settings.__name__
-                )
             if len(self._pinned) > self._prune_at:
                 self._prune()
             pinned = self._pinned.setdefault(id(context), (context, self.latest))
@@ -103,6 +104,9 @@ class Config(Generic[T]):
                 "in an @rpcfw.on_process_start method"
             )
             raise ConfigError(self._sources[0].name, "", reason)
+        if self._expects_following and not self._users and serving():
+            self._expects_following = False
+            _log.warning("%s is not reloaded; pass lifespan=config to the server", self._settings.__name__)
         return self._loaded().value
 
     async def get(self) -> T:
@@ -124,13 +128,9 @@ class Config(Generic[T]):
 
     async def reload(self) -> T:
         """Read all sources now and return the settings. On ConfigError, the previous settings stay in effect."""
-        try:
-            for index in range(len(self._sources)):
-                await self._fetch(index)
-        finally:
-            if not self._users:
-                await self._close_sources()
-        self._apply(self._read)
+        if self._snapshot is not None and not self._users:
+            self._expects_following = False  # the application reloads it
+        await self._load(self._restore() if self._snapshot is None else {})
         return self.latest
 
     async def __aenter__(self) -> Self:
@@ -138,7 +138,7 @@ class Config(Generic[T]):
             self._users += 1
             if self._users == 1:
                 try:
-                    await self.reload()
+                    await self._load(self._restore())
                 except BaseException:
                     self._users = 0
                     await self._close_sources()
@@ -159,23 +159,74 @@ class Config(Generic[T]):
 
     def _loaded(self) -> Snapshot[T]:
         if self._snapshot is None:
+            copies = self._restore()
             for index, source in enumerate(self._sources):
                 if not isinstance(source, DiskSource):
                     reason = "not loaded yet; use `async with config`, or pass lifespan=config to the server"
                     raise ConfigError(source.name, "", reason)
-                self._read[index] = source.read_now()
-            return self._apply(self._read)
+                with self._falling_back(index, copies):
+                    self._read[index], self._unsaved[index] = source.read_now(), checkpoint_of(source)
+            return self._apply_or_fall_back(copies)
         return self._snapshot
+
+    async def _load(self, copies: dict[int, dict[str, Any]]) -> None:
+        try:
+            for index in range(len(self._sources)):
+                with self._falling_back(index, copies):
+                    await self._fetch(index)
+        finally:
+            if not self._users:
+                await self._close_sources()
+        self._apply_or_fall_back(copies)
+
+    def _restore(self) -> dict[int, dict[str, Any]]:
+        return {
+            index: document
+            for index, copy in self._copies.items()
+            if (copy.is_cache or os.environ.get("RPCFW_WORKER_CRASHED"))
+            and (document := copy.restore(self._sources[index])) is not None
+        }
+
+    @contextlib.contextmanager
+    def _falling_back(self, index: int, copies: dict[int, dict[str, Any]]) -> Iterator[None]:
+        try:
+            yield
+        except ConfigError as error:
+            if index in copies:
+                _log.warning("starting with the last good configuration: %s", error)
+            elif self._skipped is None or isinstance(self._sources[index], DiskSource):
+                raise
+            else:
+                self._skipped.append(error)
+            self._read[index] = copies.get(index, {})
+            self._unsaved.pop(index, None)
+
+    def _apply_or_fall_back(self, copies: dict[int, dict[str, Any]]) -> Snapshot[T]:
+        try:
+            return self._apply(self._read)
+        except ConfigError as error:
+            for older in filter(None, [*({index: copies[index]} for index in copies), copies]):
+                with contextlib.suppress(ConfigError):
+                    snapshot = self._apply(self._read | older)
+                    _log.warning("starting with the last good configuration: %s", error)
+                    return snapshot
+            raise
 
     async def _fetch(self, index: int) -> None:
         async with self._reading[index]:  # a slow read must not overwrite a newer one
-            self._read[index] = await self._sources[index].read()
+            source = self._sources[index]
+            self._read[index], self._unsaved[index] = await source.read(), checkpoint_of(source)
+
+    def _layers(self, documents: dict[int, dict[str, Any]]) -> list[Layer]:
+        order = sorted(documents, key=lambda index: (not isinstance(self._sources[index], DiskSource), index))
+        return [(self._sources[index].name, documents[index]) for index in order]
 
     def _apply(self, documents: dict[int, dict[str, Any]]) -> Snapshot[T]:
-        order = sorted(documents, key=lambda index: (not isinstance(self._sources[index], DiskSource), index))
-        layers = [(self._sources[index].name, documents[index]) for index in order]
-        new = Snapshot(self._settings, self._section, layers, self._overrides)
+        new = Snapshot(self._settings, self._section, self._layers(documents), self._overrides)
         old, self._snapshot, self._applied = self._snapshot, new, dict(documents)
+        for index, copy in self._copies.items():
+            if index in self._unsaved and documents[index] is self._read[index]:
+                copy.save(self._unsaved.pop(index))
         self._prune()
         if old is not None and old.value != new.value:
             with outside_call():
@@ -214,12 +265,28 @@ class Config(Generic[T]):
                 try:
                     self._apply(self._read)
                 except ConfigError:  # an invalid update of another source must not block this one
-                    self._apply(self._applied | {index: self._read[index]})
+                    self._apply_valid_files(index, self._read[index])
                 if self.latest != before:
                     _log.info("loaded %s from %s", self._settings.__name__, self._sources[index].name)
         except ConfigError as error:
             return str(error)
         return ""
+
+    def _apply_valid_files(self, index: int, new: dict[str, Any]) -> None:
+        """Apply one source. If a file in a folder is invalid, apply the other files and then raise ConfigError."""
+        try:
+            self._apply(self._applied | {index: new})
+        except ConfigError as error:
+            old, name = self._applied[index], error.source
+            if (
+                isinstance(new, Folder)
+                and isinstance(old, Folder)
+                and new.files.get(name) != old.files.get(name)
+            ):
+                self._apply_valid_files(index, new.reverted(name, old))
+            raise
+        if isinstance(new, Folder):
+            self._copies[index].save(new.checkpoint)
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
         with outside_call():

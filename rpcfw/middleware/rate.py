@@ -10,6 +10,7 @@ from typing import Any
 
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.checks.arguments import check_function, check_number
+from rpcfw.errors import RpcError
 from rpcfw.limiter.refusal import refusal
 from rpcfw.limiter.token_bucket import TokenBucket
 
@@ -69,7 +70,7 @@ class RateLimit:
             now = asyncio.get_running_loop().time()
             if not bucket.take(now):
                 wait_s = bucket.wait_s(now)
-                raise refusal(
+                raise self._rejection(
                     call,
                     f"exceeded the rate limit of {bucket.rate_per_s:g} calls per second (burst {bucket.burst:g})"
                     f"{'' if key is None else f' with the key {key(call)!r}'}; try again in {wait_s:.3g} s",
@@ -83,6 +84,9 @@ class RateLimit:
     def keys(self) -> int:
         """The number of keys currently tracked."""
         return len(self._buckets)
+
+    def _rejection(self, call: Call, reason: str, wait_s: float) -> RpcError:
+        return refusal(call, reason, wait_s)
 
     def _bucket(self, key: Hashable) -> TokenBucket:
         buckets = self._buckets

@@ -202,3 +202,17 @@ def test_json_logs_are_one_object_per_line_and_need_no_configuration(start, rpcf
     assert records["app"]["message"] == "größe\n\u2028🍵"
     assert records["app"]["exception"].endswith("ValueError: 茶\nsecond line")
     assert records.keys() >= {"rpcfw.run", "py.warnings"}
+
+
+@pytest.mark.slow
+def test_a_crashed_worker_is_replaced_with_the_last_good_configuration(start, rpcfw):
+    save("greeting = 'hi'\n[rpcfw.rules.services.'test.App']\nrate_limit = {rate_per_s = 0.001}\n")
+    running = start("run", "app.py", "--config", "rpcfw.toml", "--worker-timeout", "60", *ANY_PORT)
+    endpoint, pid = running.serving()
+    running.wait_for("1 worker serves")
+    assert "hi" in rpcfw("call", endpoint, "test.App.greeting").out
+    save("greeting = [\n")
+    os.kill(pid, signal.SIGKILL)
+    running.serving()
+    assert "hi" in rpcfw("call", endpoint, "test.App.greeting").out
+    assert "test.App rate_limit" in rpcfw("call", endpoint, "test.App.greeting").err

@@ -8,14 +8,17 @@ import signal
 import subprocess
 import sys
 
+import pydantic
 import pytest
 from kazoo.client import KazooClient
 
 import rpcfw
+from rpcfw.config import Config
 from rpcfw.config.opening import open_source
 from rpcfw.config.rules.editing import set_rule
 from rpcfw.config.source import ConfigError
 from rpcfw.config.stores.store import MAX_BYTES, StoreSource
+from rpcfw.registry.remote import StoreUnavailable
 from tests.registry.servers import Etcd, Redis, Relay, ZooKeeper, owned
 
 KEY = "shop/config.json"
@@ -307,3 +310,58 @@ def test_an_invalid_url_is_rejected_without_showing_its_password(url, reason):
     with pytest.raises(ConfigError, match=reason) as raised:
         open_source(url)
     assert "secret" not in str(raised.value)
+
+
+@integration
+async def test_the_last_good_document_survives_a_typo_an_outage_and_data_loss(store, tmp_path):
+    model = pydantic.create_model("Shop", n=(int, 0))
+    url = store.url(query=f"?cache={tmp_path}&timeout_s=1" + "&lease_s=1" * (store.scheme == "zookeeper"))
+
+    async def at_startup():
+        return (await Config(model, url).reload()).n
+
+    await store.write(b'{"n": 1}')
+    assert await at_startup() == 1
+    assert [path.stat().st_mode & 0o777 for path in tmp_path.iterdir()] == [0o600]
+    await store.write(b'{"n": "x"}')
+    assert await at_startup() == 1
+    async with following(url) as sees:
+        await sees({"n": "x"})
+        store.server.kill()
+        assert await at_startup() == 1
+        store.server.forget()
+        await store.server.start()
+        await sees("the key has disappeared")
+    assert await at_startup() == 1
+    await store.write(b"")
+    assert await at_startup() == 0
+
+
+@integration
+@only("redis")
+async def test_a_rollback_between_two_checks_is_seen(store):
+    await store.write(b'{"n": 1}')
+    async with opened(store.url()) as source, contextlib.aclosing(source.changes()) as changes:
+        await anext(changes)
+        await store.write(b'{"n": 2}')
+        assert await source.read() == {"n": 2}
+        await store.write(b'{"n": 1}')
+        await asyncio.wait_for(anext(changes), PATIENCE_S)
+
+
+@integration
+@only("etcd")
+async def test_an_update_whose_reply_is_lost_applies_once(store, monkeypatch):
+    async def lose_reply(url, path, *rest):
+        reply = await ask(url, path, *rest)
+        if path == "kv/txn":
+            monkeypatch.undo()
+            raise StoreUnavailable("no reply")
+        return reply
+
+    async with opened(store.url().replace("//", f"//localhost:{store.server.port},")) as source:
+        ask = source._gateway._ask
+        monkeypatch.setattr(source._gateway, "_ask", lose_reply)
+        with pytest.raises(ConfigError, match="may have been applied"):
+            await source.update(lambda document: {"n": document.get("n", 0) + 1})
+        assert await source.read() == {"n": 1}

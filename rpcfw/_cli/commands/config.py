@@ -34,19 +34,23 @@ def show(
 
     from rpcfw._cli.serve.app_loader import load
     from rpcfw.config.config import Config
-    from rpcfw.config.options import Options
+    from rpcfw.config.rules.layers import OtherOptions, explain
     from rpcfw.config.source import ConfigError
 
     with reporting(as_json=as_json):
-        model = Options if settings is None else load(settings) if ":" in settings else None
+        model = OtherOptions if settings is None else load(settings) if ":" in settings else None
         if not (isinstance(model, type) and issubclass(model, BaseModel)):
             raise CommandError(f"--settings {settings} is not a settings class; use MODULE:NAME", Exit.USAGE)
         try:
-            config = Config(model, *sources or (), section="rpcfw" if model is Options else None)
+            config = Config(model, *sources or (), section="rpcfw" if model is OtherOptions else None)
+            config._copies.clear()  # a local copy must not hide a problem
             asyncio.run(config.reload())
+            found = config.explain()
+            if model is OtherOptions:
+                found = [each for each in found if not each.key.startswith("rpcfw.rules")]
+                found += explain(config._layers(config._applied))
         except ConfigError as error:
             raise CommandError(str(error), Exit.USAGE) from None
-        found = config.explain()
         if as_json:
             put(to_json([setting._asdict() for setting in found]))
         else:

@@ -72,6 +72,7 @@ class RunOptions:
         statistics_token_file: The file with the token for statistics, or empty to disable them.
         sockets: In a worker, the private folder that it shares with the other workers.
         worker: In a worker, its number, starting at 1.
+        variables: In a worker, the environment variables that the supervisor adds.
     """
 
     target: str
@@ -92,6 +93,7 @@ class RunOptions:
     statistics_token_file: str = ""
     sockets: str = ""
     worker: int = 0
+    variables: dict[str, str] = dataclasses.field(default_factory=dict)
 
 
 OnServing = Callable[[rpcfw.Server, str], None]

@@ -13,6 +13,7 @@ import contextlib
 import dataclasses
 import os
 import signal
+import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -71,7 +72,9 @@ def run_workers(options: RunOptions, count: int) -> None:
         # The application may enable statistics itself, but must also run without a writable temporary folder.
         with contextlib.suppress(*(() if options.metrics or options.statistics_token_file else (OSError,))):
             options = dataclasses.replace(options, sockets=str(held.enter_context(sockets())))
-        supervisor = Supervisor(options, count, registration, held)
+        supervisor = Supervisor(
+            options, count, registration, held, "" if options.reload else _folder_for_copies(held)
+        )
         if options.listen:
             supervisor.reserve(options.listen)
         code = asyncio.run(supervisor.run(signals, hangups))
@@ -83,6 +86,14 @@ def _reserved(endpoint: Endpoint, count: int, held: contextlib.ExitStack) -> str
     """Reserve an endpoint for `count` workers, and return its URL with the actual port."""
     # A single worker can use any kind of endpoint. Ports are still reserved, to keep them across restarts.
     return str(endpoint if count == 1 and endpoint.scheme in _UNSHARED else reserve(endpoint, held))
+
+
+def _folder_for_copies(held: contextlib.ExitStack) -> str:
+    """Create a private folder for the workers' last good configuration. Prefer memory, because it has secrets."""
+    for parent in ("/dev/shm", None):
+        with contextlib.suppress(OSError):
+            return held.enter_context(tempfile.TemporaryDirectory(prefix="rpcfw-", dir=parent))
+    return ""
 
 
 def _call_soon(loop: asyncio.AbstractEventLoop, function: Callable[..., None], *arguments: object) -> None:
@@ -115,10 +126,16 @@ class Supervisor:
         count: The number of workers.
         registration: Registry and probe options for the whole group.
         held: Holds the port reservations until it is closed.
+        copies: The folder for the workers' last good configuration, if any.
     """
 
     def __init__(
-        self, options: RunOptions, count: int, registration: RegistrationOptions, held: contextlib.ExitStack
+        self,
+        options: RunOptions,
+        count: int,
+        registration: RegistrationOptions,
+        held: contextlib.ExitStack,
+        copies: str = "",
     ) -> None:
         self._options = options
         self._grace_s = GRACE_S if options.grace_s is None else options.grace_s
@@ -146,6 +163,7 @@ class Supervisor:
         self._outdated = asyncio.Event()  # a rolling restart was requested
         self._directory = _working_directory()
         self._is_registered = bool(registration.register)
+        self._copies = copies
 
     def reserve(self, listen: Sequence[str]) -> None:
         """Reserve the ports of all workers, before any of them listens.
@@ -336,9 +354,11 @@ class Supervisor:
 
     async def _start(self, number: int, suffix: str = "") -> WorkerProcess:
         path = str(self._sockets / f"{number}{suffix}") if self._metrics else ""
+        has_crashed = number in self._served and not suffix  # a rolling restart must report invalid settings
+        variables = {"RPCFW_WORKER_COPIES": self._copies, "RPCFW_WORKER_CRASHED": "1" * has_crashed}
         async with self._starting:
             worker = await WorkerProcess.start(
-                number, dataclasses.replace(self._options, metrics=path, worker=number)
+                number, dataclasses.replace(self._options, metrics=path, worker=number, variables=variables)
             )
         self._workers.add(worker)
         if self._stopping.is_set():

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 import json
+import os
 import signal
 import socket
 import sys
@@ -43,6 +44,7 @@ class WorkerProcess:
                 json.dumps(dataclasses.asdict(options)),
                 # with --reload, a debugger may need the terminal
                 stdin=None if options.reload else asyncio.subprocess.DEVNULL,
+                env=os.environ | options.variables,
                 pass_fds=[theirs.fileno()],
                 # a separate process group keeps Ctrl-C from reaching the worker, so only the supervisor handles it
                 process_group=None if options.reload else 0,

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-from collections.abc import Callable
+import os
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from rpcfw._core.text.logs import get_logger
-from rpcfw.config.config import Config
+from rpcfw.config.config import _opened
+from rpcfw.config.copies import Copy, checkpoint_of
+from rpcfw.config.files import DiskSource
+from rpcfw.config.rules.layers import combine, environment, split
 from rpcfw.config.rules.model import Rules
-from rpcfw.config.source import ConfigError
+from rpcfw.config.source import ConfigError, Source
 
 logger = get_logger("rpcfw.rules")
 
@@ -18,30 +23,58 @@ FIRST_READ_S = 2.0
 _RETRY_S = 1.0
 
 
+def open_all(given: Sequence[str | os.PathLike[str] | Source]) -> list[Source]:
+    """Open the sources, and return them in the order in which they override each other."""
+    return sorted(map(_opened, given), key=lambda source: not isinstance(source, DiskSource))
+
+
+def first_document(source: Source) -> dict[str, Any]:
+    """Return the document to use until a source has been read. Raises ConfigError for an unreadable file."""
+    document = Copy(source, "rules").restore(source)
+    if document is None and isinstance(source, DiskSource):
+        split(source.name, document := source.read_now())
+    return document or {}
+
+
 class Follower:
-    """Follows a configuration in a task, until its last user releases it.
+    """Follows each source independently, until its last user releases it.
 
     Args:
-        config: The configuration, which must not be used on another event loop.
-        initial: The rules to use until the configuration has been read.
+        given: The paths, URLs or sources.
+        initial: The `first_document` of each source, in the order of `open_all`.
+        on_change: Called with each new version of the rules.
         on_end: Called when this follower accepts no more users. It may be called more than once.
 
     Attributes:
         rules: The current version of the rules.
-        is_ready: Whether the first read has succeeded, failed or timed out.
+        is_ready: Whether the first read of each source has succeeded, failed or timed out.
         users: The number of clients and servers that use this follower.
     """
 
-    def __init__(self, config: Config[Rules], initial: Rules, on_end: Callable[[Follower], None]) -> None:
+    def __init__(
+        self,
+        given: Sequence[Any],
+        initial: list[dict[str, Any]],
+        on_change: Callable[[Rules], None],
+        on_end: Callable[[Follower], None],
+    ) -> None:
         loop = asyncio.get_running_loop()
-        self.rules = initial
+        sources = open_all(given)
+        self._good = [Copy(source, "rules").restore(source) or {} for source in sources]
+        starts = zip(sources, self._good, initial, strict=True)
+        self._layers = [*((source.name, good or first) for source, good, first in starts), environment()]
+        self._unread = set(range(len(sources)))
+        self._problems: list[str] = []
+        self._on_change = on_change
+        self.rules = Rules()
+        self._combine()
         self.is_ready = False
         self.users = 0
         self._on_end = on_end
         self._ready: asyncio.Future[None] = loop.create_future()
         context = getattr(loop, "own_context", contextvars.Context)()  # do not keep the first call's context
         self._timer = loop.call_later(FIRST_READ_S, self._time_out, context=context)
-        self._task = loop.create_task(self._follow(config), name="rpcfw rules", context=context)
+        self._task = loop.create_task(self._run(sources, given), name="rpcfw rules", context=context)
         self._task.add_done_callback(self._ended)
 
     async def wait(self, timeout_s: float = FIRST_READ_S) -> None:
@@ -56,29 +89,62 @@ class Follower:
             self._task.cancel()
             await asyncio.wait([self._task])
 
-    async def _follow(self, config: Config[Rules]) -> None:
-        config.subscribe(self._update)
-        reported = ""
+    async def _run(self, sources: list[Source], given: Sequence[Any]) -> None:
+        try:
+            async with asyncio.TaskGroup() as group:
+                for index, source in enumerate(sources):
+                    group.create_task(self._follow(index, source), name="rpcfw rules")
+        finally:
+            for source in sources:
+                if source not in given:
+                    await source.close()
+
+    async def _follow(self, index: int, source: Source) -> None:
+        copy, problem = Copy(source, "rules"), ""
         while True:
             try:
-                async with config:
-                    self._update(config.latest)
-                    await asyncio.get_running_loop().create_future()
-            except ConfigError as error:
-                if str(error) != reported:
-                    reported = str(error)
-                    logger.warning("cannot read the traffic rules; continuing without them: %s", error)
-            self._set_ready()
+                if not (problem := await self._read(index, source, copy, problem)):
+                    async for _ in source.changes():
+                        problem = await self._read(index, source, copy, problem)
+            except Exception:
+                logger.exception("failed to follow %s; retrying", source.name)
             await asyncio.sleep(_RETRY_S)
 
-    def _update(self, rules: Rules) -> None:
-        self.rules = rules
-        self._set_ready()
+    async def _read(self, index: int, source: Source, copy: Copy, reported: str) -> str:
+        """Apply the rules of one source. Returns the error message if it cannot be read."""
+        try:
+            if (layer := (source.name, await source.read())) != self._layers[index]:
+                self._layers[index] = layer
+                self._combine()
+            copy.save(checkpoint_of(source), self._good[index])
+        except ConfigError as error:
+            if str(error) != reported:
+                logger.warning("cannot read the traffic rules; %s: %s", self._fallback(index), error)
+            return str(error)
+        finally:
+            self._unread.discard(index)
+            if not self._unread:
+                self._set_ready()
+        return ""
+
+    def _combine(self) -> None:
+        combined = combine(self._layers, self._good)
+        for problem in combined.problems:
+            if problem not in self._problems:
+                logger.warning("invalid traffic rule; keeping the previous version, if any: %s", problem)
+        self._good, self._problems = combined.documents, combined.problems
+        if combined.rules != self.rules:
+            self.rules = combined.rules
+            logger.info("loaded %d traffic rules", len(combined.origins))
+            self._on_change(self.rules)
+
+    def _fallback(self, index: int) -> str:
+        return "keeping the previous ones" if self._good[index] else "continuing without them"
 
     def _time_out(self) -> None:
-        logger.warning(
-            "the traffic rules have not arrived within %g s; continuing without them", FIRST_READ_S
-        )
+        for index in self._unread:
+            message = "the traffic rules of %s have not arrived within %g s; %s"
+            logger.warning(message, self._layers[index][0], FIRST_READ_S, self._fallback(index))
         self._set_ready()
 
     def _set_ready(self) -> None:
@@ -91,5 +157,5 @@ class Follower:
         self._set_ready()
         if task.cancelled():
             self._on_end(self)
-        else:
+        elif task.exception():
             logger.error("stopped following the traffic rules", exc_info=task.exception())

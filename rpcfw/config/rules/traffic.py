@@ -5,19 +5,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncGenerator, Awaitable
+from collections.abc import AsyncGenerator, Awaitable, Sequence
 from typing import Any
 
 from rpcfw._core.call import Call, Handler
+from rpcfw._core.interface import ServiceSpec
 from rpcfw._core.text.method_names import selectors
-from rpcfw.config.config import Config, default_sources
-from rpcfw.config.rules.calls import Subscription
-from rpcfw.config.rules.follower import Follower
+from rpcfw.config.config import default_sources
+from rpcfw.config.rules.calls import Subscription, log_unmatched
+from rpcfw.config.rules.follower import Follower, first_document, open_all
+from rpcfw.config.rules.matching import RuleKey, unmatched
 from rpcfw.config.rules.model import RateLimitRule, Rules
+from rpcfw.config.rules.routing import blame
 from rpcfw.config.source import Source
+from rpcfw.errors import RpcError
 from rpcfw.middleware.rate import RateLimit, per_caller
-
-_SECTION = "rpcfw.rules"
 
 
 class TrafficRules:
@@ -30,7 +32,7 @@ class TrafficRules:
         sources: The files, folders or store URLs that hold the `[rpcfw.rules]` table, as for `Config`.
 
     Raises:
-        ConfigError: A URL is invalid, or a file is missing or invalid.
+        ConfigError: A URL is invalid, or a file is missing or cannot be parsed. An invalid rule is only logged.
 
     Example:
         ```python
@@ -42,10 +44,9 @@ class TrafficRules:
 
     def __init__(self, *sources: str | os.PathLike[str] | Source) -> None:
         self._sources = sources or tuple(default_sources())
-        self._new_config()  # report invalid arguments now, rather than on the first call
-        # The rules in files apply even if a store is down from the start.
-        files = [one for one in self._sources if isinstance(one, str | os.PathLike) and "://" not in str(one)]
-        self._initial = Config(Rules, *files, section=_SECTION).latest if files else Rules()
+        self._initial = [first_document(source) for source in open_all(self._sources)]
+        self._methods: dict[str, set[str]] = {}
+        self._unmatched: dict[RuleKey, str] = {}
         # Connections belong to an event loop, and each blocking client has its own.
         self._followers: dict[asyncio.AbstractEventLoop, Follower] = {}
         self._limits: dict[Follower, _Limits] = {}
@@ -60,6 +61,7 @@ class TrafficRules:
         follower = self._acquire()
         try:
             await follower.wait()
+            self._report(follower.rules)
             yield
         finally:
             await follower.release()
@@ -85,8 +87,17 @@ class TrafficRules:
 
         return limit
 
-    def _new_config(self) -> Config[Rules]:
-        return Config(Rules, *self._sources, section=_SECTION)
+    def _add_services(self, specs: Sequence[ServiceSpec]) -> None:
+        for spec in specs:
+            self._methods.setdefault(spec.name, set()).update(each.name for each in spec.methods.values())
+
+    def _report(self, rules: Rules) -> None:
+        """Log each rate limit that matches none of the served methods, once."""
+        found = unmatched(rules, dict.fromkeys(self._methods, ()), self._methods, is_complete=False)
+        log_unmatched(
+            {key: found[key] for key in found if key[1] == "rate_limit" and key not in self._unmatched}
+        )
+        self._unmatched = found
 
     def _acquire(self) -> Follower:
         loop = asyncio.get_running_loop()
@@ -97,10 +108,19 @@ class TrafficRules:
 
         follower = self._followers.get(loop)
         if follower is None:
-            follower = self._followers[loop] = Follower(self._new_config(), self._initial, forget)
+            follower = self._followers[loop] = Follower(self._sources, self._initial, self._report, forget)
             self._limits[follower] = _Limits()
         follower.users += 1
         return follower
+
+
+class _NamedLimit(RateLimit):
+    def __init__(self, target: str, rule: RateLimitRule) -> None:
+        super().__init__(rule.rate_per_s, rule.burst, key=per_caller if rule.per_caller else None)
+        self._name = f"{target} rate_limit"
+
+    def _rejection(self, call: Call, reason: str, wait_s: float) -> RpcError:
+        return blame(super()._rejection(call, reason, wait_s), self._name)
 
 
 class _Limits:
@@ -121,8 +141,7 @@ class _Limits:
                     continue
                 known = before.get(target)
                 if known is None or known[0] != rule:
-                    key = per_caller if rule.per_caller else None
-                    known = rule, RateLimit(rule.rate_per_s, rule.burst, key=key)
+                    known = rule, _NamedLimit(target, rule)
                 self._limiters[target] = known
         method = call.method
         if method.path not in self._by_path:

@@ -7,8 +7,9 @@ import contextlib
 from typing import Any, Self
 
 from rpcfw._core.runtime.rng import new_rng
-from rpcfw.config.stores.store import Stored, StoreSource, key_of, parsing
+from rpcfw.config.stores.store import UNKNOWN_OUTCOME, Stored, StoreSource, key_of, parsing
 from rpcfw.registry.etcd import open_gateway
+from rpcfw.registry.etcd.errors import EtcdRefusal
 from rpcfw.registry.etcd.gateway import Gateway, RangeResponse, TxnResponse, base64_of
 from rpcfw.registry.remote import StoreUnavailable, store_backoff
 from rpcfw.registry.store_connection import TLS_OPTIONS
@@ -23,6 +24,7 @@ class EtcdSource(StoreSource):
     def __init__(self, url: str, key: str, gateway: Gateway) -> None:
         super().__init__(url, key)
         self._gateway = gateway
+        self._seen_at = 0
 
     @property
     def _target(self) -> dict[str, str]:
@@ -36,6 +38,8 @@ class EtcdSource(StoreSource):
 
     async def _get(self) -> Stored | None:
         found = await self._gateway.ask("kv/range", self._target, RangeResponse)
+        if found.kvs:
+            self._seen_at = found.header.revision
         return next((Stored(entry.value, entry.mod_revision) for entry in found.kvs), None)
 
     async def _put(self, data: bytes, version: Any) -> bool:
@@ -43,7 +47,20 @@ class EtcdSource(StoreSource):
             "compare": [{**self._target, "target": "MOD", "result": "EQUAL", "mod_revision": version or 0}],
             "success": [{"request_put": {**self._target, "value": base64_of(data)}}],
         }
-        return (await self._gateway.ask("kv/txn", request, TxnResponse)).succeeded
+        try:
+            # A second member would report the first one's write as a conflict.
+            return (await self._gateway.ask("kv/txn", request, TxnResponse, once=True)).succeeded
+        except EtcdRefusal:
+            raise
+        except StoreUnavailable as error:
+            raise StoreUnavailable(f"{error}; {UNKNOWN_OUTCOME}") from error
+
+    async def _was_deleted(self) -> bool:
+        # A deleted key is still in the history, unless that has been compacted.
+        request = {**self._target, "revision": self._seen_at}
+        with contextlib.suppress(EtcdRefusal):
+            return bool((await self._gateway.ask("kv/range", request, RangeResponse)).kvs)
+        return False
 
     async def _disconnect(self) -> None:
         await self._gateway.close()

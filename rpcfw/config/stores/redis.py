@@ -10,10 +10,10 @@ import re
 from typing import Any, Self
 
 from rpcfw._core.runtime.rng import new_rng
-from rpcfw.config.source import ConfigError
-from rpcfw.config.stores.store import MAX_BYTES, POLL_S, Stored, StoreSource, key_of, parsing
+from rpcfw.config.stores.store import MAX_BYTES, POLL_S, UNKNOWN_OUTCOME, Stored, StoreSource, key_of, parsing
 from rpcfw.registry.redis import CONNECTION_OPTIONS, client_url
 from rpcfw.registry.redis.store import RedisServer
+from rpcfw.registry.remote import StoreUnavailable
 
 _READ = """
 local data = redis.call('GET', KEYS[1])
@@ -32,7 +32,6 @@ class RedisSource(StoreSource):
     def __init__(self, url: str, key: str, server: RedisServer) -> None:
         super().__init__(url, key)
         self._server = server
-        self._has_existed = False
 
     @classmethod
     def from_url(cls, url: str) -> Self:
@@ -48,10 +47,14 @@ class RedisSource(StoreSource):
         return Stored(*found) if found else None
 
     async def _version(self) -> object:
-        return await self._server.run(_READ + "return version", (self._key,))
+        return await self._server.run(_READ + "return version", (self._key,)) or None
 
     async def _put(self, data: bytes, version: Any) -> bool:
-        return bool(await self._server.run(_PUT, (self._key,), version or b"", data))
+        failovers = self._server._failovers
+        is_written = bool(await self._server.run(_PUT, (self._key,), version or b"", data))
+        if not is_written and failovers != self._server._failovers:
+            raise StoreUnavailable(UNKNOWN_OUTCOME)  # the script ran again, and may have seen its own write
+        return is_written
 
     async def _disconnect(self) -> None:
         await self._server.close()
@@ -59,11 +62,5 @@ class RedisSource(StoreSource):
     def _start_watching(self) -> list[asyncio.Task[None]]:
         return self._server.follow_sentinels(self._notify, new_rng())
 
-    def _note_presence(self, *, exists: bool) -> None:
-        # A restart without persistence, or an eviction, must not reset the configuration of running processes.
-        if self._has_existed and not exists:
-            raise ConfigError(
-                self.name, "", "the key has disappeared; write it again, or set it to an empty string"
-            )
-        self._has_existed = exists
-        super()._note_presence(exists=exists)
+    async def _was_deleted(self) -> bool:
+        return False  # an eviction, or a quick restart without persistence, looks the same

@@ -10,9 +10,10 @@ import abc
 import asyncio
 import contextlib
 import copy
+import os
 from collections.abc import AsyncGenerator, Callable, Iterator
 from typing import Any, NamedTuple
-from urllib.parse import SplitResult, unquote
+from urllib.parse import SplitResult, parse_qsl, unquote
 
 from rpcfw._core.endpoint import without_password
 from rpcfw._core.runtime.rng import new_rng
@@ -26,6 +27,7 @@ MAX_BYTES = 1_000_000
 """The maximum size of a stored document. ZooKeeper closes the connection at 1 MiB."""
 POLL_S = 0.5
 """The interval between checks if the store sends no notifications, or is unavailable."""
+UNKNOWN_OUTCOME = "the update was interrupted and may have been applied; check before you retry"
 _MAX_CONFLICTS = 30
 
 
@@ -41,7 +43,7 @@ def parsing(url: str, options: frozenset[str]) -> Iterator[tuple[SplitResult, di
     """Yield the parts, the options and the timeout of a URL. Invalid values in the block raise `ConfigError`."""
     name = without_password(url)
     try:
-        parts, given = split_options(url, url.partition("://")[0].lower(), options | {"timeout_s"})
+        parts, given = split_options(url, url.partition("://")[0].lower(), options | {"timeout_s", "cache"})
         yield parts, given, seconds(url, "timeout_s", given.get("timeout_s", str(TIMEOUT_S)))
     except ValueError as error:
         raise ConfigError(name, "", str(error).removeprefix(f"{name!r}: ")) from error
@@ -66,7 +68,14 @@ class StoreSource(abc.ABC):
         self._format = format_of(key) or "json"
         self._followers: set[asyncio.Event] = set()
         self._tasks: list[asyncio.Task[None]] | None = None
-        self._failed_reads = 0
+        cache = dict(parse_qsl(url.partition("?")[2], keep_blank_values=True)).get("cache")
+        self._cache_folder = cache and os.path.abspath(os.path.expanduser(cache))
+        if cache == "" or os.path.isfile(self._cache_folder or ""):
+            raise ValueError(f"cache must be a folder, such as /var/cache/shop, got {cache!r}")
+        self._last: Stored | None = None
+        self._had_outage = False  # since the key was last seen
+        self._checked: object = None
+        self._stale_reads = 0
         self._was_read = False
         self._is_closed = False
 
@@ -74,10 +83,20 @@ class StoreSource(abc.ABC):
         """Return the document, which is empty if the key does not exist."""
         try:
             stored = await self._get()
+            is_lost = stored is None and self._last is not None and not await self._was_deleted()
         except StoreUnavailable as error:
-            self._failed_reads += 1
+            self._stale_reads += 1
+            self._had_outage = True
             raise ConfigError(self.name, "", str(error)) from error
-        self._note_presence(exists=stored is not None)
+        if self._checked not in (stored, stored and stored.version):
+            self._stale_reads += 1  # otherwise, a rollback to the checked version would go unnoticed
+        if is_lost:
+            reason = "the key has disappeared; write it again, or set it to an empty string"
+            raise ConfigError(self.name, "", reason)
+        if stored is None and (self._last or not self._was_read):
+            state = "was deleted, so its settings no longer apply" if self._last else "does not exist yet"
+            log.warning("%s: the key %r %s", self.name, self._key, state)
+        self._last, self._was_read, self._had_outage = stored, True, False
         return self._parse(stored)
 
     async def update(self, change: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
@@ -108,17 +127,18 @@ class StoreSource(abc.ABC):
             while not self._is_closed:
                 notified.clear()
                 try:
-                    # A failed read counts as a change, so that the consumer reads again.
-                    state: object = (await self._version(), self._failed_reads)
+                    self._checked = await self._version()
+                    # A failed or overtaken read counts as a change, so that the consumer reads again.
+                    state: object = (self._checked, self._stale_reads)
                     wait_s = self._check_s
                 except StoreUnavailable:
-                    state, wait_s = StoreUnavailable, POLL_S
-                failed_reads = self._failed_reads
+                    state, wait_s, self._had_outage = StoreUnavailable, POLL_S, True
+                stale_reads = self._stale_reads
                 if state != seen and not self._is_closed:
                     seen = state
                     yield
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(wait_s if failed_reads == self._failed_reads else POLL_S):
+                    async with asyncio.timeout(wait_s if stale_reads == self._stale_reads else POLL_S):
                         await notified.wait()
         finally:
             self._followers.discard(notified)
@@ -141,10 +161,18 @@ class StoreSource(abc.ABC):
         for notified in self._followers:
             notified.set()
 
-    def _note_presence(self, *, exists: bool) -> None:
-        if not exists and not self._was_read:
-            log.warning("%s: the key %r does not exist yet", self.name, self._key)
-        self._was_read = True
+    def _checkpoint(self) -> dict[str, tuple[bytes, int]]:
+        return {self._key: (self._last.data, 0)} if self._last else {}
+
+    def _resume(self, checkpoint: dict[str, tuple[bytes, int]]) -> dict[str, Any]:
+        stored = Stored(checkpoint[self._key][0], None) if self._key in checkpoint else None
+        if not self._was_read:
+            self._last, self._had_outage = stored, True
+        return self._parse(stored)
+
+    async def _was_deleted(self) -> bool:
+        """Return whether the missing key was deleted on purpose, rather than lost with the store's data."""
+        return not self._had_outage
 
     def _parse(self, stored: Stored | None) -> dict[str, Any]:
         if stored is None:

@@ -16,7 +16,7 @@ class ZooKeeperSource(StoreSource):
 
     def __init__(self, url: str, path: str, ensemble: Ensemble) -> None:
         super().__init__(url, path)
-        self._session = Session(ensemble, self._notify, self._notify)
+        self._session = Session(ensemble, self._on_state, self._notify)
 
     @classmethod
     def from_url(cls, url: str) -> Self:
@@ -29,6 +29,11 @@ class ZooKeeperSource(StoreSource):
             lease_s = seconds(url, "lease_s", options.get("lease_s", str(LEASE_S)))
             tls = tls_context(url, options) if options.keys() & {*TLS_OPTIONS} else None
             return cls(url, path, Ensemble(hosts, lease_s, timeout_s, tls, login))
+
+    def _on_state(self) -> None:
+        self._had_outage = True
+        self._stale_reads += 1
+        self._notify()
 
     async def _get(self) -> Stored | None:
         node = await self._session.watched_data(self._key)  # every read renews the watch

@@ -146,13 +146,13 @@ class Gateway:
         self._session: aiohttp.ClientSession | None = None
         self._closed = False
 
-    async def ask(self, path: str, body: dict[str, Any], answer: type[T]) -> T:
-        """Send a request to etcd and return the decoded response.
+    async def ask(self, path: str, body: dict[str, Any], answer: type[T], *, once: bool = False) -> T:
+        """Send a request to etcd and return the decoded response. With `once`, only one member is tried.
 
         Raises `EtcdRefusal` if etcd rejects the request, or `StoreUnavailable` if no cluster member responds.
         """
         problems = []
-        for _ in self._urls:
+        for _ in range(1 if once else len(self._urls)):
             url = self._urls[self._current]
             try:
                 return await self._ask_as_user(url, path, body, answer)

@@ -1,0 +1,83 @@
+"""Local copies of the last good version of a source, for processes that start while it is down or invalid.
+
+Like the snapshots of Nacos and Apollo clients, but only a version that passed validation is saved.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import tempfile
+from pathlib import Path
+from typing import Any, Literal
+
+import msgspec
+
+from rpcfw._core.text.logs import get_logger
+from rpcfw.config.source import ConfigError, Source
+
+_log = get_logger("rpcfw.config")
+Checkpoint = dict[str, tuple[bytes, int]]
+"""The data and the inode number of each file or key that a source read."""
+
+
+class _Saved(msgspec.Struct):
+    format: Literal[1]
+    checkpoint: Checkpoint
+    document: dict[str, Any] | None
+
+
+def checkpoint_of(source: Source) -> Checkpoint:
+    """Return the data behind a source's last document. A custom source has none."""
+    return getattr(source, "_checkpoint", dict)()
+
+
+class Copy:
+    """One reader's copy of a source, in the store's `cache` folder or in the folder that workers share.
+
+    Each reader has its own file, because a document can be valid for one settings class and invalid for another.
+    """
+
+    def __init__(self, source: Source, reader: str) -> None:
+        self.is_cache = bool(cache := getattr(source, "_cache_folder", None))
+        folder = hasattr(source, "_resume") and (cache or os.environ.get("RPCFW_WORKER_COPIES"))
+        digest = hashlib.sha256(ascii((source.name, reader)).encode()).hexdigest()[:24]
+        self._path = Path(folder, f"{digest}.json") if folder else None
+        self._written = b""
+
+    def restore(self, source: Any) -> dict[str, Any] | None:
+        """Return the saved document, if any. The source continues as if it had read that version itself."""
+        if self._path is None:
+            return None
+        try:
+            if self._path.stat().st_uid not in (0, os.geteuid()):
+                raise PermissionError("it belongs to another user")
+            saved = msgspec.json.decode(self._path.read_bytes(), type=_Saved)
+            document: dict[str, Any] = source._resume(saved.checkpoint)
+        except FileNotFoundError:
+            return None
+        except (OSError, msgspec.DecodeError, ConfigError) as error:
+            _log.warning("ignoring the local copy %s: %s", self._path, error)
+            return None
+        return document if saved.document is None else saved.document
+
+    def save(self, checkpoint: Checkpoint, document: dict[str, Any] | None = None) -> None:
+        """Replace the copy atomically. Pass `document` if only that part is valid. A failure is logged."""
+        if self._path is None:
+            return
+        data = msgspec.json.encode(_Saved(1, checkpoint, document), enc_hook=str)
+        if data == self._written:
+            return
+        try:
+            self._path.parent.mkdir(0o700, parents=True, exist_ok=True)
+            descriptor, draft = tempfile.mkstemp(dir=self._path.parent, prefix=".")  # with mode 0600
+            with contextlib.ExitStack() as stack, open(descriptor, "wb") as file:
+                stack.callback(Path(draft).unlink, missing_ok=True)
+                file.write(data)
+                file.flush()
+                os.fsync(descriptor)
+                os.replace(draft, self._path)
+            self._written = data
+        except OSError as error:
+            _log.warning("cannot save a local copy of the configuration in %s: %s", self._path.parent, error)

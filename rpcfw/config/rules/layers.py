@@ -1,0 +1,144 @@
+"""Combines the traffic rules of several sources. Each rule is validated, replaced and rejected on its own."""
+
+from __future__ import annotations
+
+import contextlib
+import difflib
+import os
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from pydantic import BaseModel
+from pydantic_settings import BaseSettings, SettingsConfigDict
+
+from rpcfw.config.keys import folded, select
+from rpcfw.config.options import Options
+from rpcfw.config.rules.document import KEYED, by_key
+from rpcfw.config.rules.matching import RuleKey
+from rpcfw.config.rules.model import FORMAT, Rules, TargetRules, address_of
+from rpcfw.config.snapshot import Layer, Setting, Snapshot
+from rpcfw.config.source import ConfigError, Variable, merged
+
+
+class Combined(NamedTuple):
+    """The rules in effect, the source of each, the errors, and each source's document without its errors."""
+
+    rules: Rules
+    origins: dict[RuleKey, str]
+    problems: list[str]
+    documents: list[dict[str, Any]]
+
+
+class OtherOptions(Options):
+    """rpcfw's options with unvalidated rules, so that an invalid rule does not affect the other options."""
+
+    rules: Any = None
+
+
+class _UncheckedRules(BaseModel, extra="forbid"):
+    format: Any = FORMAT
+    services: dict[str, Any] = {}
+
+
+class _Unchecked(BaseSettings):
+    model_config = SettingsConfigDict(env_prefix="RPCFW_", env_nested_delimiter="__", extra="ignore")
+
+    rules: _UncheckedRules = _UncheckedRules()
+
+    @classmethod
+    def settings_customise_sources(cls, settings_cls: Any, init_settings: Any, *_: Any, **__: Any) -> Any:
+        return (init_settings,)  # the environment is a layer of its own
+
+
+def environment() -> Layer:
+    """Return the layer of the `RPCFW_RULES` variables, which overrides all sources."""
+    names = sorted(name for name in os.environ if name.upper().partition("__")[0] == "RPCFW_RULES")
+    return "environment", {name: Variable(os.environ[name]) for name in names if os.environ[name]}
+
+
+def combine(layers: Sequence[Layer], previous: Sequence[dict[str, Any]] = ()) -> Combined:
+    """Let later rules replace earlier ones. An invalid rule keeps its version in the layer's `previous` document."""
+    values: dict[RuleKey, Any] = {}
+    result = Combined(Rules(), {}, [], [])
+    for index, (name, document) in enumerate(layers):
+        before = split(name, previous[index]) if index < len(previous) else {}
+        try:
+            written = split(name, document)
+        except ConfigError as error:
+            result.problems.append(str(error))
+            written = before
+        pending, accepted = list(written.items()), {}
+        for rule, value in pending:
+            try:
+                values[rule] = _checked(name, rule, value, values.get(rule))
+                accepted[rule], result.origins[rule] = value, name
+            except ConfigError as error:
+                result.problems.append(str(error))
+                kept = [old for old in before if old == rule or (old not in written and _means(rule, old))]
+                pending += [(old, before.pop(old)) for old in kept]
+        result.documents.append(_document(accepted))
+    return result._replace(
+        rules=Rules.model_validate(_document(values)["rpcfw"]["rules"]) if values else Rules()
+    )
+
+
+def explain(layers: Sequence[Layer]) -> list[Setting]:
+    """Return the values of the rules in effect, with their sources. Raises ConfigError if any rule is invalid."""
+    combined = combine([*layers, environment()])
+    if combined.problems:
+        raise ConfigError("", "", "; ".join(combined.problems))
+    values = by_key(combined.rules.model_dump(exclude_unset=True).get("services", {}))
+    single = [(name, _document({rule: values[rule]})) for rule, name in combined.origins.items()]
+    return Snapshot(Rules, "rpcfw.rules", single, {}).explain()
+
+
+def split(name: str, document: dict[str, Any]) -> dict[RuleKey, Any]:
+    """Return a document's rules without validating them. Raises ConfigError if the table itself is invalid."""
+    select(document, ["rpcfw", "rules"], name)  # reports a misspelled table
+    found: dict[RuleKey, Any] = {}
+    section = Snapshot(_Unchecked, "rpcfw", [(name, document)], {}).value.rules
+    Snapshot(Rules, "rpcfw.rules", [(name, {"rpcfw": {"rules": {"format": section.format}}})], {})
+    for target, table in section.services.items():
+        for written, value in table.items() if isinstance(table, dict) else [("", table)]:
+            kind = folded(written) if folded(written) in TargetRules.model_fields else written
+            if value is None and kind in ("", *KEYED):
+                continue  # a YAML table whose entries are all commented out
+            for key, each in value.items() if kind in KEYED and isinstance(value, dict) else [(None, value)]:
+                found[target, kind, _address(key) if key and kind != "route" else key] = each
+    return found
+
+
+def _address(key: str) -> str:
+    with contextlib.suppress(ValueError):
+        return address_of(key)
+    return key
+
+
+def _checked(name: str, rule: RuleKey, value: Any, earlier: Any) -> Any:
+    try:
+        rules = Snapshot(Rules, "rpcfw.rules", [(name, _document({rule: value}))], {}).value
+    except ConfigError:
+        if not (isinstance(earlier, dict) and isinstance(value, dict)):
+            raise
+        # An incomplete rule, such as only a canary's percentage, amends the earlier one.
+        return _checked(name, rule, merged(earlier, value), None)
+    found = by_key(rules.model_dump(exclude_unset=True)["services"])
+    if rule not in found:
+        raise ConfigError(name, " ".join(filter(None, rule)), "write this rule as a table")
+    return found[rule]
+
+
+def _means(invalid: RuleKey, old: RuleKey) -> bool:
+    """Return whether an invalid entry is a misspelling of a rule, or takes the place of its table."""
+    target, kind, key = invalid
+    if target != old[0]:
+        return f"{old[0]}.".startswith(f"{target}.{kind}.")  # a name without its quotes
+    return key is None and (not kind or bool(difflib.get_close_matches(kind, [old[1]])))
+
+
+def _document(rules: dict[RuleKey, Any]) -> dict[str, Any]:
+    services: dict[str, Any] = {}
+    for (target, kind, key), value in rules.items():
+        table = {kind: value if key is None else {key: value}}
+        services[target] = merged(services.get(target, {}), table) if kind else value
+    return {"rpcfw": {"rules": {"services": services}}} if services else {}
