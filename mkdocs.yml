@@ -98,6 +98,7 @@ nav:
       - cluster/retries.md
       - cluster/overload.md
       - cluster/traffic-rules.md
+      - cluster/editing-rules.md
   - Operations:
       - operations/deployment.md
       - operations/configuration.md
