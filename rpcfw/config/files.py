@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import stat
 import tempfile
 import time
@@ -15,14 +16,16 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.text_input import TextError, secret_text_of
 from rpcfw.config.source import (
     MAX_DOCUMENT_BYTES,
+    BinaryValue,
     ConfigError,
     FileValue,
+    Folder,
     dump_document,
     format_of,
-    merged,
     parse_document,
 )
 
@@ -32,11 +35,13 @@ SUSPECT_S = 5.0
 """How long a file that may be half-written must stay unchanged before it is accepted."""
 _LOCK_TIMEOUT_S = 10.0
 _ATTEMPTS = 5
+_log = get_logger("rpcfw.config")
 
 
 class _Content(NamedTuple):
     data: bytes
     status: os.stat_result
+    problem: str = ""  # why the file cannot be read
 
 
 class DiskSource:
@@ -52,19 +57,21 @@ class DiskSource:
 
     def read_now(self) -> dict[str, Any]:
         """Return the document without waiting for a writer to finish. Raises ConfigError."""
-        return self._accept(self._contents())
+        return self._accept(self._usable(self._contents())[0])
 
     async def read(self) -> dict[str, Any]:
         """Return the document, after waiting for a file that may be half-written. Raises ConfigError."""
         for _ in range(_ATTEMPTS):
             contents = self._contents()
-            waits = [self._wait_s(name, content) for name, content in contents.items()]
-            for _ in range(round(max(waits, default=0) / POLL_S)):
+            usable, wait_s = self._usable(contents)
+            for _ in range(round(wait_s / POLL_S)):
                 await asyncio.sleep(POLL_S)
                 if _data(self._contents()) != _data(contents):
                     break
             else:
-                return self._accept(contents)
+                for name in self._accepted.keys() - usable.keys():
+                    _log.warning("%s was deleted, so its settings are removed", name)
+                return self._accept(usable)
         raise ConfigError(self.name, "", "the file is still being written")
 
     async def changes(self) -> AsyncIterator[None]:
@@ -92,7 +99,9 @@ class DiskSource:
                     old = before.data if before else b""
                     document = change(parse_document(old, self.name, format))
                     data = dump_document(document, self.name, format, old)
-                    if data == old or await asyncio.to_thread(_replace, path, data, before, self._permissions_of):
+                    if data == old or await asyncio.to_thread(
+                        _replace, path, data, before, self._permissions_of
+                    ):
                         return
         raise ConfigError(self.name, "", "another program keeps changing the file; try again")
 
@@ -106,6 +115,13 @@ class DiskSource:
 
     async def close(self) -> None:
         """Do nothing, because no file stays open."""
+
+    def _checkpoint(self) -> dict[str, tuple[bytes, int]]:
+        return {name: (content.data, content.status.st_ino) for name, content in self._accepted.items()}
+
+    def _resume(self, checkpoint: dict[str, tuple[bytes, int]]) -> dict[str, Any]:
+        statuses = {name: os.stat_result((0, inode, *[0] * 8)) for name, (_, inode) in checkpoint.items()}
+        return self._accept({name: _Content(checkpoint[name][0], statuses[name]) for name in checkpoint})
 
     def _paths(self) -> dict[str, Path]:
         if not self._path.is_dir():
@@ -132,7 +148,7 @@ class DiskSource:
             for _ in range(_ATTEMPTS):  # Kubernetes deletes the old version right after the swap
                 with contextlib.suppress(FileNotFoundError):
                     paths = self._paths()
-                    contents = {name: _read(path) for name, path in paths.items()}
+                    contents = {name: _read_or_describe(path) for name, path in paths.items()}
                     if paths == self._paths():
                         return contents
         raise ConfigError(self.name, "", "no such file or folder")
@@ -142,31 +158,46 @@ class DiskSource:
             return format
         raise ConfigError(name, "", "unknown format; the name must end in .toml, .yaml, .yml, .json or .env")
 
-    def _parse(self, name: str, data: bytes) -> dict[str, Any]:
+    def _parse(self, name: str, content: _Content) -> dict[str, Any]:
+        if content.problem:
+            raise ConfigError(name, "", content.problem)
         if name == self.name or format_of(name):
-            return parse_document(data, name, self._format(name))
-        try:
-            return {os.path.basename(name): FileValue(secret_text_of(data).strip())}
-        except TextError as error:
-            raise ConfigError(name, "", error.reason) from None
+            return parse_document(content.data, name, self._format(name))
+        return {os.path.basename(name): _value_of(content.data)}
 
     def _accept(self, contents: dict[str, _Content]) -> dict[str, Any]:
-        document: dict[str, Any] = {}
-        for name, content in contents.items():
-            document = merged(document, self._parse(name, content.data))
+        files = {name: self._parse(name, contents[name]) for name in sorted(contents)}
         self._accepted = contents
-        return document
+        return files[self.name] if self.name in files else Folder(files, self._checkpoint())
+
+    def _usable(self, contents: dict[str, _Content]) -> tuple[dict[str, _Content], float]:
+        """Return the files, with bad ones as before, and the time to wait. Raises if only bad files changed."""
+        usable, wait_s, problems = dict(contents), 0.0, list[ConfigError]()
+        for name, content in contents.items():
+            try:
+                wait_s = max(wait_s, self._wait_s(name, content))
+            except ConfigError as error:
+                problems.append(error)
+                del usable[name]
+                usable |= {name: self._accepted[name]} if name in self._accepted else {}
+        for problem in problems:
+            if problem is problems[-1] and (not self._accepted or _data(usable) == _data(self._accepted)):
+                raise problem
+            _log.warning("ignoring this version of a file: %s", problem)
+        return usable, wait_s
 
     def _wait_s(self, name: str, new: _Content) -> float:
-        """Return how long a file must stay unchanged. Raises ConfigError if it is evidently truncated."""
-        old = self._accepted.get(name)
+        """Return how long a file must stay unchanged. Raises ConfigError if it is invalid or truncated."""
+        old, document = self._accepted.get(name), self._parse(name, new)
         if old is None or old.data == new.data:
             return 0
         if not new.data.strip() and format_of(name):
             raise ConfigError(name, "", "the file is empty; to remove all settings, leave a comment or {}")
+        if not format_of(name) and not _value_of(new.data) and _value_of(old.data):
+            raise ConfigError(name, "", "the file is empty; to remove its setting, delete the file")
         if format_of(name) == "json":
             return 0  # truncated JSON never parses
-        lost_keys = _keys(self._parse(name, old.data)) - _keys(self._parse(name, new.data))
+        lost_keys = _keys(self._parse(name, old)) - _keys(document)
         is_cut = _ends_line(old.data) and not _ends_line(new.data)
         if new.status.st_ino != old.status.st_ino or new.status.st_ctime_ns != new.status.st_mtime_ns:
             return SUSPECT_S if (is_cut and lost_keys) or not new.data else 0  # probably renamed into place
@@ -175,6 +206,16 @@ class DiskSource:
                 name, "", "the file looks truncated; if it is complete, end it with a line break"
             )
         return SUSPECT_S if is_cut or lost_keys or not new.data else POLL_S
+
+
+def _value_of(data: bytes) -> FileValue:
+    with contextlib.suppress(TextError):
+        text = secret_text_of(data)
+        # Random bytes often pass as UTF-16 without a byte order mark.
+        is_guess = b"\0" in data and not text.isascii() and not data.startswith((b"\xff\xfe", b"\xfe\xff"))
+        if not is_guess and not re.search(r"[\x00-\x08]", text):
+            return FileValue(text.strip())
+    return BinaryValue(data.hex(" "))
 
 
 def _ends_line(data: bytes) -> bool:
@@ -200,6 +241,13 @@ def _reporting(name: str) -> Iterator[None]:
         yield
     except OSError as error:
         raise ConfigError(name, "", error.strerror or str(error)) from error
+
+
+def _read_or_describe(path: Path) -> _Content:
+    try:
+        return _read(path)
+    except OSError as error:
+        return _Content(b"", path.stat(), error.strerror or str(error))  # a missing file raises again
 
 
 def _read(path: Path) -> _Content:

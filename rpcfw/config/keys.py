@@ -2,21 +2,33 @@
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import difflib
+import functools
 import re
 import types
-from collections.abc import Iterator, Mapping
-from typing import Annotated, Any, Union, get_args, get_origin
+from collections.abc import Collection, Iterator, Mapping
+from decimal import Decimal
+from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
-from pydantic import AliasChoices, AliasPath, RootModel
+from pydantic import AliasChoices, AliasPath, RootModel, SecretBytes
 from pydantic.fields import FieldInfo
 
-from rpcfw.config.source import ConfigError, FileValue
+from rpcfw._core.text.logs import get_logger
+from rpcfw.config.source import BinaryValue, ConfigError, FileValue, merged
+from rpcfw.config.values import CommentedOut, WrittenFloat
 
 Key = tuple[str | int, ...]
 _SECRET_NAME = re.compile(
     r"passw|passphrase|secret|credential|authorization|cookie|(tokens?|pwd|(^|_)pass|(_|api)keys?)$"
 )
+
+
+@functools.lru_cache(4096)
+def warn_once(source: str, key: str, reason: str) -> None:
+    """Log a probable error that a correct configuration may also contain."""
+    get_logger("rpcfw.config").warning("%s", ConfigError(source, key, reason))
 
 
 def folded(key: object) -> str:
@@ -54,15 +66,37 @@ def is_secret(name: object, field: FieldInfo | None = None) -> bool:
 
 def select(document: dict[str, Any], section: list[str], source: str) -> dict[str, Any]:
     """Return the table at `section`, or an empty table. Raises ConfigError if it is not a table."""
-    for part in section:
+    for depth, part in enumerate(section):
+        document = _nested(document, [folded(part)], source, tuple(section[:depth]))
         found = [value for key, value in document.items() if folded(key) == folded(part)]
         if len(found) > 1 or not all(isinstance(value, dict | None) for value in found):
             raise ConfigError(source, part, "expected exactly one table with this name")
-        if not found and section[0] == "rpcfw":
-            for near in difflib.get_close_matches(part, list(document), 1, 0.8):
+        others = [] if found else [folded(key).partition(".")[0] for key in document]
+        is_own = section[0] == "rpcfw"
+        for near in difflib.get_close_matches(folded(part), others, 1, 0.8 if is_own else 0.75):
+            if is_own or (near.isalpha() and sorted(near) == sorted(folded(part))):
                 raise ConfigError(source, near, f"unknown key; did you mean {part}?")
+            warn_once(source, near, f"ignored; did you mean {part}?")  # it may belong to another program
         document = (found[0] if found else None) or {}
     return document
+
+
+def _nested(table: dict[str, Any], names: Collection[str], source: str, key: Key) -> dict[str, Any]:
+    """Return a copy in which flat keys such as "database.host" are moved into the tables called `names`."""
+    result = dict(table)
+    spellings = {folded(written): written for written in table}
+    for written in table:
+        head, _, rest = str(written).partition(".")
+        if not rest or folded(head) not in names or folded(written) in names:
+            continue
+        if folded(dotted((*key, written, ""))).startswith("rpcfw.rules."):  # service names contain dots
+            raise ConfigError(source, dotted((*key, written)), "write traffic rules as nested tables")
+        head = spellings.setdefault(folded(head), head)
+        old, new = result.get(head) or {}, {rest: result.pop(written)}
+        if not isinstance(old, dict) or merged(old, new) != merged(new, old):
+            raise ConfigError(source, dotted((*key, written)), "this key is set twice; remove one")
+        result[head] = merged(old, new)
+    return result
 
 
 class KeyMatcher:
@@ -79,21 +113,33 @@ class KeyMatcher:
 
     def match(self, value: Any, hint: Any, key: Key, *, hidden: bool = False) -> Any:
         """Return `value`, of the type `hint`, with rewritten keys. Raises ConfigError for an unknown key."""
+        value = None if isinstance(value, CommentedOut) else value
         if value is None and (get_origin(hint) is dict or hasattr(hint, "__pydantic_fields__")):
             value = {}  # a YAML table whose entries are all commented out
-        hint = _unwrapped(hint)
+        declared, hint = hint, unwrapped(hint)
         arguments, origin = get_args(hint), get_origin(hint)
         if isinstance(value, dict):
             if hasattr(hint, "__pydantic_fields__") and not issubclass(origin or hint, RootModel):
                 return self._match_model(value, hint, key, hidden)
             inner = arguments[-1] if isinstance(origin, type) and issubclass(origin, Mapping) else None
+            fields = _field_types(declared)
+            match = KeyMatcher(self._source, self._secrets, is_strict=self._is_strict and not fields).match
+            unset = {folded(name): name for name in fields if name not in value}
+            value = _nested(value, {*map(folded, fields)}, self._source, key)
+            names = [name if name in fields else unset.pop(folded(name), name) for name in value]
             return {
-                name: self.match(item, inner, (*key, name), hidden=hidden or is_secret(name))
-                for name, item in value.items()
+                name: match(item, fields.get(name, inner), (*key, name), hidden=hidden or is_secret(name))
+                for name, item in zip(names, value.values(), strict=True)
             }
         if isinstance(value, list):
             inner = arguments[0] if len(arguments) == 1 or ... in arguments else None
             return [self.match(item, inner, (*key, at), hidden=hidden) for at, item in enumerate(value)]
+        if isinstance(value, WrittenFloat):
+            value = Decimal(value.text) if hint is Decimal else float(value)
+        if isinstance(value, BinaryValue):
+            if hint not in (bytes, SecretBytes, None):
+                raise ConfigError(self._source, dotted(key), "not text; save it as UTF-8, or declare bytes")
+            value, hidden = bytes.fromhex(value), True
         if hidden or isinstance(value, FileValue):
             self._secrets.add(str(value))
         return str(value) if type(value) is FileValue else value
@@ -111,6 +157,9 @@ class KeyMatcher:
         extra = getattr(model, "model_config", {}).get("extra") or ("forbid" if self._is_strict else "ignore")
         if any(each.info.mode != "after" for each in model.__pydantic_decorators__.model_validators.values()):
             extra = "allow"  # the validator may accept other keys
+        else:
+            tables = {name for name, (_, field) in loose.items() if "." in name or _is_table(field)}
+            table = _nested(table, tables, self._source, key)
         result: dict[str, Any] = {}
         for written, value in table.items():
             entry = known.get(written) or loose.get(folded(written))
@@ -126,7 +175,12 @@ class KeyMatcher:
                 ):
                     hint = f'put a name with dots in quotes: "{key[-1]}.{written}"'
                 raise ConfigError(self._source, dotted((*key, written)), f"unknown key; {hint}")
+            if entry is None and self._is_strict and extra == "ignore":
+                for meant in difflib.get_close_matches(folded(written), loose, 1, 0.85):
+                    warn_once(self._source, dotted((*key, written)), f"ignored; did you mean {meant}?")
             name, field = entry or (written, None)
+            if field and isinstance(value, dict) and not value and _keeps_default(field, value):
+                continue
             if name in result:
                 raise ConfigError(self._source, dotted((*key, written)), f"{name} is set twice; remove one")
             is_hidden = hidden or is_secret(name, field) or is_secret(written)
@@ -134,11 +188,45 @@ class KeyMatcher:
         return result
 
 
-def _unwrapped(hint: Any) -> Any:
-    """Return the type inside `Annotated` and `Optional`, or None for any other union."""
+def _is_table(field: FieldInfo | None) -> bool:
+    kinds = [get_origin(member) or member for member in _members(field and field.annotation)]
+    return any(kind in (dict, Mapping) or _field_types(kind) for kind in kinds)
+
+
+def _keeps_default(field: FieldInfo, empty: dict[str, Any]) -> bool:
+    """Return whether an empty table sets nothing. Otherwise, it clears a dict or enables an optional table."""
+    if isinstance(empty, CommentedOut) and type(None) in get_args(field.annotation):
+        return _is_table(field) and not field.is_required()
+    return field.default is not None and not field.is_required() and bool(_field_types(field.annotation))
+
+
+def _field_types(hint: Any) -> dict[str, Any]:
+    """Return the type of each key of a model, dataclass or TypedDict, or of a union of them."""
+    found: dict[str, Any] = {}
+    for member in _members(hint):
+        own: dict[str, Any] = {}
+        if (get_origin(member) or member) in (dict, Mapping) or getattr(
+            member, "__pydantic_root_model__", False
+        ):
+            return {}
+        if fields := getattr(member, "__pydantic_fields__", None):
+            own = {key: field.annotation for name, field in fields.items() for key in names_of(name, field)}
+        elif dataclasses.is_dataclass(member) or hasattr(member, "__required_keys__"):
+            own = dict.fromkeys(getattr(member, "__annotations__", ()))
+            with contextlib.suppress(NameError):
+                own = get_type_hints(member)
+        found |= {name: kind if found.get(name, kind) == kind else None for name, kind in own.items()}
+    return found
+
+
+def _members(hint: Any) -> list[Any]:
     if get_origin(hint) is Annotated:
-        return _unwrapped(get_args(hint)[0])
+        return _members(get_args(hint)[0])
     if get_origin(hint) in (Union, types.UnionType):
-        members = [member for member in get_args(hint) if member is not type(None)]
-        return _unwrapped(members[0]) if len(members) == 1 else None
-    return hint
+        return [each for member in get_args(hint) for each in _members(member)]
+    return [] if hint is type(None) else [hint]
+
+
+def unwrapped(hint: Any) -> Any:
+    """Return the type inside `Annotated` and `Optional`, or None for any other union."""
+    return members[0] if len(members := _members(hint)) == 1 else None

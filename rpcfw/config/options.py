@@ -6,6 +6,8 @@ The tables for limits, connections and clusters are derived from the classes tha
 from __future__ import annotations
 
 import dataclasses
+import os
+import re
 import typing
 from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Self
@@ -17,6 +19,7 @@ from pydantic import (
     ConfigDict,
     Field,
     create_model,
+    field_validator,
     model_validator,
 )
 from pydantic_settings import BaseSettings, NoDecode, SettingsConfigDict
@@ -46,6 +49,27 @@ def _list(value: object) -> object:
     return json_of(value) if value.lstrip().startswith("[") else value.split()
 
 
+def _expanded(value: Any) -> Any:
+    """Replace ${NAME} and ${NAME:-default} with environment variables, except in the credentials of a URL."""
+
+    def replace(found: re.Match[str]) -> str:
+        if found[1] is None:
+            return found[0]
+        if (text := os.environ.get(found[1]) or found[2]) is None:
+            raise ValueError(f"the variable {found[1]} is not set; set it, or write ${{{found[1]}:-default}}")
+        is_host = found.string.endswith("://", 0, found.start())
+        return (
+            f"[{text}]" if is_host and text.count(":") > 1 and re.fullmatch(r"[\da-fA-F:]+", text) else text
+        )
+
+    if isinstance(value, dict):
+        return {key: _expanded(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_expanded(item) for item in value]
+    pattern = r"://[^/\s]*@|(?:password|token|secret)=[^&\s]*|\$\{(\w+)(?::-?([^${}]*))?\}"
+    return re.sub(pattern, replace, value) if isinstance(value, str) else value
+
+
 def _endpoint(url: str) -> str:
     Endpoint.parse(url := as_url(url))
     return url
@@ -59,6 +83,7 @@ _SCALARS: dict[object, Any] = {bool: bool, int: Count, float: Number}
 
 class _Table(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False)
+    _expand = field_validator("*", mode="before")(_expanded)
 
 
 class DerivedTable(_Table):

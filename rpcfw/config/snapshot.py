@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import pydantic_settings as settings
@@ -14,8 +13,19 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import to_jsonable_python
 from pydantic_settings.sources.utils import parse_env_vars
 
-from rpcfw.config.keys import Key, KeyMatcher, dotted, folded, is_secret, leaves, names_of, select
-from rpcfw.config.source import ConfigError, FileValue, Variable, merged
+from rpcfw.config.keys import (
+    Key,
+    KeyMatcher,
+    dotted,
+    folded,
+    is_secret,
+    leaves,
+    names_of,
+    select,
+    unwrapped,
+    warn_once,
+)
+from rpcfw.config.source import BinaryValue, ConfigError, FileValue, Folder, Variable, merged
 
 T = TypeVar("T", bound=BaseModel)
 Layer = tuple[str, dict[str, Any]]
@@ -23,6 +33,7 @@ Layer = tuple[str, dict[str, Any]]
 _MASK = "***"
 _QUOTED_ERRORS = ("int_", "float_", "bool_", "finite_", "greater_", "less_", "literal_", "enum")
 """The types of pydantic errors that quote the value. They concern fields that do not hold free text."""
+_PLACEHOLDER = re.compile(r"\$\{[A-Z_][A-Z\d_]*(:[^${}]*)?\}")
 _CREDENTIALS = (
     r"(://[^:/@\s]*:)(?:\S*|[^@/]*)(?=@)",  # SQLAlchemy accepts passwords that are not percent-encoded
     r"(https?://)[^:/@\s]+(?=@)",
@@ -52,16 +63,23 @@ class Snapshot(Generic[T]):
         self._section = section.split(".") if section else []
         self._secrets: set[str] = set()
         self._layers: list[Layer] = []
-        below, above = self._sources_of_class()
+        self._placeholders: list[tuple[str, Key]] = []
+        below, above = self._sources_of_class(model)
         for name, values in below:
             self._add(name, values, is_strict=False)
         for name, document in documents:
             self._add_document(name, document)
+        self._add_nested_environment()
         for name, values in above:
             self._add(name, values, is_strict=False)
         self._add("command line", overrides)
         self._secrets.discard("")
         self.value = self._validate()
+        shown = dict(leaves(self._masked(self.value))) if self._placeholders else {}
+        for name, key in self._placeholders:
+            if self._source_of(key) == name and (shown.get(key) == _MASK or "${" in str(shown.get(key))):
+                reason = "${...} is not expanded here; use this setting's environment variable or a .env file"
+                warn_once(name, dotted((*self._section, *key)), reason)
 
     def explain(self) -> list[Setting]:
         """Return every value with its source."""
@@ -76,52 +94,65 @@ class Snapshot(Generic[T]):
             self._layers.append((name, matcher.match(values, self._model, tuple(self._section))))
 
     def _add_document(self, name: str, document: dict[str, Any]) -> None:
-        variables = {key: value for key, value in document.items() if isinstance(value, Variable)}
-        self._add_tables(name, {key: value for key, value in document.items() if key not in variables})
+        variables: dict[str, tuple[str, Variable]] = {}
+        for file, part in document.files.items() if isinstance(document, Folder) else [(name, document)]:
+            own = {key: (file, value) for key, value in part.items() if isinstance(value, Variable)}
+            variables |= own
+            if self._add_tables(file, {key: value for key, value in part.items() if key not in own}):
+                for key, text in ((key, str(value)) for key, value in leaves(self._layers[-1][1])):
+                    if (_PLACEHOLDER.fullmatch if text in self._secrets else _PLACEHOLDER.search)(text):
+                        self._placeholders.append((file, key))
+        for variable, (source, value) in variables.items():
+            if self._add_variable(source, variable, value):
+                _check_variable(source, variable, value)
+
+    def _add_variable(self, source: str, variable: str, value: Variable) -> bool:
+        """Add a line of a .env file, or a file with one value. Returns whether it is meant for this class."""
+        is_file, key = isinstance(value, FileValue), folded(variable)
         prefix = folded(self._model.model_config.get("env_prefix", ""))
-        for variable, value in variables.items():
-            is_file, key = isinstance(value, FileValue), folded(variable)
-            source = os.path.join(name, variable) if is_file else name
-            spellings = [variable, prefix + variable] if is_file else [variable]
-            if values := self._as_variable(source, spellings, value):
-                self._add(source, values)
-                continue
-            if key.startswith("rpcfw_") and "__" not in key:
-                continue  # such as RPCFW_CORE
-            if key.startswith("rpcfw_"):
-                path = ["rpcfw", key.removeprefix("rpcfw_").lstrip("_")]
-            elif prefix and key.startswith(prefix):
-                path = [*self._section, key.removeprefix(prefix)]
-            elif is_file or not prefix:
-                path = [key]
-            else:
-                continue  # meant for another program
-            if value:
-                nested: Any = value if is_file else str(value)
-                for part in reversed(re.split(r"\.|__", ".".join(path))):
-                    nested = {part: nested}
-                self._add_tables(source, nested)
+        for place, model in _settings_classes(self._model):
+            for name in (variable, variable.replace("-", "_")):
+                spellings = [name, prefix + name] if is_file and not place else [name]
+                values = _as_variable(model, source, spellings, value)
+                if values := _qualified(model, values) if place else values:
+                    self._secrets.update([str(value)] if is_file else [])
+                    self._add(source, _below(place, values))
+                    return True
+        written = variable.casefold()  # a dictionary's key keeps its hyphens
+        if key.startswith("rpcfw_") and "__" not in key:
+            return False  # such as RPCFW_CORE
+        if key.startswith("rpcfw_"):
+            path = ["rpcfw", written.removeprefix("rpcfw").lstrip("_-")]
+        elif prefix and key.startswith(prefix):
+            path = [*self._section, written[len(prefix) :]]
+        elif is_file or not prefix:
+            path = [written]
+        else:
+            return False  # meant for another program
+        parts = re.split(r"\.|[-_]{2}", ".".join(path))
+        if not value or not self._add_tables(source, _below(parts, value if is_file else str(value))):
+            return False
+        return any(name in self._model.model_fields for name in self._layers[-1][1])
 
-    def _add_tables(self, name: str, document: dict[str, Any]) -> None:
+    def _add_tables(self, name: str, document: dict[str, Any]) -> bool:
         if not self._section:
-            document = {key: value for key, value in document.items() if folded(key) != "rpcfw"}
-        self._add(name, select(document, self._section, name))
+            document = {key: value for key, value in document.items() if folded(key).split(".")[0] != "rpcfw"}
+        self._add(name, values := select(document, self._section, name))
+        return bool(values)
 
-    def _as_variable(self, source: str, spellings: list[str], value: str) -> dict[str, Any]:
-        """Return the settings that an environment variable with one of these names would set."""
-        if not issubclass(self._model, settings.BaseSettings):
-            return {}
-        reader = settings.EnvSettingsSource(self._model)
-        options = bool(reader.case_sensitive), bool(reader.env_ignore_empty), reader.env_parse_none_str
-        reader.env_vars = parse_env_vars(dict.fromkeys(spellings, str(value)), *options)
-        values = _evaluate(source, reader)
-        if values and isinstance(value, FileValue):
-            self._secrets.add(str(value))
-        return values
+    def _add_nested_environment(self) -> None:
+        """Add the variables of nested settings classes, which would otherwise rank below the documents."""
+        for place, model in _settings_classes(self._model):
+            table: Any = functools.reduce(merged, (values for _, values in self._layers), dict[str, Any]())
+            for part in place:
+                table = table.get(part) if isinstance(table, dict) else None
+            for name, values in self._sources_of_class(model)[1] if place and isinstance(table, dict) else ():
+                self._add(name, _below(place, own := _qualified(model, values)), is_strict=False)
+                for field in (values.keys() - own.keys()) & table.keys():
+                    warn_once(name, dotted((*place, field)), f"ignored; give {model.__name__} an env_prefix")
 
-    def _sources_of_class(self) -> tuple[list[Layer], list[Layer]]:
-        """Read the class's own sources. Returns those below the documents, and the environment and those above."""
-        model = self._model
+    def _sources_of_class(self, model: type[BaseModel]) -> tuple[list[Layer], list[Layer]]:
+        """Read a class's own sources. Returns those below the documents, and the environment and those above."""
         if not issubclass(model, settings.BaseSettings):
             return [], []
         arguments = settings.InitSettingsSource(model, {})
@@ -129,6 +160,8 @@ class Snapshot(Generic[T]):
         dotenv, secrets = settings.DotEnvSettingsSource(model), settings.SecretsSettingsSource(model)
         sources = model.settings_customise_sources(model, arguments, environment, dotenv, secrets)
         if arguments not in sources:
+            if model is not self._model:
+                return [], []
             raise TypeError(f"{model.__name__}.settings_customise_sources must return init_settings")
         names: dict[object, str] = {environment: "environment", dotenv: "env_file", secrets: "secrets_dir"}
         named = [(names.get(source, type(source).__name__), source) for source in sources]
@@ -201,11 +234,52 @@ class Snapshot(Generic[T]):
         plain = to_jsonable_python(value, bytes_mode="base64", inf_nan_mode="strings", serialize_unknown=True)
         if (
             hidden
+            or (isinstance(value, bytes) and repr(value) in self._secrets)
             or hasattr(value, "get_secret_value")
             or (isinstance(plain, str) and plain in self._secrets)
         ):
             return _MASK
         return _scrubbed(plain) if isinstance(plain, str) else plain
+
+
+def _below(path: Sequence[str], value: Any) -> Any:
+    return {path[0]: _below(path[1:], value)} if path else value
+
+
+def _settings_classes(model: Any, *parents: type) -> Iterator[tuple[list[str], type[settings.BaseSettings]]]:
+    """Yield the key and class of each pydantic-settings class in a model, starting with the model itself."""
+    if hasattr(model, "settings_customise_sources"):
+        yield [], model
+    for name, field in getattr(model, "__pydantic_fields__", {}).items() if model not in parents else ():
+        for place, inner in _settings_classes(unwrapped(field.annotation), model, *parents):
+            yield [(names_of(name, field) or [name])[0], *place], inner
+
+
+def _qualified(model: type[settings.BaseSettings], values: dict[str, Any]) -> dict[str, Any]:
+    """Return the values of variables with a prefix or an alias. $USER is not meant for `database.user`."""
+    bare = () if model.model_config.get("env_prefix") else model.model_fields
+    return {name: value for name, value in values.items() if name not in bare}
+
+
+def _as_variable(model: Any, source: str, spellings: list[str], value: str) -> dict[str, Any]:
+    """Return the settings that an environment variable with one of these names would set."""
+    reader = settings.EnvSettingsSource(model)
+    options = bool(reader.case_sensitive), bool(reader.env_ignore_empty), reader.env_parse_none_str
+    text = value if isinstance(value, BinaryValue) else str(value)
+    reader.env_vars = parse_env_vars(dict.fromkeys(spellings, text), *options)
+    return _evaluate(source, reader)
+
+
+def _check_variable(source: str, name: str, value: Variable) -> None:
+    if value.is_incomplete:
+        reason = "a variable in ${...} is not set; set it, write ${NAME:-default}, or use single quotes"
+        if value and (is_secret(name) or folded(name).startswith("rpcfw_")):
+            raise ConfigError(source, name, reason)
+        warn_once(source, name, reason)
+    elif value.is_ambiguous:
+        warn_once(source, name, "${...} or a backslash was expanded; if that is intended, use double quotes")
+    elif isinstance(value, FileValue) and not value:
+        warn_once(source, "", "the file is empty, so its setting is empty; to unset it, delete the file")
 
 
 def _scrubbed(text: str) -> str:

@@ -5,12 +5,13 @@ This module does no I/O. Its errors never quote a value, because any value may b
 
 from __future__ import annotations
 
+import functools
 import io
 import json
-import math
 import os
 import re
 import tomllib
+import uuid
 from collections import ChainMap
 from collections.abc import AsyncIterator, Callable, MutableMapping
 from typing import Any, Protocol
@@ -19,6 +20,7 @@ from dotenv.parser import parse_stream
 from dotenv.variables import parse_variables
 
 from rpcfw._core.text.text_input import TextError, hint_at, json_of, secret_text_of
+from rpcfw.config.values import WrittenFloat, parse_float
 
 MAX_DOCUMENT_BYTES = 4 * 1024 * 1024
 _MAX_DEPTH = 64
@@ -71,9 +73,30 @@ class Source(Protocol):
 class Variable(str):
     """A value from a .env file. Its key is interpreted as the name of an environment variable."""
 
+    is_incomplete = False  # it refers to a variable that is not set
+    is_ambiguous = False  # it is in single quotes, and a shell would read it differently
+
 
 class FileValue(Variable):
     """The contents of a file in a folder of secrets. Its key is a variable's name or a dotted key."""
+
+
+class BinaryValue(FileValue):
+    """The contents of a file that is not text, in hexadecimal."""
+
+
+class Folder(dict[str, Any]):
+    """The merged document of a folder, with the document and the checkpoint of each file."""
+
+    def __init__(self, files: dict[str, dict[str, Any]], checkpoint: dict[str, tuple[bytes, int]]) -> None:
+        super().__init__(functools.reduce(merged, files.values(), dict[str, Any]()))
+        self.files, self.checkpoint = files, checkpoint
+
+    def reverted(self, name: str, previous: Folder) -> Folder:
+        """Return a copy in which one file is as in `previous`."""
+        versions = {each: previous if each == name else self for each in self.files}
+        files = {each: version.files[each] for each, version in versions.items() if each in version.files}
+        return Folder(files, {each: versions[each].checkpoint[each] for each in files})
 
 
 def format_of(name: str) -> str | None:
@@ -113,17 +136,19 @@ def dump_document(document: dict[str, Any], name: str, format: str, previous: by
     old, text = parse_document(previous, name, format), secret_text_of(previous)
     if format == "env":
         raise ConfigError(name, "", ".env files cannot be updated; use TOML, YAML or JSON")
+    mark = f"n{uuid.uuid4().hex}"
     try:
         if format == "json":
-            text = json.dumps(document, indent=2, ensure_ascii=False) + "\n"
+            text = json.dumps(_marked(document, mark), indent=2, ensure_ascii=False) + "\n"
         elif format == "yaml":
-            text = _yaml().dump(document, text)
+            text = _yaml().dump(_marked(document, mark), text)
         else:
             import tomlkit
 
             table = tomlkit.parse(text)
             _edit(table, old, document)
             text = tomlkit.dumps(table)
+        text = re.sub(rf'"?{mark}([-+.\w]+)"?', r"\1", text)
         data = (text.replace("\n", "\r\n") if b"\r\n" in previous else text).encode()
     except TextError as error:
         raise ConfigError(name, "", str(error)) from None
@@ -141,6 +166,15 @@ def merged(lower: dict[str, Any], higher: dict[str, Any]) -> dict[str, Any]:
         below = result.get(key)
         result[key] = merged(below, value) if isinstance(below, dict) and isinstance(value, dict) else value
     return result
+
+
+def _marked(value: Any, mark: str) -> Any:
+    """Replace numbers with marked strings, because the JSON and YAML writers would round them."""
+    if isinstance(value, dict):
+        return {key: _marked(item, mark) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_marked(item, mark) for item in value]
+    return mark + value.text if isinstance(value, WrittenFloat) else value
 
 
 def _edit(table: MutableMapping[str, Any], old: dict[str, Any], new: dict[str, Any]) -> None:
@@ -162,8 +196,7 @@ def _check_depth(value: Any, left: int) -> None:
 
 def _parse_toml(text: str) -> Any:
     try:
-        # With a single NaN object, equal documents compare equal.
-        return tomllib.loads(text, parse_float=lambda word: math.nan if "nan" in word else float(word))
+        return tomllib.loads(text, parse_float=parse_float)
     except tomllib.TOMLDecodeError as error:
         place = re.search(r"line (\d+), column (\d+)", str(error))
         hint = hint_at(text.split("\n")[int(place[1]) - 1], int(place[2]) - 1) if place else ""
@@ -180,12 +213,19 @@ def _parse_env(text: str) -> Any:
         if binding.error or (binding.key is not None and binding.value is None):
             raise TextError("expected NAME=value, with matching quotes", line)
         if binding.key is not None and binding.value is not None:
-            value = ""
-            for part in parse_variables(binding.value):
-                value += part.resolve(ChainMap[str, Any](variables, os.environ))
+            value, known = "", ChainMap[str, Any](variables, os.environ)
+            parts: list[Any] = list(parse_variables(binding.value))
+            is_unset = any(getattr(part, "default", "") is None and part.name not in known for part in parts)
+            written = original.partition("=")[2].lstrip()
+            if written.startswith("'") and is_unset:
+                value, parts, is_unset = binding.value, [], False
+            for part in parts:
+                value += part.resolve(known)
                 if len(value) > 64 * 1024:
                     raise TextError("the value is longer than 64 KiB", line)
-            variables[binding.key] = Variable(value)
+            variables[binding.key] = variable = Variable(value)
+            variable.is_incomplete = is_unset
+            variable.is_ambiguous = written.startswith("'") and not written.startswith(f"'{value}'")
     return variables
 
 
@@ -200,6 +240,6 @@ def _yaml() -> Any:
 _PARSERS: dict[str, Callable[[str], Any]] = {
     "toml": _parse_toml,
     "yaml": lambda text: _yaml().parse(text),
-    "json": json_of,
+    "json": lambda text: json_of(text, parse_float=parse_float),
     "env": _parse_env,
 }

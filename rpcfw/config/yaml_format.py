@@ -11,10 +11,12 @@ from typing import Any
 import yaml
 
 from rpcfw._core.text.text_input import TextError, hint_at
+from rpcfw.config.values import CommentedOut, parse_float
 
 _MAX_EXPANDED_SIZE = 8_000_000
 _NODE_SIZE = 40
 _TAG = "tag:yaml.org,2002:"
+_COMMENTED_ENTRY = re.compile(r" *(?:#.*)?\n(?: *\n)*( *)#+ ?( *)")
 
 
 def parse(text: str) -> Any:
@@ -29,7 +31,7 @@ def parse(text: str) -> Any:
         raise TextError(problem, error.problem_mark.line + 1 if error.problem_mark else 0) from None
     except yaml.YAMLError:
         raise TextError("the text contains a control character") from None
-    document = None if root is None else _Converter().convert(root)
+    document = None if root is None else _Converter(text).convert(root)
     return {} if document is None else document
 
 
@@ -50,8 +52,8 @@ def dump(document: dict[str, Any], previous: str) -> str:
 
 
 class _Converter:
-    def __init__(self) -> None:
-        self._size = 0
+    def __init__(self, text: str) -> None:
+        self._text, self._size = text, 0
 
     def convert(self, node: yaml.Node) -> Any:
         line, kind = node.start_mark.line + 1, node.tag.removeprefix(_TAG)
@@ -69,7 +71,7 @@ class _Converter:
         if kind == "int" and re.fullmatch(r"[-+]?(0|[1-9][\d_]*|0x[\da-fA-F]+)", node.value):
             return int(node.value, 0)
         if kind == "float" and ":" not in node.value:
-            return float(re.sub(r"\.(?=inf|nan)", "", node.value.lower()))
+            return parse_float(re.sub(r"\.(?=inf|nan)", "", node.value.lower()))
         return None if kind == "null" else node.value
 
     def _mapping(self, node: yaml.MappingNode) -> dict[str, Any]:
@@ -79,6 +81,9 @@ class _Converter:
             line, value = key.start_mark.line + 1, self.convert(value_node)
             if not isinstance(key, yaml.ScalarNode):
                 raise TextError("a key must be a string; put a value that starts with { in quotes", line)
+            comment = not value_node.value and _COMMENTED_ENTRY.match(self._text, value_node.end_mark.index)
+            if value is None and comment and len(comment[1] + comment[2]) > key.start_mark.column:
+                value = CommentedOut()
             if key.tag == f"{_TAG}merge":
                 for table in value if isinstance(value, list) else [value]:
                     if not isinstance(table, dict):

@@ -138,3 +138,29 @@ def test_unusable_paths_are_reported(tmp_path):
     for name, reason in [("pipe.toml", "regular file"), ("app.ini", "unknown format"), ("x.toml", "no such")]:
         with pytest.raises(ConfigError, match=reason):
             Config(App, tmp_path / name).explain()
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        *(("app.yaml", text) for text in ("", "port: [\n", "port: ten\n", "prot: 2\n")),
+        *(("port", text) for text in ("", "\n", "ten", "\x01")),
+        ("ca.crt", "foreign"),
+        ("new.json", "{"),
+        pytest.param("large", "x" * (files.MAX_DOCUMENT_BYTES + 1), id="large"),
+    ],
+)
+async def test_a_bad_file_keeps_its_values_and_does_not_block_the_others(tmp_path, caplog, name, text):
+    good = {"password": "old"} | ({"port": "1"} if name == "port" else {"app.yaml": "port: 1\n"})
+    mount(tmp_path, 1, good)
+    async with Config(App, tmp_path) as config:
+        mount(tmp_path, 2, good | {name: text})
+        await until(lambda: f"{tmp_path / name}:" in caplog.text)
+        with pytest.raises(ConfigError):
+            await config.reload()
+        mount(tmp_path, 3, good | {name: text, "password": "new"})
+        await until(lambda: config.current.password == "new")
+        assert config.current.port == 1
+        mount(tmp_path, 4, {"port": "2"})
+        await until(lambda: config.current == App(port=2))
+        assert "password was deleted" in caplog.text

@@ -1,0 +1,30 @@
+"""Values of a document that record how they were written, because their meaning depends on the field's type."""
+
+from __future__ import annotations
+
+import math
+import re
+from typing import Any
+
+
+class CommentedOut(dict[str, Any]):
+    """A YAML table whose entries are all commented out, as opposed to `null`."""
+
+
+class WrittenFloat(float):
+    """A number with its original digits, for `Decimal` fields."""
+
+    text: str
+    __hash__ = float.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        return self.text == other.text if isinstance(other, WrittenFloat) else float(self) == other
+
+
+def parse_float(text: str) -> float:
+    """Return a number that keeps its digits if a float would change them."""
+    if repr(float(text)) == text or not re.fullmatch(r"[-+\d_.]+([eE][-+]?\d\d?)?", text):
+        return math.nan if "nan" in text else float(text)  # one NaN object, so that documents compare equal
+    number = WrittenFloat(text)
+    number.text = text
+    return number

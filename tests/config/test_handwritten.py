@@ -1,0 +1,209 @@
+"""Each way of writing a setting, in each format, gives the intended value or is reported."""
+
+import dataclasses
+import json
+from decimal import Decimal
+from pathlib import Path
+
+import pytest
+import tomlkit
+import yaml
+from pydantic import BaseModel, Field, SecretBytes
+from pydantic_settings import BaseSettings
+
+from rpcfw.config import Config, ConfigError, Options, keys, open_source
+
+DIGITS = "0.12345678901234567890"
+DUMP = {"toml": tomlkit.dumps, "yaml": yaml.safe_dump, "json": json.dumps}
+FORMATS = [*DUMP, "env", "folder"]
+
+
+class Database(BaseModel):
+    host: str = "localhost"
+    pool_size: int = 1
+
+
+class Disk(BaseModel):
+    path: str
+
+
+@dataclasses.dataclass
+class Cache:
+    max_items: int = 1
+
+
+class Mail(BaseSettings, env_prefix="SHOPMAIL_"):
+    host: str = ""
+
+
+class Shop(BaseSettings, env_prefix="SHOP_", env_nested_delimiter="__", extra="ignore"):
+    database: Database = Database(host="db")
+    replica: Database | None = None
+    storage: Disk | Database | None = None
+    cache: Cache = Cache()
+    mail: Mail = Field(default_factory=Mail)
+    labels: dict[str, str] = {}
+    allowed_hosts: list[str] = []
+    price: Decimal = Decimal(0)
+    password: str = ""
+    signing_key: SecretBytes | None = None
+
+
+@pytest.fixture(autouse=True)
+def _surroundings(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("POD_IP", "127.0.0.1")
+    keys.warn_once.cache_clear()
+
+
+def save(name, text):
+    Path(name).parent.mkdir(exist_ok=True)
+    Path(name).write_bytes(text if isinstance(text, bytes) else text.encode())
+    return name.partition("/")[0]
+
+
+def write(format, key, value):
+    """Write one setting. A slash in the key starts a nested table, and a dot stays in the key."""
+    flat, text = key.replace("/", "."), value if isinstance(value, str) else json.dumps(value)
+    if format == "folder":
+        return save(f"secrets/{flat}", f"{text}\n")
+    if format == "env":
+        prefix = "" if key.startswith("rpcfw") else "SHOP_"
+        return save(".env", f"{prefix}{flat.replace('.', '__').upper()}='{text}'\n")
+    for part in reversed(key.split("/")):
+        value = {part: value}
+    text = DUMP[format](value).replace(f'"{DIGITS}"', DIGITS).replace(f"'{DIGITS}'", DIGITS)
+    return save(f"shop.{format}", text)
+
+
+@pytest.mark.parametrize("format", FORMATS)
+@pytest.mark.parametrize(
+    ("key", "value", "field"),
+    [
+        ("database.host", "a", "database.host"),
+        ("replica.pool-size", 2, "replica.pool_size"),
+        ("storage/pool-size", 2, "storage.pool_size"),
+        ("cache/max-items", 2, "cache.max_items"),
+        ("labels.cost-centre", "a", "labels.cost-centre"),
+        ("allowed-hosts", ["a"], "allowed_hosts"),
+        ("price", DIGITS, "price"),
+        ("password", "k9${Qx7}z", "password"),
+        ("password", "a${ #$b", "password"),
+    ],
+)
+def test_a_value_arrives_unchanged(format, key, value, field, caplog):
+    found = Config(Shop, write(format, key, value)).current.model_dump(mode="json")
+    assert dict(keys.leaves(found))[tuple(field.split("."))] == value
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("format", FORMATS)
+@pytest.mark.parametrize("table", ["rpcfw/server/", "rpcfw.server/", "rpcfw/server.", "rpcfw.server."])
+def test_addresses_expand_variables_outside_their_password(format, table):
+    def load(key, value):
+        return Config(Options, write(format, table + key, value), section="rpcfw").current.server
+
+    assert load("advertise", "tcp://${POD_IP}:${NO_PORT:-1}").advertise == ["tcp://127.0.0.1:1"]
+    assert load("registries", "redis://:a${B}@${POD_IP}").registries == ["redis://:a${B}@127.0.0.1"]
+    with pytest.raises(ConfigError, match="NO_IP is not set"):
+        load("advertise", "tcp://${NO_IP}:1")
+
+
+@pytest.mark.parametrize("format", DUMP)
+@pytest.mark.parametrize(
+    ("section", "key", "value", "warning"),
+    [
+        ("", "databse/host", "a", "did you mean database?"),
+        ("shop", "shops/price", 1, "did you mean shop?"),
+        ("", "database/host", "${POD_IP}", "not expanded"),
+        ("", "password", "${DB_PASSWORD}", "not expanded"),
+    ],
+)
+def test_a_probable_error_is_logged_once(format, section, key, value, warning, caplog):
+    for _ in range(2):
+        Config(Shop, write(format, key, value), section=section).explain()
+    assert caplog.text.count(warning) == 1
+
+
+@pytest.mark.parametrize("format", DUMP)
+@pytest.mark.parametrize(
+    ("section", "document", "reason"),
+    [
+        ("shop", {"shpo": {"price": 1}}, "did you mean shop"),
+        ("rpcfw", {"RPCWF.log.level": "info"}, "did you mean rpcfw"),
+        ("rpcfw", {"rpcfw.rules.services.a.B.retries": 1}, "nested tables"),
+        ("", {"database.host": "a", "database": {"host": "b"}}, "set twice"),
+    ],
+)
+def test_a_certain_error_is_rejected(format, section, document, reason):
+    with pytest.raises(ConfigError, match=reason):
+        Config(Shop, save(f"a.{format}", DUMP[format](document)), section=section).explain()
+
+
+@pytest.mark.parametrize("sources", [["d"], ["d/a.toml", "d/{}"]])
+@pytest.mark.parametrize("table", ["database", "replica", "labels"])
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [("b.toml", "[%s]\n# host = 1"), ("b.yaml", "%s:\n  # host: b"), ("b.yaml", "%s: # c\r\n\r\n#  host: b")],
+)
+def test_a_commented_out_table_changes_nothing(sources, table, name, text):
+    before = Config(Shop, save("d/a.toml", 'replica.host = "a"\nlabels.a = "a"')).current
+    save(f"d/{name}", text % table)
+    assert Config(Shop, *(source.format(name) for source in sources)).current == before
+
+
+def test_null_removes_an_optional_table():
+    later = save("b.yaml", "replica: null\n  # host: b")
+    assert Config(Shop, write("toml", "replica/host", "a"), later).current.replica is None
+
+
+@pytest.mark.parametrize("format", FORMATS)
+def test_the_variables_of_a_nested_class_rank_between_files_and_overrides(format, monkeypatch):
+    monkeypatch.setenv("SHOPMAIL_HOST", "env")
+    source = write(format, "mail/host", "file")
+    assert ("mail.host", "env", "environment") in Config(Shop, source).explain()
+    assert Config(Shop, source, overrides={"mail": {"host": "flag"}}).current.mail.host == "flag"
+
+
+def test_a_dotenv_source_sets_the_variables_of_a_nested_class():
+    assert Config(Shop, save(".env", "SHOPMAIL_HOST=a")).current.mail.host == "a"
+
+
+def test_the_login_name_does_not_replace_a_nested_user(monkeypatch, caplog):
+    class Account(BaseSettings):
+        user: str
+
+    class App(BaseSettings):
+        account: Account
+
+    monkeypatch.setenv("USER", "root")
+    assert Config(App, write("toml", "account/user", "shop")).current.account.user == "shop"
+    assert "env_prefix" in caplog.text
+
+
+def test_ambiguous_dotenv_values_are_reported(caplog):
+    source = save(".env", "SHOP_LABELS__A='${POD_IP}'\nSHOP_LABELS__B=b${NO_IP}\nOTHER_PASSWORD=a${NO_IP}")
+    assert Config(Shop, source).current.labels == {"a": "127.0.0.1", "b": "b"}
+    assert len(caplog.messages) == 2
+    with pytest.raises(ConfigError, match="single quotes") as caught:
+        Config(Shop, save(".env", "SHOP_PASSWORD=k9${Qx7}z")).explain()
+    assert "Qx7" not in str(caught.value)
+
+
+@pytest.mark.parametrize("format", DUMP)
+async def test_an_update_keeps_the_digits_of_a_decimal(format):
+    await open_source(source := write(format, "price", DIGITS)).update(lambda old: old | {"password": "a"})
+    assert str(Config(Shop, source).current.price) == DIGITS
+
+
+@pytest.mark.parametrize("data", [b"\xfe\xed\xfe\xed\n", b" \x01\x02\r\n", b"\0a\x9f\x33"])
+def test_a_binary_file_is_ignored_or_read_exactly_or_rejected(data):
+    save("d/keystore.jks", data)
+    assert Config(Shop, save("d/signing-key", data)).current.signing_key.get_secret_value() == data
+    with pytest.raises(ConfigError, match=r"d/password.*bytes"):
+        Config(Shop, save("d/password", data)).explain()
+
+
+def test_an_empty_secret_is_reported_at_startup(caplog):
+    Config(Shop, write("toml", "password", "a"), save("d/password", "")).explain()
+    assert "d/password: the file is empty" in caplog.text
