@@ -9,11 +9,11 @@ from __future__ import annotations
 import dataclasses
 import os
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from rpcfw._cli.output import CommandError, Exit, say
-from rpcfw._core.text.text_input import TextError, text_of
+from rpcfw._core.text.text_input import TextError, secret_text_of
 
 AUTHORIZATION = "authorization"
 """The metadata key that carries credentials, like the HTTP Authorization header."""
@@ -34,6 +34,22 @@ class TypedMetadata:
 
     values: Mapping[str, str] = dataclasses.field(repr=False)
     options: Sequence[str] = ()
+
+
+class _CurrentValues(Mapping[str, str]):
+    """Metadata that follows its files, so that a long-running command sends rotated tokens."""
+
+    def __init__(self, values: dict[str, str | Callable[[], str]]) -> None:
+        self._values = values
+
+    def __getitem__(self, name: str) -> str:
+        return value if isinstance(value := self._values[name], str) else value()
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)
 
 
 def read_metadata(pairs: Sequence[str], token_file: Path | None = None) -> TypedMetadata:
@@ -65,44 +81,49 @@ def read_metadata(pairs: Sequence[str], token_file: Path | None = None) -> Typed
         content = _content(name, text)
         values[name] = text if content is None else content
         options += ["-m", f"{name}=..." if content is None else shlex.quote(f"{name}={text}")]
-    return TypedMetadata(values, options)
+    return TypedMetadata(_CurrentValues(values), options)
 
 
-def read_secret_token(file: Path | None, option: str) -> str:
-    """Return the token that a server or the console requires, or "" if there is no file. Raises CommandError."""
-    if file is None:
-        return ""
-    from rpcfw.telemetry.statistics import check_token
+def read_secret_token(file: Path | None, option: str) -> Callable[[], str]:
+    """Return a function that returns the current token, or "" if there is no file. Raises CommandError."""
+    from rpcfw.telemetry.statistics import follow_token
 
     try:
-        return check_token(_read(file, f"{option} {file}"))
+        return str if file is None else follow_token(file)
     except ValueError as error:
-        raise CommandError(f"{option} {file}: {error}", Exit.USAGE) from None
+        raise CommandError(f"{option}: {error}", Exit.USAGE) from None
 
 
-def _token(file: Path | None) -> tuple[dict[str, str], list[str]]:
+def _token(file: Path | None) -> tuple[dict[str, str | Callable[[], str]], list[str]]:
     """Read the bearer token from a file or the environment, and return ``(metadata, command line options)``."""
-    if file is None:
-        token, where, options = os.environ.get(TOKEN_VARIABLE, ""), TOKEN_VARIABLE, list[str]()
-        if not token.strip():
-            return {}, options
-    else:
-        token, where = _read(file, f"--token-file {file}"), f"--token-file {file}"
-        options = ["--token-file", shlex.quote(str(file))]
-    token = token.strip().removeprefix(_BEARER).strip()
+    where = TOKEN_VARIABLE if file is None else f"--token-file {file}"
+    try:
+        if file is not None:
+            return {AUTHORIZATION: _followed(file, where, _bearer)}, ["--token-file", shlex.quote(str(file))]
+        token = os.environ.get(TOKEN_VARIABLE, "").strip()
+        return {AUTHORIZATION: _bearer(os.fsencode(token))} if token else {}, []
+    except ValueError as error:
+        raise CommandError(f"{where} {error}", Exit.USAGE) from None
+
+
+def _bearer(data: bytes) -> str:
+    token = secret_text_of(data).strip().removeprefix(_BEARER).strip()
     if not token or len(token.split()) > 1:
-        what = "contains whitespace" if token else "is empty"
-        raise CommandError(f"{where} {what}; expected a single token", Exit.USAGE)
-    return {AUTHORIZATION: f"{_BEARER}{token}"}, options
+        raise ValueError(f"{'contains whitespace' if token else 'is empty'}; expected a single token")
+    return f"{_BEARER}{token}"
 
 
-def _content(name: str, text: str) -> str | None:
+def _line(data: bytes) -> str:
+    return secret_text_of(data).removesuffix("\n")
+
+
+def _content(name: str, text: str) -> str | Callable[[], str] | None:
     """Return the content of ``@FILE`` without its trailing newline, or None if the text is a literal value."""
     if not text.startswith("@"):
         return None
     file = Path(text[1:]).expanduser()
     if file.exists():
-        return _read(file, f"--metadata {name}={text}").removesuffix("\n")
+        return _followed(file, f"--metadata {name}={text}", _line)
     if name == AUTHORIZATION:
         message = (
             f"--metadata {name}={text}: no such file; '@' must be followed by the path of the token file"
@@ -112,9 +133,12 @@ def _content(name: str, text: str) -> str | None:
     return None
 
 
-def _read(file: Path, where: str) -> str:
+def _followed(file: Path, where: str, parse: Callable[[bytes], str]) -> str | Callable[[], str]:
+    from rpcfw.auth.followed_file import FollowedText
+
     try:
-        return text_of(file.read_bytes())
+        value = parse(file.read_bytes())
+        return FollowedText(file, parse) if file.is_file() else value
     except OSError as error:
         raise CommandError(f"{where}: {(error.strerror or str(error)).lower()}", Exit.USAGE) from None
     except TextError:

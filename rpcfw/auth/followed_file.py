@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -15,6 +16,21 @@ logger = get_logger("rpcfw.auth")
 T = TypeVar("T")
 _CHECK_INTERVAL_S = 1.0
 """Minimum interval between checks for changes."""
+
+
+class FollowedText:
+    """Returns the last valid contents of a file when called. Creating it raises ValueError if there are none."""
+
+    def __init__(self, path: Path, parse: Callable[[bytes], str]) -> None:
+        self._file = FollowedFile(path, parse)
+        self._text = self._file.read()
+        self._is_regular = path.is_file()  # a pipe can only be read once
+
+    def __call__(self) -> str:
+        """Return the contents, checking the file at most once a second."""
+        with contextlib.suppress(RuntimeError):  # no event loop is running yet
+            self._text = (self._is_regular and self._file.changed()) or self._text
+        return self._text
 
 
 class FollowedFile(Generic[T]):

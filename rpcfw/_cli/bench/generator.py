@@ -40,6 +40,8 @@ GRACE_S = DEFAULT_TIMEOUT_S
 _MARGIN_S = 1.0
 """Extra seconds to wait for unfinished calls, so that they can time out and be counted as errors."""
 
+_TOKEN_INTERVAL_S = 1.0
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class BenchTarget:
@@ -114,18 +116,25 @@ class Generator:
         self._clock = clock
         self.stopped = False
         self._client = _client(target, spins=plan.rate is not None or plan.in_flight < BUSY_FROM)
-        stub, method, arguments = _prepared(target, self._client)
-        self._call = _call(stub, method, arguments)
+        self._metadata = target.metadata
+        self._stub, method, arguments = _prepared(target, self._client)
+        self._call = _call(self, method, arguments)
         self._grace_s = _grace_s(target.timeout_s or method.timeout_s, method)
         self._load: Load | None = None
         self._shares = _Shares(self._client)
 
     async def __aenter__(self) -> Self:
+        self._renew_token()
         return self
+
+    def _renew_token(self) -> None:
+        self._stub = rpcfw.with_options(self._stub, metadata=self._metadata)
+        self._renewal = asyncio.get_running_loop().call_later(_TOKEN_INTERVAL_S, self._renew_token)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._renewal.cancel()
         await self._client.close()
 
     async def warm_up(self, seconds: float) -> None:
@@ -222,13 +231,13 @@ def _grace_s(timeout_s: float | None, method: MethodSpec) -> float:
 
 
 def _call(
-    stub: Stub, method: MethodSpec, arguments: tuple[Any, ...]
+    generator: Generator, method: MethodSpec, arguments: tuple[Any, ...]
 ) -> Callable[[Results], Awaitable[object]]:
     if not method.kind.streams_out:
-        return lambda _: stub._call(method, arguments)
+        return lambda _: generator._stub._call(method, arguments)
 
     async def read(results: Results) -> None:
-        items: Any = stub._stream(method, arguments)
+        items: Any = generator._stub._stream(method, arguments)
         async with contextlib.aclosing(items):
             async for _ in items:
                 results.items += 1

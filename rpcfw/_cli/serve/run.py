@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import rpcfw
-from rpcfw._cli.metadata import read_secret_token
 from rpcfw._cli.notation import DEFAULT_ENDPOINT
 from rpcfw._cli.output import CommandError, Exit, put, say
 from rpcfw._cli.replication import ReplicationOptions, check_not_replicated, fix_hash_seed
@@ -261,8 +260,11 @@ def _statistics(server: rpcfw.Server, options: RunOptions) -> AbstractAsyncConte
     from rpcfw.telemetry.statistics import Statistics, shared_with_workers
 
     if options.statistics_token_file:
-        token = read_secret_token(Path(options.statistics_token_file), "--statistics-token-file")
-        server.reconfigure(observers=[Statistics(token)])
+        try:
+            statistics = Statistics(Path(options.statistics_token_file))
+        except ValueError as error:
+            raise CommandError(f"--statistics-token-file: {error}", Exit.USAGE) from None
+        server.reconfigure(observers=[statistics])
     return shared_with_workers(server, options.sockets)
 
 
