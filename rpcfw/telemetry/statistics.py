@@ -11,7 +11,7 @@ import dataclasses
 import hmac
 import os
 import secrets
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
@@ -20,14 +20,17 @@ import msgspec
 from rpcfw._core.call import current_call
 from rpcfw._core.interface import CallKind, idempotent, service
 from rpcfw._core.observers.observer import Observer, Side
+from rpcfw._core.text.text_input import secret_text_of
 from rpcfw._server.server import Server
 from rpcfw.auth import bearer_token
+from rpcfw.auth.followed_file import FollowedText
 from rpcfw.errors import Code, RpcError
 from rpcfw.telemetry.calls import CallMetrics
 from rpcfw.telemetry.outcomes import OTHER
 from rpcfw.transport.forks import close_on_fork
 
 STATISTICS = "rpcfw.Statistics"
+WRONG_TOKEN = "the token is missing or wrong"
 BOUNDS_S = tuple(0.00002 * 1.25**step for step in range(70))
 """The bounds of the duration histograms, from 20 microseconds to 97 seconds. Reports refer to them by index."""
 _HIDDEN = (OTHER, f"{STATISTICS}/", "rpcfw.Health/", "rpcfw.Reflection/")
@@ -47,6 +50,7 @@ class Totals:
     calls: int
     errors: int
     buckets: dict[int, int]
+    codes: dict[str, int] = dataclasses.field(default_factory=dict[str, int])
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -58,6 +62,7 @@ class Report:
     at: float
     incoming: dict[str, Totals]
     outgoing: dict[str, Totals]
+    versions: dict[str, str] = dataclasses.field(default_factory=dict[str, str])
 
 
 class Statistics(Observer):
@@ -67,7 +72,8 @@ class Statistics(Observer):
     client, it needs no token, and adds the client's calls to the reports of the servers in the same process.
 
     Args:
-        token: The secret that the console must send, at least 16 characters long.
+        token: The secret that the console must send, at least 16 characters long, or the `Path` of a file with
+            that secret. The file is read again when it changes.
 
     Example:
         ```python
@@ -76,8 +82,8 @@ class Statistics(Observer):
         ```
     """
 
-    def __init__(self, token: str | None = None) -> None:
-        self._token = None if token is None else check_token(token)
+    def __init__(self, token: str | Path | None = None) -> None:
+        self._token = None if token is None else follow_token(token)
 
     def attach(self, owner: Any) -> Observer:
         """Return the observer for a server or client. Raises ValueError for a server if there is no token."""
@@ -85,9 +91,19 @@ class Statistics(Observer):
             return _outgoing
         if self._token is None:
             raise ValueError("Statistics requires a token on a server; use Statistics(token)")
-        reporter = StatisticsService(self._token, owner.instance)
+        reporter = StatisticsService(
+            self._token, owner.instance, {spec.name: spec.version for spec in owner.specs}
+        )
         owner._add_builtin(reporter)
         return reporter.incoming
+
+
+def follow_token(token: str | Path) -> Callable[[], str]:
+    """Return a function that returns a token, or the current one in a file. Raises ValueError if it is invalid."""
+    if isinstance(token, Path):
+        return FollowedText(token, lambda data: check_token(secret_text_of(data)))
+    checked = check_token(token)
+    return lambda: checked
 
 
 def check_token(token: object) -> str:
@@ -105,7 +121,7 @@ def require_token(token: str) -> None:
     """Raise RpcError unless the current call has `token` as its bearer token."""
     sent = bearer_token(current_call()) or ""
     if not hmac.compare_digest(sent.encode(errors="replace"), token.encode()):
-        raise RpcError(Code.UNAUTHENTICATED, "the token is missing or wrong", executed=False)
+        raise RpcError(Code.UNAUTHENTICATED, WRONG_TOKEN, executed=False)
 
 
 class _Incoming(CallMetrics):
@@ -118,22 +134,29 @@ class _Incoming(CallMetrics):
 class StatisticsService:
     """The built-in service that reports a server's call statistics."""
 
-    def __init__(self, token: str, instance: str) -> None:
+    def __init__(self, token: Callable[[], str], instance: str, versions: dict[str, str]) -> None:
         self.incoming = _Incoming(self)
-        self._token, self._instance = token, instance
+        self._token, self._instance, self._versions = token, instance, versions
         self._socket: Path | None = None
 
     @idempotent
     async def read(self) -> list[Report | None]:
         """Return one report per worker process, or None for a worker that does not respond."""
-        require_token(self._token)
+        require_token(self._token())
         others = set(self._socket.parent.glob("*.statistics")) - {self._socket} if self._socket else set()
         answers = await asyncio.gather(*map(_read_worker, others))
         return [self._report(), *(report for answer in answers for report in answer)]
 
+    @idempotent
+    async def read_packed(self) -> bytes:
+        """Return the reports as MessagePack. This method is also served over gRPC."""
+        return msgspec.msgpack.encode(await self.read())
+
     def _report(self) -> Report:
         now, process = asyncio.get_running_loop().time(), f"{_process}-{os.getpid()}"
-        return Report(self._instance, process, now, _totals(self.incoming), _totals(_outgoing))
+        return Report(
+            self._instance, process, now, _totals(self.incoming), _totals(_outgoing), self._versions
+        )
 
 
 @contextlib.asynccontextmanager
@@ -175,11 +198,12 @@ def _totals(metrics: CallMetrics) -> dict[str, Totals]:
     for path, counts in list(metrics.methods.items()):
         if path.startswith(_HIDDEN):
             continue
-        durations, errors = counts.all_successes(), 0
+        durations, codes = counts.all_successes(), dict[str, int]()
         for (code, declared), outcome in list(counts.failures.items()):
             durations.merge(outcome)
-            errors += 0 if declared or code is Code.CANCELLED else outcome.count
+            if not declared and code is not Code.CANCELLED:
+                codes[code.name] = outcome.count
         is_unary = counts.method is not None and counts.method.kind is CallKind.UNARY
         buckets = {index: count for index, count in enumerate(durations.buckets) if count and is_unary}
-        found[path] = Totals(durations.count, errors, buckets)
+        found[path] = Totals(durations.count, sum(codes.values()), buckets, codes)
     return found

@@ -108,6 +108,9 @@ class Grpc(HttpProtocol):
 
     async def start(self, dispatcher: Dispatcher, /) -> None:
         """Start listening, and warn about services that have no protobuf lock file."""
+        if self._expose is None and (method := dispatcher.methods.get("rpcfw.Statistics/read_packed")):
+            codec = proto_method(method.spec)  # for the console; observers can be added after `attach`
+            self._routes[codec.path] = (method, codec, GrpcCall)
         await super().start(dispatcher)
         if warning := missing_locks(self._specs):
             logger.warning("%s", warning)
