@@ -47,12 +47,14 @@ class ServerState:
         services: The names and versions of its services.
         reason: Why the query failed.
         silent: True for a datagram server, which cannot be queried.
+        methods: The method names of its services.
     """
 
     load: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     services: Mapping[str, str] = dataclasses.field(default_factory=dict)
     reason: str = ""
     silent: bool = False
+    methods: Mapping[str, Iterable[str]] = dataclasses.field(default_factory=dict)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -129,7 +131,8 @@ class StatusClients:
                 await connection.session.ping()
                 hello = connection.hello
                 served = {name: version for name, (version, _) in hello.services.items()} if hello else {}
-                return ServerState(connection.session.peer_load, served)
+                methods = {name: each for name, (_, each) in hello.services.items()} if hello else {}
+                return ServerState(connection.session.peer_load, served, methods=methods)
         except TimeoutError:
             return ServerState(reason=f"no answer within {self._timeout_s:g} s (--timeout)")
         except RpcError as error:

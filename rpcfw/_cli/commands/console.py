@@ -31,7 +31,8 @@ def console(  # noqa: PLR0913  # one parameter per option
         typer.Option(metavar="NAME", help="Accept this name in the Host header; may be repeated."),
     ] = None,
     rules: Annotated[
-        str | None, typer.Option(metavar="SOURCE", help="The file or URL that holds the traffic rules.")
+        list[str] | None,
+        typer.Option(metavar="SOURCE", help="A file or URL with traffic rules; may be repeated."),
     ] = None,
     admin_token_file: Annotated[
         Path | None,
@@ -60,6 +61,12 @@ def console(  # noqa: PLR0913  # one parameter per option
         access = server.access(place, prefers_registry=True)
         run(
             ConsoleOptions(
-                access, wanted, listen, allowed_host or (), rules, admin_token_file, statistics_token_file
+                access,
+                wanted,
+                listen,
+                allowed_host or (),
+                rules or (),
+                admin_token_file,
+                statistics_token_file,
             )
         )

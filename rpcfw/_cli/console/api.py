@@ -5,20 +5,25 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import json
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from typing import Any
+
+import msgspec
 
 import rpcfw
 from rpcfw._cli.call.inventory import SERVING, Entry
 from rpcfw._cli.console.fleet import Fleet
 from rpcfw._cli.console.forms import arguments_of, documentation
-from rpcfw._cli.output import describe_error, to_json
+from rpcfw._cli.console.rates import Timeline
+from rpcfw._cli.console.rules import RuleSources
+from rpcfw._cli.output import describe_error, say, to_json
 from rpcfw._cli.targets import retry_if_replicated
 from rpcfw._cli.values import parse_json
 from rpcfw._core.runtime.notifier import Notifier
-from rpcfw.config.rules.editing import list_rules, read_rules, set_rule, unset_rule
-from rpcfw.config.source import ConfigError, Source
+from rpcfw._core.text.addresses import as_url
+from rpcfw.config.rules.document import validated
+from rpcfw.config.rules.matching import RuleKey, selects
+from rpcfw.config.source import ConfigError
 from rpcfw.errors import Code, RpcError
 from rpcfw.generic import GenericError, generic_stub, schema_from
 from rpcfw.http import get
@@ -35,38 +40,28 @@ _MAX_SHOWN_CHARS = 100_000
 class Credentials:
     """The token that unlocks the console, or "" if it is read-only, and the credentials that it sends to services."""
 
-    admin_token: str = dataclasses.field(default="", repr=False)
+    admin_token: Callable[[], str] = str
     metadata: Mapping[str, str] = dataclasses.field(default_factory=dict[str, str], repr=False)
     transports: Mapping[str, Transport] | None = None
 
 
 @rpcfw.service("Console")
 class Console:
-    """The back end of the console. Run `follow_fleet` and `follow_rules` while it is served."""
+    """The back end of the console. Run `follow_fleet` while it is served."""
 
-    def __init__(self, source: Source | None, credentials: Credentials) -> None:
-        self._source, self._credentials = source, credentials
+    def __init__(self, fleet: Fleet, rules: RuleSources, credentials: Credentials) -> None:
+        self._fleet, self._rules, self._credentials = fleet, rules, credentials
         self._entries: list[Entry] = []
-        self._state: dict[str, Any] = {"writable": bool(credentials.admin_token), "rules": None}
-        if source is not None:
-            self._state["rules"] = {"source": source.name, "listed": [], "problem": ""}
+        self._state: dict[str, Any] = {"writable": bool(credentials.admin_token()), "rules": None}
         self._changed = Notifier()
 
     @rpcfw.local
-    async def follow_fleet(self, fleet: Fleet) -> None:
+    async def follow_fleet(self) -> None:
         """Publish the state of the fleet until cancelled."""
-        async for entries in fleet:
+        async for entries in self._fleet:
             self._entries = entries
-            self._publish(**fleet.summary(entries))
+            self._publish(**self._fleet.summary(entries))
             await asyncio.sleep(_UPDATE_S)
-
-    @rpcfw.local
-    async def follow_rules(self) -> None:
-        """Publish the traffic rules until cancelled."""
-        if self._source is not None:
-            await self._read_rules(self._source)
-            async for _ in self._source.changes():
-                await self._read_rules(self._source)
 
     @get("/events")
     async def watch(self) -> AsyncIterator[dict[str, Any]]:
@@ -83,19 +78,53 @@ class Console:
         async with _calling(self._connect(service, "")) as client:
             return documentation(await schema_from(client, service, metadata=self._credentials.metadata))
 
+    async def timeline(self, service: str) -> dict[str, Any]:
+        """Return the rates and errors of a service in the last 15 minutes."""
+        return self._fleet.timelines.get(service, Timeline()).document(asyncio.get_running_loop().time())
+
+    async def history(self) -> list[dict[str, Any]]:
+        """Return the changes of all rule sources, newest first."""
+        changes = [(name, each) for name, listed in self._rules.histories.items() for each in listed]
+        changes.sort(key=lambda item: -item[1].time)
+        return [{"source": name, **msgspec.structs.asdict(change)} for name, change in changes]
+
+    async def preview(self, target: str, kind: str, key: str | None, value: str) -> dict[str, Any]:
+        """Validate a rule without saving it, and return the instances that it selects and a warning."""
+        with _rejecting_input():
+            if len(target) + len(kind) + len(key or "") > 1000 or len(value) > _MAX_SHOWN_CHARS:
+                raise ValueError("the rule is too large to preview")
+            written = (
+                parse_json(value)
+                if key is None
+                else {key if kind == "route" else as_url(key): parse_json(value)}
+            )
+            document = {"rpcfw": {"rules": {"services": {target: {kind: written}}}}}
+            rules = validated(document, [*self._sources().sources.values()][-1])
+        table, service = rules.services[target], target.removeprefix("/").partition("/")[0]
+        selector, addresses = table.canary or table.route.get(key or ""), {*table.weight, *table.disabled}
+        listed = [entry.registration for entry in self._entries if entry.registration.service == service]
+        found = [each.endpoint.address for each in listed if not selector or selects(selector, each)]
+        return {
+            "selected": [address for address in found if not addresses or address in addresses],
+            "total": len(listed),
+            "warning": "; ".join(self._fleet.warnings(rules, self._entries).values()),
+        }
+
     async def unlock(self) -> None:
         """Check the admin token."""
-        if not self._credentials.admin_token:
+        if not (token := self._credentials.admin_token()):
             raise RpcError(
-                Code.PERMISSION_DENIED, "the console is read-only; start it with --admin-token-file FILE"
+                Code.PERMISSION_DENIED,
+                "the console is read-only; start it with --admin-token-file FILE and a token of its own",
             )
-        require_token(self._credentials.admin_token)
+        require_token(token)
 
     async def call(
         self, service: str, method: str, form: dict[str, str], address: str = ""
     ) -> AsyncIterator[str]:
         """Call a method once, without retries, and stream its result or its items as JSON text."""
         await self.unlock()
+        say(f"console: calling {service:.200}/{method:.200} at {address or 'any instance':.200}")
         async with _calling(self._connect(service, address)) as client:
             stub = await generic_stub(client, service, metadata=self._credentials.metadata)
             spec = stub.method(method)
@@ -108,19 +137,40 @@ class Console:
                 async for item in items:
                     yield _shown(to_json(item))
 
-    async def edit(self, target: str, kind: str, key: str | None, value: str | None) -> None:
-        """Set a traffic rule to a value in JSON, or remove the rule if `value` is None."""
+    async def edit(
+        self, target: str, kind: str, key: str | None, value: str | None, expected: str = "", author: str = ""
+    ) -> str | None:
+        """Set a traffic rule to a value in JSON, or remove the rule if `value` is None. Return a warning, if any.
+
+        `expected` is the value that must still be in effect, in JSON. It is "null" if there must be no such rule.
+        """
         await self.unlock()
-        if self._source is None:
+        rule, author = (target, kind, key), _signed(author)
+        with _rejecting_input():
+            new, old = ... if value is None else parse_json(value), parse_json(expected) if expected else ...
+            warning = await self._sources().edit(rule, new, old, author)
+        return self._edited(
+            rule, f"{author}: {'removed' if value is None else f'set to {value:.500}'}", warning
+        )
+
+    async def undo(self, source: str, id: int, author: str = "") -> str | None:
+        """Undo a change in the history of a source. Return a warning, if any."""
+        await self.unlock()
+        with _rejecting_input():
+            rule = await self._sources().undo(source, id, _signed(author))
+        return self._edited(rule, f"{_signed(author)}: undid change {id}")
+
+    def _sources(self) -> RuleSources:
+        if not self._rules.sources:
             raise RpcError(
                 Code.FAILED_PRECONDITION, "there are no rules; start the console with --rules SOURCE"
             )
-        with _rejecting_input():
-            if value is None:
-                await unset_rule(self._source, target, kind, key)
-            else:
-                await set_rule(self._source, target, kind, parse_json(value), key)
-        await self._read_rules(self._source)
+        return self._rules
+
+    def _edited(self, rule: RuleKey, action: str, warning: str = "") -> str | None:
+        say(f"{action} ({' '.join(filter(None, rule))})")
+        self._publish()
+        return warning or self._fleet.warnings(self._rules.combined.rules, self._entries).get(rule)
 
     def _connect(self, service: str, address: str) -> rpcfw.Client:
         """Return a client for an instance that the registry lists. Without an address, prefer a healthy one."""
@@ -134,18 +184,11 @@ class Console:
         where = f" at {address!r:.200}" if address else ""
         raise RpcError(Code.NOT_FOUND, f"the registry lists no instance of {service!r:.200}{where}")
 
-    async def _read_rules(self, source: Source) -> None:
-        listed, problem = self._state["rules"]["listed"], ""
-        try:
-            listed = [
-                {"target": rule.target, "kind": rule.kind, "key": rule.key, "value": json.dumps(rule.value)}
-                for rule in list_rules(await read_rules(source))
-            ]
-        except ConfigError as error:
-            problem = str(error)
-        self._publish(rules={"source": source.name, "listed": listed, "problem": problem})
-
     def _publish(self, **parts: Any) -> None:
+        if self._rules.sources:
+            parts["rules"] = self._rules.summary(
+                self._fleet.warnings(self._rules.combined.rules, self._entries)
+            )
         self._state = {**self._state, **parts}
         self._changed.notify()
 
@@ -166,6 +209,10 @@ def _rejecting_input() -> Iterator[None]:
         yield
     except (ValueError, ConfigError) as error:
         raise RpcError(Code.INVALID_ARGUMENT, str(error)) from None
+
+
+def _signed(author: str) -> str:
+    return f"{author} (console)" if author else "console"
 
 
 def _shown(text: str) -> str:

@@ -14,6 +14,7 @@ from rpcfw._cli.access import Access
 from rpcfw._cli.call.services import named_error, registry_at
 from rpcfw._cli.console.api import Console, Credentials
 from rpcfw._cli.console.fleet import TIMEOUT_S, Fleet
+from rpcfw._cli.console.rules import RuleSources
 from rpcfw._cli.metadata import read_secret_token
 from rpcfw._cli.output import CommandError, Exit, put, say
 from rpcfw._cli.serve.run import prepare_process
@@ -43,7 +44,7 @@ class ConsoleOptions:
     names: Sequence[str] = ()
     listen: str = "127.0.0.1:0"
     allowed_hosts: Sequence[str] = ()
-    rules: str | None = None
+    rules: Sequence[str] = ()
     admin_token_file: Path | None = None
     statistics_token_file: Path | None = None
 
@@ -88,27 +89,35 @@ async def serve(options: ConsoleOptions) -> None:
     access = options.access
     admin = read_secret_token(options.admin_token_file, "--admin-token-file")
     statistics = read_secret_token(options.statistics_token_file, "--statistics-token-file")
-    if admin and (admin == statistics or f"Bearer {admin}" in access.metadata.values()):
+
+    def own_admin_token() -> str:
+        token = admin()
+        return "" if token == statistics() or f"Bearer {token}" in access.metadata.values() else token
+
+    if admin() and not own_admin_token():
         problem = "--admin-token-file needs a token of its own, because the other tokens are sent to services"
         raise CommandError(problem, Exit.USAGE)
     transports = transports_of(*access.tls, access.url)
     async with contextlib.AsyncExitStack() as stack:
         try:
             site = _Site(options.listen, options.allowed_hosts)
-            source = None if options.rules is None else open_source(options.rules)
+            sources = [open_source(each) for each in options.rules]
         except (ValueError, ImportError, ConfigError) as error:
             raise CommandError(str(error), Exit.USAGE) from None
-        if source is not None:
+        for source in sources:
             stack.push_async_callback(source.close)
         registry = await registry_at(access, TIMEOUT_S)
         stack.push_async_callback(registry.close)
         fleet = Fleet(registry, options.names, without_password(access.url), transports, statistics)
-        console = Console(source, Credentials(admin, access.metadata, transports))
+        console = Console(
+            fleet, rules := RuleSources(sources), Credentials(own_admin_token, access.metadata, transports)
+        )
         await stack.enter_async_context(fleet)
         await stack.enter_async_context(rpcfw.Server(console, listen=[], protocols=[site], grace_s=0))
         put(f"console: {site.endpoints[0]}/")
-        if not admin:
+        if not admin():
             say("read-only; to call methods and edit rules, pass --admin-token-file FILE")
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(console.follow_rules())
-            await console.follow_fleet(fleet)
+            for name in rules.sources:
+                tasks.create_task(rules.follow(name))
+            await console.follow_fleet()

@@ -11,6 +11,9 @@ from rpcfw.telemetry.statistics import BOUNDS_S, Report, Totals
 
 _REPORTS = 5
 """The number of reports that a rate covers, which is about five seconds."""
+_SPAN_S, _STEP_S = 900, 5
+_MAX_ERROR_KINDS = 50
+"""The combinations of version, method and code that a service records per minute. The rest are counted together."""
 _NO_CALLS = Totals(0, 0, {})
 
 
@@ -58,16 +61,58 @@ class Window:
     def __init__(self) -> None:
         self._reports: deque[Report] = deque(maxlen=_REPORTS)
         self.process = ""
+        self.versions: dict[str, str] = {}
+        self.new_errors: Counter[tuple[str, str]] = Counter()  # by path and code; the reader clears them
         self.incoming: dict[str, Rate] = {}
         self.outgoing: dict[str, Rate] = {}
 
     def add(self, report: Report) -> None:
         """Add a report and update the rates."""
+        for path, new in report.incoming.items() if self._reports else ():
+            old = self._reports[-1].incoming.get(path, _NO_CALLS)
+            if new.errors > old.errors:  # older servers report no codes
+                codes = Counter(new.codes) - Counter(old.codes) or {"": new.errors - old.errors}
+                self.new_errors.update({(path, code): count for code, count in codes.items()})
+        self.versions = report.versions
         self._reports.append(report)
         first, self.process = self._reports[0], report.process
         if (seconds := report.at - first.at) > 0.001:
             self.incoming = _rates(first.incoming, report.incoming, seconds)
             self.outgoing = _rates(first.outgoing, report.outgoing, seconds)
+
+
+class Timeline:
+    """The rates and errors of one service in the last 15 minutes. Its size is bounded."""
+
+    def __init__(self) -> None:
+        self._points: deque[tuple[Any, ...]] = deque(maxlen=_SPAN_S // _STEP_S)
+        self._errors: deque[tuple[float, dict[tuple[str, ...], tuple[int, float]]]] = deque(
+            maxlen=_SPAN_S // 60
+        )
+
+    def add(self, now: float, rate: Rate) -> None:
+        """Record the current rate, replacing an earlier one in the same step."""
+        if self._points and self._points[-1][0] // _STEP_S == now // _STEP_S:
+            self._points.pop()
+        self._points.append((now, *rate.document().values()))
+
+    def add_errors(self, now: float, kind: tuple[str, ...], count: int) -> None:
+        """Count errors of one version, method and code."""
+        if not self._errors or now - self._errors[-1][0] >= 60:
+            self._errors.append((now, {}))
+        counts, kind = self._errors[-1][1], tuple(text[:100] for text in kind)
+        if kind not in counts and len(counts) >= _MAX_ERROR_KINDS:
+            kind = ("(other)",) * 3
+        counts[kind] = counts.get(kind, (0, 0))[0] + count, now
+
+    def document(self, now: float) -> dict[str, Any]:
+        """Return points of [age, calls, errors, p50, p99], and errors of [version, method, code, count, age]."""
+        errors: dict[tuple[str, ...], tuple[int, int]] = {}
+        for began, counts in self._errors:
+            for kind, (count, at) in counts.items() if now - began <= _SPAN_S else ():
+                errors[kind] = errors.get(kind, (0, 0))[0] + count, round(now - at)
+        points = [[round(now - at, 1), *rest] for at, *rest in self._points if now - at <= _SPAN_S]
+        return {"points": points, "errors": [[*kind, *rest] for kind, rest in errors.items()]}
 
 
 def _rates(before: Mapping[str, Totals], after: Mapping[str, Totals], seconds: float) -> dict[str, Rate]:

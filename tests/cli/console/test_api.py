@@ -37,7 +37,7 @@ async def registry(tmp_path):
 @pytest.fixture
 async def web(registry, tmp_path):
     (tmp_path / "rules.json").write_text("{}")
-    async with console_at(registry, tmp_path, rules=str(tmp_path / "rules.json")) as web:
+    async with console_at(registry, tmp_path, rules=[str(tmp_path / "rules.json")]) as web:
         await state_where(web, bool)
         yield web
 
@@ -53,12 +53,12 @@ async def test_without_a_token_the_console_is_read_only(registry, tmp_path):
     async with console_at(registry, tmp_path, admin="") as web:
         assert not (await state_where(web, bool))["writable"]
         assert (await web.post("Console/describe", json={"service": "shop.Stock"})).status_code == 200
-        for method, body in (("call", CALL), ("edit", RULE)):
+        for method, body in (("call", CALL), ("edit", RULE), ("undo", {"source": "a", "id": 1})):
             assert "read-only" in (await web.post(f"Console/{method}", json=body, headers=UNLOCKED)).text
 
 
 async def test_other_sites_and_users_without_the_token_are_rejected(web, tmp_path):
-    for method, body in (("call", CALL), ("edit", RULE)):
+    for method, body in (("call", CALL), ("edit", RULE), ("undo", {"source": "a", "id": 1})):
         for headers in ({}, {"Authorization": f"Bearer {STATISTICS}"}):
             assert "UNAUTHENTICATED" in (await web.post(f"Console/{method}", json=body, headers=headers)).text
     preflight = {"Origin": "http://other.example", "Access-Control-Request-Method": "POST"}

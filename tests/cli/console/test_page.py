@@ -75,10 +75,11 @@ async def test_the_demo_is_shown_called_and_steered(page, tmp_path):
 
         await page.press("Enter", 'a[href="#/rules"]')
         await page.type("[name=service]", "search.Search")
-        await page.type("[name=value]", '{"percent": 101, "labels": {"node": "b"}}')
+        await page.type("[name=percent]", "101")
+        await page.type("[name=labels]", "node=b")
         await page.press("Enter", "main .primary")
         await page.shows("100", "main [role=alert]")
-        await page.type("[name=value]", '{"percent": 100, "labels": {"node": "b"}}')
+        await page.type("[name=percent]", "100")
         await page.press("Enter", "main .primary")
         await page.shows("canary", "tbody")
         await page.value("location.hash = '#/service/search.Search/'")
@@ -138,9 +139,12 @@ async def test_1000_instances_can_be_paged_and_filtered_while_the_page_updates(p
         await page.shows("100 of 1,000")
         await page.press("Enter", "main .row button:nth-child(2)")
         await page.shows("51–100 of 1,000")  # noqa: RUF001  # a range
-        await page.type("[type=search]", paths[999])
+        await page.type("[aria-label='Filter instances']", paths[999])
         await page.until("$$('[aria-label=Instances] tbody tr').length === 1")
         await page.value("getSelection().selectAllChildren($('td code'))")
         listing(tmp_path, {"shop.Stock": served[1:] + missing})
         await page.shows("99 of 999")
-        assert await page.value("[String(getSelection()), $('[type=search]').value]") == [paths[999]] * 2
+        assert (
+            await page.value("[String(getSelection()), $('[aria-label$=instances]').value]")
+            == [paths[999]] * 2
+        )

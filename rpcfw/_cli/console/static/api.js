@@ -16,6 +16,18 @@ async function post(method, body, signal, token = session.token) {
 
 export const request = async (method, body) => (await post(method, body)).json();
 
+/** Return a function that repeats a request, one at a time. Only the latest of the calls that have to wait is sent. */
+export function refreshing(method, onReply, onError = () => {}) {
+  let next, isBusy;
+  return async (body) => {
+    next = body;
+    while (next && !isBusy) {
+      [body, next, isBusy] = [next, null, true];
+      await request(method, body).then(onReply, onError).finally(() => (isBusy = false));
+    }
+  };
+}
+
 export async function unlock(token) {
   await post("unlock", {}, undefined, token);
   setToken(token);

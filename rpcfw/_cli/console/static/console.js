@@ -4,7 +4,7 @@ import { session, setToken, unlock } from "./api.js";
 import { h, patch, serviceUrl } from "./dom.js";
 import { graphView } from "./graph.js";
 import { methodsView } from "./methods.js";
-import { rulesView } from "./rules.js";
+import { historyView, rulesView } from "./rules.js";
 import { instancesView, servicesView } from "./services.js";
 
 const $ = (selector) => document.querySelector(selector);
@@ -13,6 +13,7 @@ let state, update, events, leaving;
 function viewOf(page, encoded, tab) {
   if (page === "graph") return graphView();
   if (page === "rules") return rulesView(state);
+  if (page === "history") return historyView();
   if (page !== "service" || !encoded) return servicesView();
   const name = new URLSearchParams(`name=${encoded}`).get("name");
   const [nodes, updateTab] = tab === "methods" ? methodsView(name, leaving.signal) : instancesView(name);
@@ -27,10 +28,11 @@ function show() {
     history.replaceState(null, "", "#/");
   }
   if (!state) return;
+  patch($("#outcome"));
   leaving?.abort();
   leaving = new AbortController();
   const [, page, name, tab = ""] = location.hash.split("/"), [nodes, updateView] = viewOf(page, name, tab);
-  const current = ["graph", "rules"].includes(page) ? `#/${page}` : "#/";
+  const current = ["graph", "rules", "history"].includes(page) ? `#/${page}` : "#/";
   for (const link of $("header nav").children) link.ariaCurrent = link.hash === current ? "page" : null;
   $("main").replaceChildren(...nodes);
   document.title = `${$("h1").textContent} · rpcfw console`;
@@ -67,6 +69,7 @@ function connect() {
 function askForToken(error) {
   patch($("dialog .notice"), error?.message);
   $("dialog form").reset();
+  $("[name=author]").value = localStorage.author ?? "";
   $("dialog").showModal();
 }
 
@@ -80,6 +83,7 @@ $("#lock").onclick = () => (session.token ? setToken("") : askForToken());
 $("dialog [type=button]").onclick = () => $("dialog").close();
 $("dialog form").onsubmit = (event) => {
   event.preventDefault();
+  localStorage.author = $("[name=author]").value.trim();
   unlock($("dialog input").value.trim()).then(() => $("dialog").close(), askForToken);
 };
 addEventListener("token", refresh);

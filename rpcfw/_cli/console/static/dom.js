@@ -1,7 +1,7 @@
 // Builds and updates elements. Strings always become text nodes, so data from a service is never parsed as markup.
 
 const SVG_TAGS = new Set(["svg", "g", "path", "rect", "text", "title"]);
-const PAGE_ROWS = 50;
+const PAGE_ROWS = 50, { compare } = new Intl.Collator("en", { numeric: true });
 
 /** Create an element from "tag.class.class". Attributes named "on..." are event handlers. */
 export function h(selector, attributes = {}, ...children) {
@@ -19,9 +19,13 @@ export function h(selector, attributes = {}, ...children) {
 /** Make the children of `parent` equal to `wanted`. Nodes are reused, which preserves focus and selected text. */
 export function patch(parent, ...wanted) {
   const nodes = [...h("div", {}, ...wanted).childNodes];
+  const keys = new Set(nodes.map((node) => node.dataset?.key));
+  for (const old of [...parent.children]) if (old.dataset.key && !keys.has(old.dataset.key)) old.remove();
+  const oldKeys = new Set([...parent.children].map((old) => old.dataset.key));
   nodes.forEach((node, index) => {
     const old = parent.childNodes[index];
     if (!old) parent.append(node);
+    else if (node.dataset?.key && !oldKeys.has(node.dataset.key)) old.before(node);
     else if (old.nodeName !== node.nodeName || old.dataset?.key !== node.dataset?.key) old.replaceWith(node);
     else if (node.nodeType === Node.TEXT_NODE) old.data === node.data || (old.data = node.data);
     else {
@@ -34,30 +38,52 @@ export function patch(parent, ...wanted) {
   while (parent.childNodes.length > nodes.length) parent.lastChild.remove();
 }
 
+/** Wrap an update so that the row under the pointer stays there when the tables above it grow. */
+export const anchored = (update) => (data) => {
+  const row = document.querySelector("tr:hover"), top = row?.getBoundingClientRect().top;
+  update(data);
+  if (row?.isConnected && row.getBoundingClientRect().top !== top) scrollBy(0, row.getBoundingClientRect().top - top);
+};
+
 export const number = (value) => value.toLocaleString("en", { maximumFractionDigits: value < 1 ? 2 : value < 100 ? 1 : 0 });
 export const badge = (tone, text) => h(`span.badge.${tone}`, {}, text);
 export const empty = (text) => h("p.card.empty", {}, text);
 export const field = (label, control) => h("label", {}, label, control);
 export const serviceUrl = (name, tab = "") => `#/service/${encodeURIComponent(name)}/${tab}`;
 
-/** Return a table with a filter and pages, and a function that updates its rows. A column is [title, cell, class]. */
+/** Return a table with a filter and pages, and a function that updates its rows. A column is [title, cell, class, sort key]. */
 export function table(title, columns, keyOf, textOf = keyOf) {
-  let rows = [], nothing = "", page = 0;
+  let rows = [], nothing = "", page = 0, sorted, direction, places = new Map();
   const body = h("div.stack");
   const turn = (to) => { page = to; draw(); };
   const label = `Filter ${title.toLowerCase()}`;
   const filter = h("input", { type: "search", placeholder: label, "aria-label": label, oninput: () => turn(0) });
+  function sortBy(column) {
+    direction = sorted === column ? -direction : column[2] === "number" ? -1 : 1;
+    [sorted, places] = [column, new Map()];
+    turn(0);
+  }
+  function inOrder(found) {
+    if (!sorted) return found;
+    const isHeld = places.size && body.querySelector("tbody:hover, tbody :focus-visible"); // a button must not move away
+    const rank = isHeld ? (row) => direction * (places.get(keyOf(row)) ?? rows.length) : sorted[3] ?? ((row) => h("p", {}, sorted[1](row)).textContent);
+    found = found.map((row) => [rank(row) ?? -1, row]).sort(([a], [b]) => direction * (typeof a === "number" ? a - b : compare(a, b))).map(([, row]) => row);
+    places = new Map(found.map((row, index) => [keyOf(row), index]));
+    return found;
+  }
+  const heading = (column) => h("th", { class: column[2], scope: "col", "aria-sort": sorted === column && (direction > 0 ? "ascending" : "descending") },
+    column[0] === "Actions" ? column[0] : h("button", { onclick: () => sortBy(column) }, column[0]));
   function draw() {
     const wanted = filter.value.trim().toLowerCase();
-    const found = rows.filter((row) => textOf(row).toLowerCase().includes(wanted));
+    const found = inOrder(rows.filter((row) => textOf(row).toLowerCase().includes(wanted)));
     page = Math.max(0, Math.min(page, Math.ceil(found.length / PAGE_ROWS) - 1));
     const first = page * PAGE_ROWS, shown = found.slice(first, first + PAGE_ROWS);
-    filter.hidden = !rows.length;
+    filter.hidden = rows.length < 2 && !filter.value;
     if (!found.length) return patch(body, empty(rows.length ? `Nothing matches “${filter.value}”.` : nothing));
     const cells = (row) => columns.map(([, cell, kind]) => h("td", { class: kind }, cell(row)));
     patch(body,
       h("div.card", {}, h("table", { "aria-label": title },
-        h("thead", {}, h("tr", {}, columns.map(([name, , kind]) => h("th", { class: kind, scope: "col" }, name)))),
+        h("thead", {}, h("tr", {}, columns.map(heading))),
         h("tbody", {}, shown.map((row) => h("tr", { "data-key": keyOf(row) }, cells(row)))))),
       found.length > PAGE_ROWS && h("div.row", {},
         h("button", { disabled: !page, onclick: () => turn(page - 1) }, "Previous"),

@@ -1,0 +1,133 @@
+"""Follows the console's rule sources, and sends each edit to the source in which it takes effect."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from rpcfw._cli.call.inventory import SERVING, UNKNOWN, Entry
+from rpcfw.config.rules.document import stored_rules
+from rpcfw.config.rules.editing import StaleRule, list_rules, set_rule, undo_change, unset_rule
+from rpcfw.config.rules.history import Change, read_history
+from rpcfw.config.rules.layers import combine, split
+from rpcfw.config.rules.matching import RuleKey, selects
+from rpcfw.config.rules.model import Rules
+from rpcfw.config.source import ConfigError, Source
+
+_TIMEOUT_S, _POLL_S = 2.0, 5.0
+
+
+class RuleSources:
+    """The rules of several sources, of which later ones take precedence. An unreadable source keeps its last rules."""
+
+    def __init__(self, sources: Sequence[Source]) -> None:
+        self.sources: dict[str, Source] = {}
+        for source in sources:  # a repeated source takes its last position
+            self.sources[source.name] = self.sources.pop(source.name, source)
+        self.histories: dict[str, list[Change]] = {}
+        self._documents: dict[str, dict[str, Any]] = {name: {} for name in self.sources}
+        self._problems: dict[str, str] = {}
+        self._locks = {name: asyncio.Lock() for name in self.sources}
+        self.combined = combine([])
+        self._values: dict[RuleKey, Any] = {}
+        self._written: dict[str, dict[RuleKey, Any]] = {}
+
+    async def follow(self, name: str) -> None:
+        """Read a source after each change, and poll it to detect outages, until cancelled."""
+
+        async def watch() -> None:
+            async for _ in self.sources[name].changes():
+                await self._read(name)
+
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(watch())
+            while True:
+                await self._read(name)
+                await asyncio.sleep(_POLL_S)
+
+    def summary(self, warnings: Mapping[RuleKey, str]) -> dict[str, Any]:
+        """Return the rules in effect. `details` has one item for each item of `listed`."""
+        listed, details = [], []
+        for rule, value in self._values.items():
+            listed.append({"target": rule[0], "kind": rule[1], "key": rule[2], "value": json.dumps(value)})
+            sources = [name for name, written in self._written.items() if rule in written]
+            details.append({"sources": sources, "warning": warnings.get(rule, "")})
+        invalid = [f"Invalid, and not applied: {problem}" for problem in self.combined.problems]
+        problem, names = "\n".join([*self._problems.values(), *invalid]), [*self.sources]
+        return {
+            "source": names[-1],
+            "sources": names,
+            "listed": listed,
+            "details": details,
+            "problem": problem,
+        }
+
+    async def edit(self, rule: RuleKey, value: Any, expected: Any, author: str) -> str:
+        """Set a rule in the last source, or remove it from its own if `value` is `...`. Return a warning, if any."""
+        (target, kind, key), name = rule, [*self.sources][-1]
+        # A source that is known to be down must not delay a rollback.
+        await asyncio.gather(*map(self._read, {name, *self.sources.keys() - self._problems.keys()}))
+        source = self.sources[self.combined.origins.get(rule, name) if value is ... else name]
+        if expected is not ...:
+            if expected != self._values.get(rule):
+                raise StaleRule(
+                    "", "", f"not saved: {kind} of {target} has changed; check its new value first"
+                )
+            expected = stored_rules(self._documents[source.name], source, target).get(rule)
+        if value is ...:
+            await unset_rule(source, target, kind, key, author=author, expected=expected)
+        else:
+            await set_rule(source, target, kind, value, key, author=author, expected=expected)
+        await self._read(source.name)
+        origin = self.combined.origins.get(rule, source.name)
+        return "" if origin == source.name else f"the rule in {origin} applies now"
+
+    async def undo(self, name: str, id: int, author: str) -> RuleKey:
+        """Undo a change and return its rule. Raises ConfigError if it is outdated or a later source overrides it."""
+        rule = next((change.rule for change in self.histories.get(name, ()) if change.id == id), None)
+        if rule is None:
+            raise ConfigError(name[:200], "", f"there is no change {id}")
+        later = [*self.sources][[*self.sources].index(name) + 1 :]
+        await asyncio.gather(*map(self._read, later))
+        if (origin := self.combined.origins.get(rule)) in later:
+            raise ConfigError(
+                name, "", f"not undone, because {origin} overrides this rule; edit the rule instead"
+            )
+        await undo_change(self.sources[name], id, author=author)
+        await self._read(name)
+        return rule
+
+    async def _read(self, name: str) -> None:
+        try:
+            async with asyncio.timeout(_TIMEOUT_S), self._locks[name]:
+                if (document := await self.sources[name].read()) != self._documents[name]:
+                    self._documents[name] = document
+                    self.combined = combine([*self._documents.items()], self.combined.documents)
+                    self._values = {rule[:3]: rule.value for rule in list_rules(self.combined.rules)}
+                    accepted = zip(self.sources, self.combined.documents, strict=True)
+                    self._written = {layer[0]: split(*layer) for layer in accepted}
+                self.histories[name] = await read_history(self.sources[name])
+            self._problems.pop(name, None)
+        except (ConfigError, TimeoutError) as error:
+            self._problems[name] = str(error) or f"{name}: no response within {_TIMEOUT_S:g} s"
+
+
+def excluding_all(rules: Rules, entries: Mapping[str, Sequence[Entry]]) -> dict[RuleKey, str]:
+    """Return a warning for the rules that together exclude every serving instance of a service."""
+    found: dict[RuleKey, str] = {}
+    for name, table in rules.services.items():
+        causes: list[RuleKey] = []
+        for entry in (each for each in entries.get(name, ()) if each.health in (SERVING, UNKNOWN)):
+            address = entry.registration.endpoint.address
+            if table.disabled.get(address) or table.weight.get(address) == 0:
+                causes.append((name, "disabled" if table.disabled.get(address) else "weight", address))
+            elif table.canary and not table.canary.percent and selects(table.canary, entry.registration):
+                causes.append((name, "canary", None))
+            else:
+                break
+        else:
+            effect = "calls fall back to excluded ones, or fail if the rule is forced"
+            found |= dict.fromkeys(causes, f"the rules leave no serving instance, so {effect}")
+    return found
