@@ -17,6 +17,10 @@ from rpcfw.config.source import ConfigError, Source
 from rpcfw.middleware.retry import Retry
 
 
+class _ClientOptions(OtherOptions):
+    server: Any = None  # it may use variables that only servers have
+
+
 @contextlib.asynccontextmanager
 async def connect(
     *sources: str | os.PathLike[str] | Source, servers: Sequence[Any] = (), **arguments: Any
@@ -37,7 +41,7 @@ async def connect(
             order = await client.stub(Orders).get(7)
         ```
     """
-    config = Config(OtherOptions, *sources, section="rpcfw")
+    config = Config(_ClientOptions, *sources, section="rpcfw")
     skipped = config._skipped = list[ConfigError]()
     table = (await config.reload()).client
     servers = [servers] if isinstance(servers, str) else servers or table.servers

@@ -277,13 +277,18 @@ class Config(Generic[T]):
         try:
             self._apply(self._applied | {index: new})
         except ConfigError as error:
-            old, name = self._applied[index], error.source
-            if (
-                isinstance(new, Folder)
-                and isinstance(old, Folder)
-                and new.files.get(name) != old.files.get(name)
-            ):
-                self._apply_valid_files(index, new.reverted(name, old))
+            if isinstance(new, Folder) and isinstance(old := self._applied[index], Folder):
+                changed = [
+                    name for name in old.files | new.files if new.files.get(name) != old.files.get(name)
+                ]
+                if error.source in changed:
+                    self._apply_valid_files(index, new.reverted(error.source, old))
+                    raise
+                for rest in (new.reverted(name, old) for name in changed):  # the error names no single file
+                    with contextlib.suppress(ConfigError):
+                        self._apply(self._applied | {index: rest})
+                        self._copies[index].save(rest.checkpoint)
+                        break
             raise
         if isinstance(new, Folder):
             self._copies[index].save(new.checkpoint)
@@ -304,7 +309,9 @@ class Config(Generic[T]):
         """Close the stores that were opened from a URL, and prepare them to be used again."""
         for index, (given, source) in enumerate(zip(self._given, self._sources, strict=True)):
             if source is not given and not isinstance(source, DiskSource):
-                self._sources[index] = _opened(given)
+                self._sources[index] = reopened = _opened(given)
+                with contextlib.suppress(ConfigError):  # so that it notices if the store loses the key
+                    getattr(reopened, "_resume", dict)(checkpoint_of(source))
                 await source.close()
 
 

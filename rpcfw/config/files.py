@@ -179,7 +179,9 @@ class DiskSource:
             except ConfigError as error:
                 problems.append(error)
                 del usable[name]
-                usable |= {name: self._accepted[name]} if name in self._accepted else {}
+                # A new file may replace one that was deleted with it.
+                kept = {name} if name in self._accepted else self._accepted.keys() - contents.keys()
+                usable |= {each: self._accepted[each] for each in kept}
         for problem in problems:
             if problem is problems[-1] and (not self._accepted or _data(usable) == _data(self._accepted)):
                 raise problem

@@ -93,8 +93,10 @@ class Folder(dict[str, Any]):
         self.files, self.checkpoint = files, checkpoint
 
     def reverted(self, name: str, previous: Folder) -> Folder:
-        """Return a copy in which one file is as in `previous`."""
+        """Return a copy in which one file is as in `previous`. If it is new, the files that it may replace stay."""
         versions = {each: previous if each == name else self for each in self.files}
+        if name not in previous.files.keys() & self.files.keys():
+            versions = {each: versions.get(each, previous) for each in sorted({*versions, *previous.files})}
         files = {each: version.files[each] for each, version in versions.items() if each in version.files}
         return Folder(files, {each: versions[each].checkpoint[each] for each in files})
 

@@ -68,20 +68,23 @@ def show(
 ) -> None:
     """List the rules in a source."""
     from rpcfw._cli.rule_check import warn_of_unmatched
-    from rpcfw.config.rules.document import validated
-    from rpcfw.config.rules.editing import Rule, list_rules
+    from rpcfw.config.rules.document import stored_rules, validated
+    from rpcfw.config.rules.editing import Rule
 
     async def read(opened: Source) -> tuple[dict[str, Any], list[Rule]]:
-        return (document := await opened.read()), list_rules(validated(document, opened))
+        document = await opened.read()
+        rules = [Rule(*rule, value) for rule, value in stored_rules(document, opened).items()]
+        if rules and not as_json:  # an invalid rule must not hide the others
+            rows = [[rule.target, rule.kind, rule.key or "", to_json(rule.value)] for rule in rules]
+            put_table(["Target", "Rule", "For", "Value"], rows)
+        validated(document, opened)
+        return document, rules
 
     with reporting(as_json=as_json):
         document, rules = _with_source(source, timeout, read)
         if as_json:
             put(to_json([rule._asdict() for rule in rules]))
-        elif rules:
-            rows = [[rule.target, rule.kind, rule.key or "", to_json(rule.value)] for rule in rules]
-            put_table(["Target", "Rule", "For", "Value"], rows)
-        else:
+        elif not rules:
             put("no rules")
         if rules:
             warn_of_unmatched(document, servers)

@@ -84,7 +84,7 @@ async def undo_change(source: Source, id: int, *, author: str = "") -> Rule:
     change = next((each for each in await read_history(source) if each.id == id), None)
     if change is None:
         raise ConfigError(source.name, "", f"there is no change {id}; run rpcfw rules history to list them")
-    if change.previous is not None:
+    if change.previous is not None and not _is_amendment(change.kind, change.previous):
         normalized(change.rule, change.previous, source)
     await _edit(source, rule := Rule(*change.rule, change.previous), author, change.value)
     return rule
@@ -132,7 +132,9 @@ async def _edit(source: Source, rule: Rule, author: str, expected: Any) -> tuple
         while path and not _table(section, path, source):
             parent = _table(section, path[:-1], source)
             del parent[_spelling(parent, path.pop())]
-        if (problem := _problem(changed, source)) and not _problem(document, source):
+        if (problem := _problem(changed, source)) and not (
+            _problem(document, source) or _is_amendment(kind, value)
+        ):
             raise problem
         return changed, stored
 
@@ -142,6 +144,11 @@ async def _edit(source: Source, rule: Rule, author: str, expected: Any) -> tuple
     if problem:
         log.warning("another rule is invalid, so rpcfw 0.3 ignores this change until you fix it: %s", problem)
     return stored, existed
+
+
+def _is_amendment(kind: str, value: Any) -> bool:
+    """Return whether a rule only sets the percentage of a canary from an earlier source."""
+    return kind == "canary" and isinstance(value, dict) and value.keys() == {"percent"}
 
 
 def _problem(document: dict[str, Any], source: Source) -> ConfigError | None:

@@ -41,7 +41,7 @@ class Follower:
 
     Args:
         given: The paths, URLs or sources.
-        initial: The `first_document` of each source, in the order of `open_all`.
+        initial: The `first_document` of each source, in the order of `open_all`. It receives each good version.
         on_change: Called with each new version of the rules.
         on_end: Called when this follower accepts no more users. It may be called more than once.
 
@@ -60,9 +60,12 @@ class Follower:
     ) -> None:
         loop = asyncio.get_running_loop()
         sources = open_all(given)
-        self._good = [Copy(source, "rules").restore(source) or {} for source in sources]
-        starts = zip(sources, self._good, initial, strict=True)
-        self._layers = [*((source.name, good or first) for source, good, first in starts), environment()]
+        self._good = [
+            Copy(source, "rules").restore(source) or first
+            for source, first in zip(sources, initial, strict=True)
+        ]
+        self._layers = [*zip((source.name for source in sources), self._good, strict=True), environment()]
+        self._initial = initial
         self._unread = set(range(len(sources)))
         self._problems: list[str] = []
         self._on_change = on_change
@@ -129,10 +132,11 @@ class Follower:
 
     def _combine(self) -> None:
         combined = combine(self._layers, self._good)
-        for problem in combined.problems:
+        for problem in dict.fromkeys(combined.problems):
             if problem not in self._problems:
                 logger.warning("invalid traffic rule; keeping the previous version, if any: %s", problem)
         self._good, self._problems = combined.documents, combined.problems
+        self._initial[:] = self._good[:-1]
         if combined.rules != self.rules:
             self.rules = combined.rules
             logger.info("loaded %d traffic rules", len(combined.origins))

@@ -17,7 +17,7 @@ from rpcfw.config.rules.document import KEYED, by_key
 from rpcfw.config.rules.matching import RuleKey
 from rpcfw.config.rules.model import FORMAT, Rules, TargetRules, address_of
 from rpcfw.config.snapshot import Layer, Setting, Snapshot
-from rpcfw.config.source import ConfigError, Variable, merged
+from rpcfw.config.source import ConfigError, Folder, Variable, merged
 
 
 class Combined(NamedTuple):
@@ -35,7 +35,7 @@ class OtherOptions(Options):
     rules: Any = None
 
 
-class _UncheckedRules(BaseModel, extra="forbid"):
+class _UncheckedRules(BaseModel, extra="allow"):
     format: Any = FORMAT
     services: dict[str, Any] = {}
 
@@ -59,21 +59,29 @@ def environment() -> Layer:
 def combine(layers: Sequence[Layer], previous: Sequence[dict[str, Any]] = ()) -> Combined:
     """Let later rules replace earlier ones. An invalid rule keeps its version in the layer's `previous` document."""
     values: dict[RuleKey, Any] = {}
+    incomplete: dict[RuleKey, tuple[Any, str]] = {}  # a later source may complete these
     result = Combined(Rules(), {}, [], [])
     for index, (name, document) in enumerate(layers):
         before = split(name, previous[index]) if index < len(previous) else {}
         try:
-            written = split(name, document)
+            written = split(name, document, unknown := list[str]())
+            result.problems.extend(unknown)
+            written = before | written if unknown else written  # a rule may have moved to a misspelled table
         except ConfigError as error:
             result.problems.append(str(error))
             written = before
         pending, accepted = list(written.items()), {}
         for rule, value in pending:
             try:
-                values[rule] = _checked(name, rule, value, values.get(rule))
+                earlier, problem = (values[rule], "") if rule in values else incomplete.get(rule, (None, ""))
+                values[rule] = _checked(name, rule, value, earlier)
+                if problem and not _is_valid(name, rule, value):
+                    result.problems.remove(problem)
+                    value = values[rule]
                 accepted[rule], result.origins[rule] = value, name
             except ConfigError as error:
                 result.problems.append(str(error))
+                incomplete[rule] = value, str(error)
                 kept = [old for old in before if old == rule or (old not in written and _means(rule, old))]
                 pending += [(old, before.pop(old)) for old in kept]
         result.documents.append(_document(accepted))
@@ -92,12 +100,27 @@ def explain(layers: Sequence[Layer]) -> list[Setting]:
     return Snapshot(Rules, "rpcfw.rules", single, {}).explain()
 
 
-def split(name: str, document: dict[str, Any]) -> dict[RuleKey, Any]:
+def split(name: str, document: dict[str, Any], problems: list[str] | None = None) -> dict[RuleKey, Any]:
     """Return a document's rules without validating them. Raises ConfigError if the table itself is invalid."""
     select(document, ["rpcfw", "rules"], name)  # reports a misspelled table
     found: dict[RuleKey, Any] = {}
+    if isinstance(document, Folder):
+        for file, part in document.files.items():
+            for rule, value in split(file, part, problems).items():
+                is_table = isinstance(found.get(rule), dict) and isinstance(value, dict)
+                found[rule] = (
+                    merged(found[rule], value) if is_table and not _is_valid(file, rule, value) else value
+                )
+        return found
     section = Snapshot(_Unchecked, "rpcfw", [(name, document)], {}).value.rules
     Snapshot(Rules, "rpcfw.rules", [(name, {"rpcfw": {"rules": {"format": section.format}}})], {})
+    try:
+        Snapshot(Rules, "rpcfw.rules", [(name, {"rpcfw": {"rules": section.model_extra}})], {})
+    except ConfigError as error:
+        if not section.services:
+            raise
+        if problems is not None:
+            problems.append(str(error))
     for target, table in section.services.items():
         for written, value in table.items() if isinstance(table, dict) else [("", table)]:
             kind = folded(written) if folded(written) in TargetRules.model_fields else written
@@ -126,6 +149,13 @@ def _checked(name: str, rule: RuleKey, value: Any, earlier: Any) -> Any:
     if rule not in found:
         raise ConfigError(name, " ".join(filter(None, rule)), "write this rule as a table")
     return found[rule]
+
+
+def _is_valid(name: str, rule: RuleKey, value: Any) -> bool:
+    with contextlib.suppress(ConfigError):
+        _checked(name, rule, value, None)
+        return True
+    return False
 
 
 def _means(invalid: RuleKey, old: RuleKey) -> bool:

@@ -76,7 +76,7 @@ class StoreSource(abc.ABC):
         self._had_outage = False  # since the key was last seen
         self._checked: object = None
         self._stale_reads = 0
-        self._was_read = False
+        self._was_read = self._was_lost = False
         self._is_closed = False
 
     async def read(self) -> dict[str, Any]:
@@ -90,6 +90,11 @@ class StoreSource(abc.ABC):
             raise ConfigError(self.name, "", str(error)) from error
         if self._checked not in (stored, stored and stored.version):
             self._stale_reads += 1  # otherwise, a rollback to the checked version would go unnoticed
+        if self._was_lost and stored and self._last and stored.data != self._last.data:
+            log.warning(
+                "%s: the key is back with other contents, which replace all retained settings", self.name
+            )
+        self._was_lost = is_lost
         if is_lost:
             reason = "the key has disappeared; write it again, or set it to an empty string"
             raise ConfigError(self.name, "", reason)

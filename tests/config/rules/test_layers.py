@@ -7,6 +7,7 @@ import pytest
 import rpcfw
 from rpcfw.config import ConfigError, TrafficRules
 from rpcfw.config.rules.layers import combine, explain
+from rpcfw.config.source import Folder
 from tests.config.rules.fleet import SERVICE, TRANSPORTS, Stock, Store, Warehouse, connect, serve
 
 CANARY = {"percent": 50, "labels": {"tag": "canary"}}
@@ -68,3 +69,29 @@ async def test_a_server_names_its_rate_limit_and_reports_an_unknown_method(caplo
         with pytest.raises(rpcfw.RpcError, match="Stock rate_limit") as raised:
             await client.stub(Stock).take()
         assert raised.value.details["rule"] == f"{SERVICE} rate_limit"
+
+
+@pytest.mark.parametrize("in_folder", [False, True])
+@pytest.mark.parametrize(
+    "halves",
+    [({"version": "2"}, {"percent": 0}), (CANARY, {"percent": 0, "version": "2"})],
+    ids=["completed", "replaced"],
+)
+def test_files_in_a_folder_combine_like_sources(halves, in_folder):
+    files = {name: document({"canary": half}) for name, half in zip("ab", halves, strict=True)}
+    files["b"]["rpcfw"]["rules"]["service"] = {"Mail": {"retries": 1}}
+    combined = combine([("folder", Folder(files, {}))] if in_folder else [*files.items()])
+    assert combined.rules.services[SERVICE].canary.model_dump(exclude_defaults=True) == {
+        "percent": 0,
+        "version": "2",
+    }
+    assert ["did you mean services" in each for each in combined.problems] == [True]
+
+
+async def test_the_next_client_starts_with_the_last_good_rules(tmp_path):
+    (path := tmp_path / "a.json").write_text(json.dumps(document({"timeout_s": 6000})))
+    rules = TrafficRules(path)
+    for text in (json.dumps(document({"timeout_s": 600})), "{"):
+        path.write_text(text)
+        async with serve(Warehouse("a"), listen="mem://a"), connect("mem://a", rules=rules) as client:
+            assert 100 < await client.stub(Stock).left_s() < 700
