@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 from collections.abc import Sequence
 from typing import Any
 
@@ -50,7 +51,9 @@ async def _check(rules: Rules, urls: Sequence[str]) -> list[str]:
                 TargetServers(Access(url), TIMEOUT_S * 0.75, show_notices=False) as servers,
             ):
                 if (registry := servers.registry) is not None:
-                    names = frozenset(target.removeprefix("/").partition("/")[0] for target in rules.services)
+                    names = frozenset(
+                        re.sub(r"^/|/.*|([A-Z]\w*)\.[a-z]\w*$", r"\1", target) for target in rules.services
+                    )
                     with contextlib.suppress(RpcError):  # DNS and Kubernetes cannot list their services
                         names = await registry.services()
                     for name in names:

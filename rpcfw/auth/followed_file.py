@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -23,14 +24,30 @@ class FollowedText:
 
     def __init__(self, path: Path, parse: Callable[[bytes], str]) -> None:
         self._file = FollowedFile(path, parse)
-        self._text = self._file.read()
+        folder = os.environ.get("RPCFW_WORKER_COPIES")  # a private folder that the workers share
+        self._copy = Path(folder, hashlib.sha256(bytes(path)).hexdigest()) if folder else None
+        try:
+            self._keep(self._file.read())
+        except ValueError as error:
+            if not (os.environ.get("RPCFW_WORKER_CRASHED") and self._copy and self._copy.exists()):
+                raise
+            logger.warning("%s; still using its previous content", error)
+            self._text = self._copy.read_text("utf-8")
         self._is_regular = path.is_file()  # a pipe can only be read once
 
     def __call__(self) -> str:
         """Return the contents, checking the file at most once a second."""
         with contextlib.suppress(RuntimeError):  # no event loop is running yet
-            self._text = (self._is_regular and self._file.changed()) or self._text
+            if self._is_regular and (text := self._file.changed()):
+                self._keep(text)
         return self._text
+
+    def _keep(self, text: str) -> None:
+        self._text = text
+        if self._copy:
+            with contextlib.suppress(OSError):
+                (draft := self._copy.with_suffix(f".{os.getpid()}")).write_text(text, "utf-8")
+                draft.replace(self._copy)
 
 
 class FollowedFile(Generic[T]):

@@ -183,8 +183,9 @@ class Config(Generic[T]):
         return {
             index: document
             for index, copy in self._copies.items()
-            if (copy.is_cache or os.environ.get("RPCFW_WORKER_CRASHED"))
-            and (document := copy.restore(self._sources[index])) is not None
+            if (document := copy.restore(self._sources[index]))
+            is not None  # any new worker notices lost data
+            and (copy.is_cache or os.environ.get("RPCFW_WORKER_CRASHED"))
         }
 
     @contextlib.contextmanager

@@ -55,7 +55,7 @@ def _expanded(value: Any) -> Any:
     def replace(found: re.Match[str]) -> str:
         if found[1] is None:
             return found[0]
-        if (text := os.environ.get(found[1]) or found[2]) is None:
+        if (text := os.environ.get(found[1]) or found[2]) is None or (text == found[2] and ":?" in found[0]):
             raise ValueError(f"the variable {found[1]} is not set; set it, or write ${{{found[1]}:-default}}")
         is_host = found.string.endswith("://", 0, found.start())
         return (

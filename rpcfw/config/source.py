@@ -219,7 +219,11 @@ def _parse_env(text: str) -> Any:
             parts: list[Any] = list(parse_variables(binding.value))
             is_unset = any(getattr(part, "default", "") is None and part.name not in known for part in parts)
             written = original.partition("=")[2].lstrip()
-            if written.startswith("'") and is_unset:
+            if (
+                written.startswith("'")
+                and is_unset
+                and not any(getattr(part, "name", "") in known for part in parts)
+            ):
                 value, parts, is_unset = binding.value, [], False
             for part in parts:
                 value += part.resolve(known)

@@ -38,6 +38,7 @@ REQUIRED = {
     "raft backup": "backup",
     "raft restore": "shop.py --data data",
     "rules set": "rules.toml A weight 1",
+    "rules show": "rules.toml",
     "rules unset": "rules.toml A weight",
     **{f"raft {name}": "127.0.0.1:2" for name in ("add", "remove", "transfer")},
 }
@@ -97,6 +98,9 @@ def test_an_address_is_a_url_or_a_host_and_port(command, flag, rpcfw, folder, mo
     monkeypatch.setenv("RPCFW_ENDPOINT", "mem://unused")
     monkeypatch.setenv("RPCFW_REGISTRY", "mem://unused")
     rest = [] if flag == "address" else REQUIRED.get(command, "").split()
+    if command.startswith("rules") and flag == "--registry":
+        rpcfw("rules", "set", "rules.toml", "A", "retries", "1")
+        rest = [word.replace("weight", "retries") for word in rest]
     for address in ("127.0.0.1:1", "[::1]:1", "localhost:1"):
         for typed in (address, f"{SCHEMES.get(flag, 'tcp')}://{address}"):
             with pytest.raises(Parsed, match=re.escape(f"tcp://{address}")):

@@ -18,6 +18,7 @@ from rpcfw.config.rules.matching import RuleKey
 from rpcfw.config.rules.model import FORMAT, Rules, TargetRules, address_of
 from rpcfw.config.snapshot import Layer, Setting, Snapshot
 from rpcfw.config.source import ConfigError, Folder, Variable, merged
+from rpcfw.config.values import CommentedOut
 
 
 class Combined(NamedTuple):
@@ -112,7 +113,7 @@ def split(name: str, document: dict[str, Any], problems: list[str] | None = None
                     merged(found[rule], value) if is_table and not _is_valid(file, rule, value) else value
                 )
         return found
-    section = Snapshot(_Unchecked, "rpcfw", [(name, document)], {}).value.rules
+    section = Snapshot(_Unchecked, "rpcfw", [(name, _without_comments(document))], {}).value.rules
     Snapshot(Rules, "rpcfw.rules", [(name, {"rpcfw": {"rules": {"format": section.format}}})], {})
     try:
         Snapshot(Rules, "rpcfw.rules", [(name, {"rpcfw": {"rules": section.model_extra}})], {})
@@ -131,6 +132,15 @@ def split(name: str, document: dict[str, Any], problems: list[str] | None = None
     return found
 
 
+def _without_comments(table: dict[str, Any]) -> dict[str, Any]:
+    """Remove the tables whose entries are all commented out, since they must not cancel an earlier rule."""
+    return {
+        key: _without_comments(value) if isinstance(value, dict) else value
+        for key, value in table.items()
+        if not isinstance(value, CommentedOut)
+    }
+
+
 def _address(key: str) -> str:
     with contextlib.suppress(ValueError):
         return address_of(key)
@@ -138,6 +148,10 @@ def _address(key: str) -> str:
 
 
 def _checked(name: str, rule: RuleKey, value: Any, earlier: Any) -> Any:
+    with contextlib.suppress(ValueError, KeyError):  # a Snapshot of each rule would be ten times slower
+        return by_key(
+            Rules(**_document({rule: value})["rpcfw"]["rules"]).model_dump(exclude_unset=True)["services"]
+        )[rule]
     try:
         rules = Snapshot(Rules, "rpcfw.rules", [(name, _document({rule: value}))], {}).value
     except ConfigError:

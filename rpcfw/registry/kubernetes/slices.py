@@ -99,6 +99,7 @@ def registrations(
     Raises:
         LookupError: If there are pods, but none has the selected address family and port.
     """
+    slices = list(slices)
     filled = sorted((part for part in slices if part.endpoints), key=lambda part: part.metadata.name)
     if not filled:
         return []
@@ -107,7 +108,8 @@ def registrations(
     if not families:
         raise LookupError(f"no {' or '.join(_FAMILIES[options.family])} addresses; check its ipFamilies")
     used = [part for part in filled if part.address_type == families[0]]
-    ports = [*zip(used, _ports_of(used, options), strict=True)]
+    empty = [part for part in slices if not part.endpoints]  # they still show which ports the Service has
+    ports = [*zip(used, _ports_of(used + empty, options), strict=False)]
     if not any(port for _, port in ports):
         names = {f"{port.name or port.port}/{port.protocol}" for part in filled for port in part.ports or ()}
         raise LookupError(
