@@ -8,16 +8,18 @@ import difflib
 import functools
 import re
 import types
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from decimal import Decimal
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
 from pydantic import AliasChoices, AliasPath, RootModel, SecretBytes
 from pydantic.fields import FieldInfo
 
+from rpcfw._core.hints.aliases import aliased, is_alias
+from rpcfw._core.hints.scope import UnresolvedAnnotation
 from rpcfw._core.text.logs import get_logger
 from rpcfw.config.source import BinaryValue, ConfigError, FileValue, merged
-from rpcfw.config.values import CommentedOut, WrittenFloat
+from rpcfw.config.values import CommentedOut, FlatKey, WrittenFloat
 
 Key = tuple[str | int, ...]
 _SECRET_NAME = re.compile(
@@ -64,8 +66,10 @@ def is_secret(name: object, field: FieldInfo | None = None) -> bool:
     return is_declared or _SECRET_NAME.search(folded(name)) is not None
 
 
-def select(document: dict[str, Any], section: list[str], source: str) -> dict[str, Any]:
-    """Return the table at `section`, or an empty table. Raises ConfigError if it is not a table."""
+def select(
+    document: dict[str, Any], section: list[str], source: str, typos: list[ConfigError] | None = None
+) -> dict[str, Any]:
+    """Return the table at `section`, or an empty table. Adds anagrams to `typos`, and raises other errors."""
     for depth, part in enumerate(section):
         document = _nested(document, [folded(part)], source, tuple(section[:depth]))
         found = [value for key, value in document.items() if folded(key) == folded(part)]
@@ -74,8 +78,11 @@ def select(document: dict[str, Any], section: list[str], source: str) -> dict[st
         others = [] if found else [folded(key).partition(".")[0] for key in document]
         is_own = section[0] == "rpcfw"
         for near in difflib.get_close_matches(folded(part), others, 1, 0.8 if is_own else 0.75):
-            if is_own or (near.isalpha() and sorted(near) == sorted(folded(part))):
-                raise ConfigError(source, near, f"unknown key; did you mean {part}?")
+            error = ConfigError(source, near, f"unknown key; did you mean {part}?")
+            if is_own:
+                raise error
+            if typos is not None and near.isalpha() and sorted(near) == sorted(folded(part)):
+                typos.append(error)
             warn_once(source, near, f"ignored; did you mean {part}?")  # it may belong to another program
         document = (found[0] if found else None) or {}
     return document
@@ -92,24 +99,28 @@ def _nested(table: dict[str, Any], names: Collection[str], source: str, key: Key
         if folded(dotted((*key, written, ""))).startswith("rpcfw.rules."):  # service names contain dots
             raise ConfigError(source, dotted((*key, written)), "write traffic rules as nested tables")
         head = spellings.setdefault(folded(head), head)
-        old, new = result.get(head) or {}, {rest: result.pop(written)}
+        old, new = result.get(head) or {}, {FlatKey(rest) if "." in rest else rest: result.pop(written)}
         if not isinstance(old, dict) or merged(old, new) != merged(new, old):
             raise ConfigError(source, dotted((*key, written)), "this key is set twice; remove one")
         result[head] = merged(old, new)
     return result
 
 
+@dataclasses.dataclass
 class KeyMatcher:
     """Rewrites the keys of one source to the names that pydantic expects, so that sources can be merged.
 
     Args:
         source: The name of the source, for errors.
         secrets: Receives the text of each secret value.
+        types_at: Returns the declared types of a key.
         is_strict: Whether unknown keys are errors in models that do not configure `extra`.
     """
 
-    def __init__(self, source: str, secrets: set[str], *, is_strict: bool) -> None:
-        self._source, self._secrets, self._is_strict = source, secrets, is_strict
+    source: str
+    secrets: set[str] = dataclasses.field(repr=False)
+    types_at: Callable[[Key], list[Any]]
+    is_strict: bool
 
     def match(self, value: Any, hint: Any, key: Key, *, hidden: bool = False) -> Any:
         """Return `value`, of the type `hint`, with rewritten keys. Raises ConfigError for an unknown key."""
@@ -123,10 +134,14 @@ class KeyMatcher:
                 return self._match_model(value, hint, key, hidden)
             inner = arguments[-1] if isinstance(origin, type) and issubclass(origin, Mapping) else None
             fields = _field_types(declared)
-            match = KeyMatcher(self._source, self._secrets, is_strict=self._is_strict and not fields).match
+            match = dataclasses.replace(self, is_strict=self.is_strict and not fields).match
             unset = {folded(name): name for name in fields if name not in value}
-            value = _nested(value, {*map(folded, fields)}, self._source, key)
+            heads = {folded(name).partition(".")[0] for name in value if isinstance(name, FlatKey)}
+            if any(Any in self.types_at((*key, head)) for head in heads):
+                raise ConfigError(self.source, dotted(key), "a dotted key is ambiguous; use nested tables")
+            value = _nested(value, heads if _is_table(inner) else {*map(folded, fields)}, self.source, key)
             names = [name if name in fields else unset.pop(folded(name), name) for name in value]
+            names = [str(name) if isinstance(name, FlatKey) else name for name in names]
             return {
                 name: match(item, fields.get(name, inner), (*key, name), hidden=hidden or is_secret(name))
                 for name, item in zip(names, value.values(), strict=True)
@@ -135,13 +150,15 @@ class KeyMatcher:
             inner = arguments[0] if len(arguments) == 1 or ... in arguments else None
             return [self.match(item, inner, (*key, at), hidden=hidden) for at, item in enumerate(value)]
         if isinstance(value, WrittenFloat):
-            value = Decimal(value.text) if hint is Decimal else float(value)
+            kinds, exact = self.types_at(key), Decimal(value.text)
+            is_plain = float in kinds or Any in kinds or (int in kinds and exact == exact.to_integral_value())
+            value = exact if Decimal in kinds and not is_plain else float(value)
         if isinstance(value, BinaryValue):
             if hint not in (bytes, SecretBytes, None):
-                raise ConfigError(self._source, dotted(key), "not text; save it as UTF-8, or declare bytes")
+                raise ConfigError(self.source, dotted(key), "not text; save it as UTF-8, or declare bytes")
             value, hidden = bytes.fromhex(value), True
         if hidden or isinstance(value, FileValue):
-            self._secrets.add(str(value))
+            self.secrets.add(str(value))
         return str(value) if type(value) is FileValue else value
 
     def _match_model(self, table: dict[str, Any], model: Any, key: Key, hidden: bool) -> dict[str, Any]:
@@ -154,12 +171,18 @@ class KeyMatcher:
             names = names_of(name, declared)
             known |= dict.fromkeys(names, (names[0], declared))
         loose = {folded(name): entry for name, entry in known.items()}
-        extra = getattr(model, "model_config", {}).get("extra") or ("forbid" if self._is_strict else "ignore")
+        extra = getattr(model, "model_config", {}).get("extra") or ("forbid" if self.is_strict else "ignore")
+        tables = {
+            name for name, (_, field) in loose.items() if "." in name or _is_table(field and field.annotation)
+        }
         if any(each.info.mode != "after" for each in model.__pydantic_decorators__.model_validators.values()):
-            extra = "allow"  # the validator may accept other keys
-        else:
-            tables = {name for name, (_, field) in loose.items() if "." in name or _is_table(field)}
-            table = _nested(table, tables, self._source, key)
+            extra = "allow"  # the validator may accept other keys, so undeclared ones stay flat
+            tables |= {
+                name
+                for name in map(folded, table)
+                if "." in name and not types_at(model, tuple(name.split(".")))
+            }
+        table = _nested(table, tables, self.source, key)
         result: dict[str, Any] = {}
         for written, value in table.items():
             entry = known.get(written) or loose.get(folded(written))
@@ -174,29 +197,53 @@ class KeyMatcher:
                     and (not near or written[:1].isupper())
                 ):
                     hint = f'put a name with dots in quotes: "{key[-1]}.{written}"'
-                raise ConfigError(self._source, dotted((*key, written)), f"unknown key; {hint}")
-            if entry is None and self._is_strict and extra == "ignore":
+                raise ConfigError(self.source, dotted((*key, written)), f"unknown key; {hint}")
+            if entry is None and self.is_strict and extra == "ignore":
                 for meant in difflib.get_close_matches(folded(written), loose, 1, 0.85):
-                    warn_once(self._source, dotted((*key, written)), f"ignored; did you mean {meant}?")
+                    warn_once(self.source, dotted((*key, written)), f"ignored; did you mean {meant}?")
             name, field = entry or (written, None)
-            if field and isinstance(value, dict) and not value and _keeps_default(field, value):
+            is_hidden = hidden or is_secret(name, field) or is_secret(written)
+            matched = self.match(value, field and field.annotation, (*key, name), hidden=is_hidden)
+            is_empty = isinstance(value, CommentedOut) or (isinstance(matched, dict) and not matched)
+            if field and is_empty and _keeps_default(field, value):
                 continue
             if name in result:
-                raise ConfigError(self._source, dotted((*key, written)), f"{name} is set twice; remove one")
-            is_hidden = hidden or is_secret(name, field) or is_secret(written)
-            result[name] = self.match(value, field and field.annotation, (*key, name), hidden=is_hidden)
+                raise ConfigError(self.source, dotted((*key, written)), f"{name} is set twice; remove one")
+            result[name] = matched
         return result
 
 
-def _is_table(field: FieldInfo | None) -> bool:
-    kinds = [get_origin(member) or member for member in _members(field and field.annotation)]
+def types_at(hint: Any, key: Key) -> list[Any]:
+    """Return the types that `hint` declares at `key`, through unions, aliases and root models."""
+    found: list[Any] = []
+    for kind in _members(hint):
+        arguments, origin = get_args(kind), get_origin(kind) or kind
+        if is_alias(kind) or hasattr(kind, "__supertype__"):
+            with contextlib.suppress(UnresolvedAnnotation):
+                found += types_at(aliased(kind) if is_alias(kind) else kind.__supertype__, key)
+        elif getattr(kind, "__pydantic_root_model__", False):
+            found += types_at(kind.model_fields["root"].annotation, key)
+        elif not key or kind is Any:
+            found.append(kind)
+        elif fields := _field_types(kind):
+            name = key[0] if key[0] in fields else {folded(each): each for each in fields}.get(folded(key[0]))
+            found += types_at(fields[str(name)], key[1:]) if name else []
+        elif origin is tuple and isinstance(at := key[0], int):
+            found += types_at(dict(enumerate(arguments)).get(0 if ... in arguments else at, Any), key[1:])
+        elif origin is dict or (arguments and isinstance(origin, type)):
+            found += types_at(arguments[-1] if arguments else Any, key[1:])
+    return found
+
+
+def _is_table(hint: Any) -> bool:
+    kinds = [get_origin(member) or member for member in _members(hint)]
     return any(kind in (dict, Mapping) or _field_types(kind) for kind in kinds)
 
 
-def _keeps_default(field: FieldInfo, empty: dict[str, Any]) -> bool:
+def _keeps_default(field: FieldInfo, empty: object) -> bool:
     """Return whether an empty table sets nothing. Otherwise, it clears a dict or enables an optional table."""
     if isinstance(empty, CommentedOut) and type(None) in get_args(field.annotation):
-        return _is_table(field) and not field.is_required()
+        return _is_table(field.annotation) and not field.is_required()
     return field.default is not None and not field.is_required() and bool(_field_types(field.annotation))
 
 

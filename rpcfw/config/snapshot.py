@@ -5,11 +5,11 @@ from __future__ import annotations
 import dataclasses
 import functools
 import re
-from collections.abc import Iterator, Sequence
-from typing import Any, Generic, NamedTuple, TypeVar
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Generic, NamedTuple, TypeVar, get_args, get_origin
 
 import pydantic_settings as settings
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel, SecretBytes, SecretStr, ValidationError
 from pydantic_core import to_jsonable_python
 from pydantic_settings.sources.utils import parse_env_vars
 
@@ -22,6 +22,7 @@ from rpcfw.config.keys import (
     leaves,
     names_of,
     select,
+    types_at,
     unwrapped,
     warn_once,
 )
@@ -34,6 +35,7 @@ _MASK = "***"
 _QUOTED_ERRORS = ("int_", "float_", "bool_", "finite_", "greater_", "less_", "literal_", "enum")
 """The types of pydantic errors that quote the value. They concern fields that do not hold free text."""
 _PLACEHOLDER = re.compile(r"\$\{[A-Z_][A-Z\d_]*(:[^${}]*)?\}")
+_SERVICE_LINK = re.compile(r"(.*_)?port=(tcp|udp|sctp)://.*")  # Kubernetes sets NAME_PORT for each service
 _CREDENTIALS = (
     r"(://[^:/@\s]*:)(?:\S*|[^@/]*)(?=@)",  # SQLAlchemy accepts passwords that are not percent-encoded
     r"(https?://)[^:/@\s]+(?=@)",
@@ -64,6 +66,8 @@ class Snapshot(Generic[T]):
         self._secrets: set[str] = set()
         self._layers: list[Layer] = []
         self._placeholders: list[tuple[str, Key]] = []
+        self._variables: list[tuple[Layer, str, Variable]] = []
+        self._typos: list[ConfigError] = []
         below, above = self._sources_of_class(model)
         for name, values in below:
             self._add(name, values, is_strict=False)
@@ -73,6 +77,11 @@ class Snapshot(Generic[T]):
         for name, values in above:
             self._add(name, values, is_strict=False)
         self._add("command line", overrides)
+        if self._typos and not self._layers:
+            raise self._typos[0]
+        for (name, values), variable, value in self._variables:
+            if any(self._source_of(key) == name for key, _ in leaves(values)):
+                _check_variable(name, variable, value)
         self._secrets.discard("")
         self.value = self._validate()
         shown = dict(leaves(self._masked(self.value))) if self._placeholders else {}
@@ -90,8 +99,19 @@ class Snapshot(Generic[T]):
 
     def _add(self, name: str, values: dict[str, Any], *, is_strict: bool = True) -> None:
         if values:
-            matcher = KeyMatcher(name, self._secrets, is_strict=is_strict)
+            matcher = KeyMatcher(name, self._secrets, self._types_at, is_strict)
             self._layers.append((name, matcher.match(values, self._model, tuple(self._section))))
+
+    def _types_at(self, key: Key) -> list[Any]:
+        is_ours = [*map(folded, key[: len(self._section)])] == [*map(folded, self._section)]
+        return types_at(self._model, key[len(self._section) :]) if is_ours else []
+
+    def _value_at(self, place: Sequence[str]) -> Any:
+        found: Any = functools.reduce(merged, (values for _, values in self._layers), dict[str, Any]())
+        for part in place:
+            table = found if isinstance(found, dict) else {}
+            found = table.get(part, {folded(name): item for name, item in table.items()}.get(part))
+        return found
 
     def _add_document(self, name: str, document: dict[str, Any]) -> None:
         variables: dict[str, tuple[str, Variable]] = {}
@@ -104,21 +124,20 @@ class Snapshot(Generic[T]):
                         self._placeholders.append((file, key))
         for variable, (source, value) in variables.items():
             if self._add_variable(source, variable, value):
-                _check_variable(source, variable, value)
+                self._variables.append((self._layers[-1], variable, value))
 
     def _add_variable(self, source: str, variable: str, value: Variable) -> bool:
         """Add a line of a .env file, or a file with one value. Returns whether it is meant for this class."""
         is_file, key = isinstance(value, FileValue), folded(variable)
         prefix = folded(self._model.model_config.get("env_prefix", ""))
-        for place, model in _settings_classes(self._model):
-            for name in (variable, variable.replace("-", "_")):
-                spellings = [name, prefix + name] if is_file and not place else [name]
-                values = _as_variable(model, source, spellings, value)
-                if values := _qualified(model, values) if place else values:
-                    self._secrets.update([str(value)] if is_file else [])
-                    self._add(source, _below(place, values))
-                    return True
-        written = variable.casefold()  # a dictionary's key keeps its hyphens
+        for name in (variable, variable.replace("-", "_")):
+            if values := _as_variable(
+                self._model, source, [name, prefix + name] if is_file else [name], value
+            ):
+                self._secrets.update([str(value)] if is_file else [])
+                self._add(source, values)
+                return True
+        written = variable.casefold()
         if key.startswith("rpcfw_") and "__" not in key:
             return False  # such as RPCFW_CORE
         if key.startswith("rpcfw_"):
@@ -129,7 +148,17 @@ class Snapshot(Generic[T]):
             path = [written]
         else:
             return False  # meant for another program
-        parts = re.split(r"\.|[-_]{2}", ".".join(path))
+        parts: list[str] = []
+        for part in re.split(r"\.|[-_]{2}", ".".join(path)):
+            kinds = self._types_at(tuple(parts))
+            earlier = self._value_at(parts[len(self._section) :]) if parts and kinds else None
+            is_text = all(kind in (str, bytes, SecretStr, SecretBytes) for kind in kinds)
+            if is_file and is_text and isinstance(earlier, str | bytes):  # such as deploy_key.pub
+                warn_once(source, "", f"ignored, because {parts[-1]} is not a table")
+                return False
+            taken = earlier if isinstance(earlier, dict) else {}
+            keeps_hyphens = any(map(_has_free_keys, kinds)) and folded(part) not in taken
+            parts.append(part if keeps_hyphens else folded(part))
         if not value or not self._add_tables(source, _below(parts, value if is_file else str(value))):
             return False
         return any(name in self._model.model_fields for name in self._layers[-1][1])
@@ -137,19 +166,23 @@ class Snapshot(Generic[T]):
     def _add_tables(self, name: str, document: dict[str, Any]) -> bool:
         if not self._section:
             document = {key: value for key, value in document.items() if folded(key).split(".")[0] != "rpcfw"}
-        self._add(name, values := select(document, self._section, name))
+        self._add(name, values := select(document, self._section, name, self._typos))
         return bool(values)
 
     def _add_nested_environment(self) -> None:
         """Add the variables of nested settings classes, which would otherwise rank below the documents."""
-        for place, model in _settings_classes(self._model):
-            table: Any = functools.reduce(merged, (values for _, values in self._layers), dict[str, Any]())
-            for part in place:
-                table = table.get(part) if isinstance(table, dict) else None
+        classes = list(_settings_classes(self._model))
+        prefixes = [folded(model.model_config.get("env_prefix", "")) for _, model in classes]
+        for (place, model), prefix in zip(classes, prefixes, strict=True):
+            table = self._value_at(place)
             for name, values in self._sources_of_class(model)[1] if place and isinstance(table, dict) else ():
-                self._add(name, _below(place, own := _qualified(model, values)), is_strict=False)
-                for field in (values.keys() - own.keys()) & table.keys():
-                    warn_once(name, dotted((*place, field)), f"ignored; give {model.__name__} an env_prefix")
+                links = {key for key, item in values.items() if _SERVICE_LINK.match(f"{folded(key)}={item}")}
+                own = _qualified(model, prefix) - links if prefix and prefixes.count(prefix) == 1 else ()
+                self._add(
+                    name, _below(place, {key: values[key] for key in values if key in own}), is_strict=False
+                )
+                for field in (values.keys() - own - links) & table.keys():
+                    warn_once(name, dotted((*place, field)), "ignored; use an env_prefix for this table only")
 
     def _sources_of_class(self, model: type[BaseModel]) -> tuple[list[Layer], list[Layer]]:
         """Read a class's own sources. Returns those below the documents, and the environment and those above."""
@@ -255,14 +288,25 @@ def _settings_classes(model: Any, *parents: type) -> Iterator[tuple[list[str], t
             yield [(names_of(name, field) or [name])[0], *place], inner
 
 
-def _qualified(model: type[settings.BaseSettings], values: dict[str, Any]) -> dict[str, Any]:
-    """Return the values of variables with a prefix or an alias. $USER is not meant for `database.user`."""
-    bare = () if model.model_config.get("env_prefix") else model.model_fields
-    return {name: value for name, value in values.items() if name not in bare}
+def _qualified(model: type[BaseModel], prefix: str) -> set[str]:
+    """Return the keys whose variables all start with `prefix`. $USER is not meant for `Field(alias="user")`."""
+    return {
+        key
+        for name, field in model.model_fields.items()
+        for key in names_of(name, field)
+        if not field.validation_alias
+        or all(folded(each).startswith(prefix) for each in names_of(name, field)[:-1])
+    }
+
+
+def _has_free_keys(kind: Any) -> bool:
+    return kind in (Any, dict) or (get_origin(kind) in (dict, Mapping) and get_args(kind)[:1] == (str,))
 
 
 def _as_variable(model: Any, source: str, spellings: list[str], value: str) -> dict[str, Any]:
     """Return the settings that an environment variable with one of these names would set."""
+    if not issubclass(model, settings.BaseSettings):
+        return {}
     reader = settings.EnvSettingsSource(model)
     options = bool(reader.case_sensitive), bool(reader.env_ignore_empty), reader.env_parse_none_str
     text = value if isinstance(value, BinaryValue) else str(value)
@@ -273,7 +317,9 @@ def _as_variable(model: Any, source: str, spellings: list[str], value: str) -> d
 def _check_variable(source: str, name: str, value: Variable) -> None:
     if value.is_incomplete:
         reason = "a variable in ${...} is not set; set it, write ${NAME:-default}, or use single quotes"
-        if value and (is_secret(name) or folded(name).startswith("rpcfw_")):
+        if value and (
+            is_secret(re.sub(r"(?<!api)_keys?$", "", folded(name))) or folded(name).startswith("rpcfw_")
+        ):
             raise ConfigError(source, name, reason)
         warn_once(source, name, reason)
     elif value.is_ambiguous:

@@ -11,6 +11,10 @@ class CommentedOut(dict[str, Any]):
     """A YAML table whose entries are all commented out, as opposed to `null`."""
 
 
+class FlatKey(str):
+    """The rest of a key such as "engine.pool.size", as opposed to a dictionary's key that contains dots."""
+
+
 class WrittenFloat(float):
     """A number with its original digits, for `Decimal` fields."""
 

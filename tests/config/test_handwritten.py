@@ -4,12 +4,14 @@ import dataclasses
 import json
 from decimal import Decimal
 from pathlib import Path
+from typing import Any, Literal, NewType
 
 import pytest
 import tomlkit
 import yaml
-from pydantic import BaseModel, Field, SecretBytes
+from pydantic import BaseModel, Field, RootModel, SecretBytes, create_model, model_validator
 from pydantic_settings import BaseSettings
+from typing_extensions import TypeAliasType
 
 from rpcfw.config import Config, ConfigError, Options, keys, open_source
 
@@ -165,8 +167,95 @@ def test_the_variables_of_a_nested_class_rank_between_files_and_overrides(format
     assert Config(Shop, source, overrides={"mail": {"host": "flag"}}).current.mail.host == "flag"
 
 
-def test_a_dotenv_source_sets_the_variables_of_a_nested_class():
-    assert Config(Shop, save(".env", "SHOPMAIL_HOST=a")).current.mail.host == "a"
+@pytest.mark.parametrize("default", [None, Mail(host="prod"), Field(default_factory=Mail)])
+def test_a_dotenv_line_without_the_outer_prefix_is_ignored(default):
+    class Search(BaseSettings):
+        hosts: list[str] = []
+
+    model = create_model("App", __base__=Shop, mail=(Mail | None, default), search=(Search | None, None))
+    assert Config(model, save(".env", "SHOPMAIL_HOST=a\nHOSTS=a,b")).current == model()
+
+
+@pytest.mark.parametrize("prefix", ["", "REDIS_"])
+def test_shared_prefixes_aliases_and_service_links_do_not_override_files(prefix, monkeypatch):
+    class Redis(BaseSettings, env_prefix=prefix):
+        name: str = Field(alias="user")
+        port: int
+
+    class App(Shop):
+        bulk: Mail
+        redis: Redis
+
+    for name, value in {"SHOPMAIL_HOST": "env", "USER": "root", "REDIS_PORT": "tcp://127.0.0.1:1"}.items():
+        monkeypatch.setenv(name, value)
+    app = Config(App, save("a.yaml", "bulk: {host: b}\nredis: {user: shop, port: 2}")).current
+    assert (app.mail.host, app.bulk.host, app.redis.name, app.redis.port) == ("env", "b", "shop", 2)
+
+
+@pytest.mark.parametrize("text", ["a:\n# host: x", "a: {cache: {}}", "a:\n  cache:\n    # max_items: 5"])
+def test_a_table_without_values_keeps_the_default(text):
+    inner = create_model("Inner", __base__=Database, cache=(Cache, Cache()))
+    model = create_model("App", a=(inner, inner(host="prod")))
+    assert Config(model, save("a.yaml", text)).current.a.host == "prod"
+
+
+@pytest.mark.parametrize(
+    ("hint", "text", "expected"),
+    [
+        (NewType("Money", Decimal), DIGITS, DIGITS),
+        (TypeAliasType("Amount", Decimal), DIGITS, DIGITS),
+        (Decimal | Literal["unlimited"], DIGITS, DIGITS),
+        (list[tuple[int, Decimal]], f"[[1, {DIGITS}]]", DIGITS),
+        (RootModel[dict[str, Decimal]], f"{{x = {DIGITS}}}", DIGITS),
+        (Decimal | float, "1.50", "a=1.5)"),
+        (int | Decimal, "1e3", "a=1000)"),
+    ],
+)
+def test_a_decimal_keeps_its_digits_inside_other_types(hint, text, expected):
+    assert expected in repr(Config(create_model("App", a=(hint, ...)), save("a.toml", f"a = {text}")).current)
+
+
+def test_dotted_keys_work_with_validators_and_dictionaries():
+    class App(Shop):
+        shards: dict[str, Database] = {}
+        engine: dict[str, Any] = {}
+
+        @model_validator(mode="before")
+        @classmethod
+        def rename(cls, values):
+            return values | {"password": values.get("database.pwd", "")}
+
+    text = "database.host: a\ndatabase.pwd: b\nshards.eu.host: c\nengine: {x.y: 1}"
+    app = Config(App, save("a.yaml", text)).current
+    assert (app.database.host, app.password, app.shards["eu"].host, app.engine) == ("a", "b", "c", {"x.y": 1})
+    assert Config(Shop, save("a.yaml", "labels.a.b: c")).current.labels == {"a.b": "c"}
+    with pytest.raises(ConfigError, match="nested tables"):
+        Config(App, save("a.yaml", "engine.pool.size: 5")).explain()
+
+
+def test_hyphenated_files_set_existing_keys_and_extra_fields():
+    class App(BaseModel, extra="allow"):
+        labels: dict[str, str]
+
+    save("d/api-key", "k")
+    app = Config(App, write("toml", "labels/acme_eu", "old"), save("d/labels.acme-eu", "new")).current
+    assert app.model_dump() == {"labels": {"acme_eu": "new"}, "api_key": "k"}
+
+
+def test_an_unset_variable_is_accepted_outside_an_effective_password(monkeypatch):
+    monkeypatch.setenv("SHOP_PASSWORD", "real")
+    shop = Config(Shop, save(".env", "SHOP_PASSWORD=a${NO_IP}\nSHOP_LABELS__CACHE_KEY=b${NO_IP}")).current
+    assert (shop.password, shop.labels) == ("real", {"cache_key": "b"})
+
+
+def test_an_anagram_is_accepted_if_the_section_is_in_another_file():
+    sources = write("toml", "posh/days", 3), write("yaml", "shpo/days", 3), write("json", "shop/price", 1)
+    assert Config(Shop, *sources, section="shop").current.price == 1
+
+
+def test_a_public_key_does_not_replace_its_private_key():
+    save("d/signing_key.pub", "public")
+    assert Config(Shop, save("d/signing_key", "k")).current.signing_key.get_secret_value() == b"k"
 
 
 def test_the_login_name_does_not_replace_a_nested_user(monkeypatch, caplog):
