@@ -365,3 +365,15 @@ async def test_an_update_whose_reply_is_lost_applies_once(store, monkeypatch):
         with pytest.raises(ConfigError, match="may have been applied"):
             await source.update(lambda document: {"n": document.get("n", 0) + 1})
         assert await source.read() == {"n": 1}
+
+
+@integration
+@only("redis")
+async def test_an_update_of_a_lost_key_starts_from_the_retained_document(store):
+    await store.write(b'{"a": 1}')
+    async with opened(store.url()) as source:
+        await source.read()
+        await source.update(lambda document: document | {"b": 2})
+        await store.write(None)
+        await source.update(lambda document: document | {"c": 3})
+        assert await source.read() == {"a": 1, "b": 2, "c": 3}

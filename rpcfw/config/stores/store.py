@@ -109,11 +109,14 @@ class StoreSource(abc.ABC):
         backoff = store_backoff(new_rng())
         try:
             for _ in range(_MAX_CONFLICTS):
-                stored = await self._get()
-                previous = b"" if stored is None else stored.data
-                data = dump_document(change(self._parse(stored)), self.name, self._format, previous)
+                base = stored = await self._get()
+                if stored is None and self._last and not await self._was_deleted():
+                    base = self._last  # readers still use the lost document, and this write replaces it
+                previous = b"" if base is None else base.data
+                data = dump_document(change(self._parse(base)), self.name, self._format, previous)
                 self._check_size(len(data))
                 if await self._put(data, None if stored is None else stored.version):
+                    self._last = self._last and Stored(data, None)
                     return
                 await asyncio.sleep(backoff.next_s())
         except StoreUnavailable as error:
@@ -152,7 +155,7 @@ class StoreSource(abc.ABC):
         """Return the JSON document at `KEY.suffix`, for updates only. It shares this source's connection."""
         sibling = copy.copy(self)
         sibling.name = f"{self.name} ({suffix})"
-        sibling._key, sibling._format = f"{self._key}.{suffix}", "json"
+        sibling._key, sibling._format, sibling._last = f"{self._key}.{suffix}", "json", None
         return sibling
 
     async def close(self) -> None:
