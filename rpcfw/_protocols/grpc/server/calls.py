@@ -118,6 +118,10 @@ class GrpcCall(ExchangeContext, eq=False):
         if self.task is False:
             self.finish()
         elif not self.method.spec.oneway:
+            # A client that times out resets the stream just before our deadline, due to latency and rounding.
+            now = asyncio.get_running_loop().time()
+            if self.deadline - now < min(0.05 * (self.timeout_s or 0), 1.0):
+                self.deadline = now
             self.dispatcher.cancel(self)
 
     def _hold(self, size: int) -> None:
