@@ -11,6 +11,7 @@ import dataclasses
 import hmac
 import os
 import secrets
+import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
@@ -19,7 +20,7 @@ import msgspec
 
 from rpcfw._core.call import current_call
 from rpcfw._core.interface import CallKind, idempotent, service
-from rpcfw._core.observers.observer import Observer, Side
+from rpcfw._core.observers.observer import Observer, RefusedRequest, Side
 from rpcfw._core.text.text_input import secret_text_of
 from rpcfw._server.server import Server
 from rpcfw.auth import bearer_token
@@ -63,6 +64,7 @@ class Report:
     incoming: dict[str, Totals]
     outgoing: dict[str, Totals]
     versions: dict[str, str] = dataclasses.field(default_factory=dict[str, str])
+    uptime_s: float | None = None
 
 
 class Statistics(Observer):
@@ -129,6 +131,12 @@ class _Incoming(CallMetrics):
         super().__init__(Side.SERVER)
         self.buckets_s, self.reporter = BOUNDS_S, reporter
 
+    def refuse(self, refused: RefusedRequest) -> None:
+        name = refused.path.removeprefix("/").partition("/")[0]
+        if not refused.known and name in self.reporter._versions:
+            refused = dataclasses.replace(refused, path=f"{name}/(unknown)", known=True)
+        super().refuse(refused)
+
 
 @service(STATISTICS)
 class StatisticsService:
@@ -138,6 +146,7 @@ class StatisticsService:
         self.incoming = _Incoming(self)
         self._token, self._instance, self._versions = token, instance, versions
         self._socket: Path | None = None
+        self._began = time.monotonic()
 
     @idempotent
     async def read(self) -> list[Report | None]:
@@ -154,9 +163,8 @@ class StatisticsService:
 
     def _report(self) -> Report:
         now, process = asyncio.get_running_loop().time(), f"{_process}-{os.getpid()}"
-        return Report(
-            self._instance, process, now, _totals(self.incoming), _totals(_outgoing), self._versions
-        )
+        totals = _totals(self.incoming), _totals(_outgoing)
+        return Report(self._instance, process, now, *totals, self._versions, time.monotonic() - self._began)
 
 
 @contextlib.asynccontextmanager

@@ -12,6 +12,7 @@ import msgspec
 
 import rpcfw
 from rpcfw._cli.call.inventory import SERVING, Entry
+from rpcfw._cli.console.effects import released
 from rpcfw._cli.console.fleet import Fleet
 from rpcfw._cli.console.forms import arguments_of, documentation
 from rpcfw._cli.console.rates import Timeline
@@ -23,6 +24,7 @@ from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.text.addresses import as_url
 from rpcfw.config.rules.document import validated
 from rpcfw.config.rules.matching import RuleKey, selects
+from rpcfw.config.rules.model import Rules
 from rpcfw.config.source import ConfigError
 from rpcfw.errors import Code, RpcError
 from rpcfw.generic import GenericError, generic_stub, schema_from
@@ -54,6 +56,7 @@ class Console:
         self._entries: list[Entry] = []
         self._state: dict[str, Any] = {"writable": bool(credentials.admin_token()), "rules": None}
         self._changed = Notifier()
+        self._editing = asyncio.Lock()  # concurrent edits would time out while competing for the history
 
     @rpcfw.local
     async def follow_fleet(self) -> None:
@@ -104,10 +107,12 @@ class Console:
         selector, addresses = table.canary or table.route.get(key or ""), {*table.weight, *table.disabled}
         listed = [entry.registration for entry in self._entries if entry.registration.service == service]
         found = [each.endpoint.address for each in listed if not selector or selects(selector, each)]
+        freed = released(target, self._rules.combined.rules, rules, self._entries) if table.canary else ""
         return {
+            "rule": self._rules.spelled(target, kind, key),
             "selected": [address for address in found if not addresses or address in addresses],
             "total": len(listed),
-            "warning": "; ".join(self._fleet.warnings(rules, self._entries).values()),
+            "warning": "; ".join(filter(None, [freed, *self._fleet.warnings(rules, self._entries).values()])),
         }
 
     async def unlock(self) -> None:
@@ -145,20 +150,24 @@ class Console:
         `expected` is the value that must still be in effect, in JSON. It is "null" if there must be no such rule.
         """
         await self.unlock()
-        rule, author = (target, kind, key), _signed(author)
+        rule, author = self._rules.spelled(target, kind, key), _signed(author)
         with _rejecting_input():
             new, old = ... if value is None else parse_json(value), parse_json(expected) if expected else ...
-            warning = await self._sources().edit(rule, new, old, author)
+            async with self._editing:
+                before = self._rules.combined.rules
+                warning = await self._sources().edit(rule, new, old, author)
         return self._edited(
-            rule, f"{author}: {'removed' if value is None else f'set to {value:.500}'}", warning
+            rule, before, f"{author}: {'removed' if value is None else f'set to {value:.500}'}", warning
         )
 
     async def undo(self, source: str, id: int, author: str = "") -> str | None:
         """Undo a change in the history of a source. Return a warning, if any."""
         await self.unlock()
         with _rejecting_input():
-            rule = await self._sources().undo(source, id, _signed(author))
-        return self._edited(rule, f"{_signed(author)}: undid change {id}")
+            async with self._editing:
+                before = self._rules.combined.rules
+                rule = await self._sources().undo(source, id, _signed(author))
+        return self._edited(rule, before, f"{_signed(author)}: undid change {id}")
 
     def _sources(self) -> RuleSources:
         if not self._rules.sources:
@@ -167,10 +176,13 @@ class Console:
             )
         return self._rules
 
-    def _edited(self, rule: RuleKey, action: str, warning: str = "") -> str | None:
+    def _edited(self, rule: RuleKey, before: Rules, action: str, warning: str = "") -> str | None:
         say(f"{action} ({' '.join(filter(None, rule))})")
         self._publish()
-        return warning or self._fleet.warnings(self._rules.combined.rules, self._entries).get(rule)
+        rules = self._rules.combined.rules
+        effect = self._fleet.warnings(rules, self._entries, previews=True).get(rule)
+        freed = released(rule[0], before, rules, self._entries)
+        return "; ".join(filter(None, [warning, effect, freed])) or None
 
     def _connect(self, service: str, address: str) -> rpcfw.Client:
         """Return a client for an instance that the registry lists. Without an address, prefer a healthy one."""

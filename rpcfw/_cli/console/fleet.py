@@ -11,8 +11,8 @@ import msgspec
 
 import rpcfw
 from rpcfw._cli.call.inventory import Entry, LiveInventory, ServerState, StatusClients
-from rpcfw._cli.console.rates import Rate, Timeline, Window, total
-from rpcfw._cli.console.rules import excluding_all
+from rpcfw._cli.console.effects import routing_warnings
+from rpcfw._cli.console.rates import ErrorCounts, Rate, Timeline, Window, total
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.metadata import grouped
 from rpcfw._protocols.calls.stub import make_stub, with_options
@@ -38,6 +38,7 @@ class _Pollers(StatusClients):
         self._slots = asyncio.Semaphore(2 * MAX_ENTRIES)
         self._token = token
         self.windows: dict[str, dict[str, Window]] = {}
+        self.errors = ErrorCounts(asyncio.get_running_loop().time())
         self.hints: dict[str, str] = {}
         self._probe_at: dict[str, float] = {}
 
@@ -92,6 +93,7 @@ class _Pollers(StatusClients):
         for report in filter(None, reports):  # a restarted server has a new ID, and so a new window
             windows[report.server] = self.windows.get(address, {}).get(report.server) or Window()
             windows[report.server].add(report)
+            self.errors.add(asyncio.get_running_loop().time(), report)
         return "Statistics are incomplete because a worker does not respond." if None in reports else ""
 
     async def forget(self, address: str) -> None:
@@ -124,7 +126,7 @@ class Fleet(LiveInventory):
         self._clients = self._polled = _Pollers(transports, token)
         self.timelines: dict[str, Timeline] = defaultdict(Timeline)
 
-    def warnings(self, rules: Rules, entries: Sequence[Entry]) -> dict[RuleKey, str]:
+    def warnings(self, rules: Rules, entries: Sequence[Entry], previews: bool = False) -> dict[RuleKey, str]:
         """Return the reason for each rule that matches nothing or leaves no instance."""
         by_service = grouped((entry.registration.service, entry) for entry in entries)
         instances = {name: [each.registration for each in by_service.get(name, ())] for name in self._listed}
@@ -133,9 +135,10 @@ class Fleet(LiveInventory):
             for service, names in state.methods.items():
                 methods.setdefault(service, set()).update(names)
         found = unmatched(rules, instances, methods, is_complete=not (self._names or self.problem))
-        return excluding_all(rules, by_service) | {
-            rule: f"it matches nothing: {why}" for rule, why in found.items()
-        }
+        warnings: dict[RuleKey, str] = {}
+        for name, table in rules.services.items():
+            warnings.update(routing_warnings(name, table, by_service.get(name, ()), previews))
+        return warnings | {rule: f"it matches nothing: {why}" for rule, why in found.items()}
 
     def summary(self, entries: Sequence[Entry]) -> dict[str, Any]:
         """Update the timelines. Return the services with their instances and methods, and the calls between them."""
@@ -144,7 +147,7 @@ class Fleet(LiveInventory):
         now, versions = asyncio.get_running_loop().time(), defaultdict[str, dict[str, Rate]](dict)
         methods: dict[str, dict[str, Rate]] = {}
         processes: dict[str, tuple[Window, set[str]]] = {}
-        counted: set[tuple[str, str]] = set()  # a server can be listed at several addresses
+        counted: dict[tuple[str, str], str] = {}  # the versions; a server can have several addresses
         for entry in entries:
             service, address = entry.registration.service, entry.registration.endpoint.address
             windows, own = self._polled.windows.get(address, {}), Rate()
@@ -152,11 +155,6 @@ class Fleet(LiveInventory):
             for server, window in windows.items():
                 version = version or window.versions.get(service, "")
                 of_version = versions[service].setdefault(version, Rate())
-                for (path, code), count in window.new_errors.items():
-                    if path.startswith(f"{service}/") and (server, service) not in counted:
-                        self.timelines[service].add_errors(
-                            now, (version, path.partition("/")[2], code), count
-                        )
                 processes.setdefault(window.process, (window, set()))[1].add(service)
                 by_method = methods.setdefault(service, defaultdict(Rate))
                 for path, rate in window.incoming.items():
@@ -165,7 +163,7 @@ class Fleet(LiveInventory):
                         if (server, service) not in counted:
                             by_method[path.partition("/")[2]].add(rate)
                             of_version.add(rate)
-                counted.add((server, service))
+                counted[server, service] = version
             shown = {key: value for key, value in entry.document().items() if key in _SHOWN}
             shown["version"] = version
             shown["reason"] = entry.reason.removesuffix(" (--timeout)")  # the console has no such option
@@ -174,9 +172,11 @@ class Fleet(LiveInventory):
         totals = {service: total(rates.values()) for service, rates in methods.items()}
         for service, rate in totals.items():
             self.timelines[service].add(now, rate)
-        for windows in self._polled.windows.values():
-            for window in windows.values():
-                window.new_errors.clear()
+        for (server, path, code), count in self._polled.errors.take(now).items():
+            service, _, method = path.partition("/")
+            if service in instances:
+                version = counted.get((server, service), "") if server else "(callers)"
+                self.timelines[service].add_errors(now, (version, method, code), count)
         services = [
             {
                 "name": name,

@@ -62,23 +62,45 @@ class Window:
         self._reports: deque[Report] = deque(maxlen=_REPORTS)
         self.process = ""
         self.versions: dict[str, str] = {}
-        self.new_errors: Counter[tuple[str, str]] = Counter()  # by path and code; the reader clears them
         self.incoming: dict[str, Rate] = {}
         self.outgoing: dict[str, Rate] = {}
 
     def add(self, report: Report) -> None:
         """Add a report and update the rates."""
-        for path, new in report.incoming.items() if self._reports else ():
-            old = self._reports[-1].incoming.get(path, _NO_CALLS)
-            if new.errors > old.errors:  # older servers report no codes
-                codes = Counter(new.codes) - Counter(old.codes) or {"": new.errors - old.errors}
-                self.new_errors.update({(path, code): count for code, count in codes.items()})
         self.versions = report.versions
         self._reports.append(report)
         first, self.process = self._reports[0], report.process
         if (seconds := report.at - first.at) > 0.001:
             self.incoming = _rates(first.incoming, report.incoming, seconds)
             self.outgoing = _rates(first.outgoing, report.outgoing, seconds)
+
+
+class ErrorCounts:
+    """Counts each error once, even if a server misses polls, registers again or has several addresses."""
+
+    def __init__(self, now: float) -> None:
+        self._began = now
+        self._seen: dict[str, tuple[float, Counter[tuple[str, str]]]] = {}
+        self._new: Counter[tuple[str, str, str]] = Counter()
+
+    def add(self, now: float, report: Report) -> None:
+        """Count the errors since the last report, or all errors of a server that started after the console."""
+        is_new = report.uptime_s is not None and report.uptime_s < min(now - self._began, _SPAN_S)
+        for server, methods in ((report.server, report.incoming), ("", report.outgoing)):
+            counts = Counter[tuple[str, str]]()
+            for path, totals in methods.items():
+                for code, count in (totals.codes or {"": totals.errors}).items():  # older servers have none
+                    if server or code in ("UNIMPLEMENTED", "FAILED_PRECONDITION"):  # may never be sent
+                        counts[path, code] = count
+            _, seen = self._seen.get(server or report.process, (0, Counter() if is_new else counts))
+            self._new.update({(server, *kind): count for kind, count in (counts - seen).items()})
+            self._seen[server or report.process] = now, seen | counts
+
+    def take(self, now: float) -> Counter[tuple[str, str, str]]:
+        """Return and clear the new errors by server, path and code. The server is "" if a caller reported them."""
+        self._seen = {key: seen for key, seen in self._seen.items() if now - seen[0] <= _SPAN_S}
+        found, self._new = self._new, Counter()
+        return found
 
 
 class Timeline:

@@ -7,14 +7,15 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from rpcfw._cli.call.inventory import SERVING, UNKNOWN, Entry
+from rpcfw.config.copies import Copy, checkpoint_of
+from rpcfw.config.rules import editing
 from rpcfw.config.rules.document import stored_rules
 from rpcfw.config.rules.editing import StaleRule, list_rules, set_rule, undo_change, unset_rule
 from rpcfw.config.rules.history import Change, read_history
 from rpcfw.config.rules.layers import combine, split
-from rpcfw.config.rules.matching import RuleKey, selects
-from rpcfw.config.rules.model import Rules
+from rpcfw.config.rules.matching import RuleKey
 from rpcfw.config.source import ConfigError, Source
+from rpcfw.config.stores.store import StoreSource
 
 _TIMEOUT_S, _POLL_S = 2.0, 5.0
 
@@ -33,6 +34,14 @@ class RuleSources:
         self.combined = combine([])
         self._values: dict[RuleKey, Any] = {}
         self._written: dict[str, dict[RuleKey, Any]] = {}
+        self._copies = {name: Copy(source, "console") for name, source in self.sources.items()}
+        for name, copy in self._copies.items():
+            self._apply(name, copy.restore(self.sources[name]) or {})
+
+    def spelled(self, target: str, kind: str, key: str | None) -> RuleKey:
+        """Return a rule's name as it is listed, because methods and addresses have several spellings."""
+        target = editing._stored_target(self.combined.rules.services, target)
+        return target, kind, key and editing._stored_names((), kind, key)[0]
 
     async def follow(self, name: str) -> None:
         """Read a source after each change, and poll it to detect outages, until cancelled."""
@@ -55,7 +64,8 @@ class RuleSources:
             sources = [name for name, written in self._written.items() if rule in written]
             details.append({"sources": sources, "warning": warnings.get(rule, "")})
         invalid = [f"Invalid, and not applied: {problem}" for problem in self.combined.problems]
-        problem, names = "\n".join([*self._problems.values(), *invalid]), [*self.sources]
+        missing = {name: f"{name}: the key does not exist" for name in self.sources if self._is_missing(name)}
+        problem, names = "\n".join([*(missing | self._problems).values(), *invalid]), [*self.sources]
         return {
             "source": names[-1],
             "sources": names,
@@ -76,11 +86,16 @@ class RuleSources:
                     "", "", f"not saved: {kind} of {target} has changed; check its new value first"
                 )
             expected = stored_rules(self._documents[source.name], source, target).get(rule)
+        was_missing = self._is_missing(source.name)
         if value is ...:
             await unset_rule(source, target, kind, key, author=author, expected=expected)
         else:
             await set_rule(source, target, kind, value, key, author=author, expected=expected)
         await self._read(source.name)
+        if value is ... and rule in self._values and self.combined.origins.get(rule) == source.name:
+            raise ConfigError(source.name, "", "the rule still applies; correct or remove it in this source")
+        if was_missing and not self._is_missing(source.name):
+            return f"this created the missing key {source.name}; check its name and its contents"
         origin = self.combined.origins.get(rule, source.name)
         return "" if origin == source.name else f"the rule in {origin} applies now"
 
@@ -99,35 +114,25 @@ class RuleSources:
         await self._read(name)
         return rule
 
+    def _is_missing(self, name: str) -> bool:
+        source = self.sources[name]
+        return isinstance(source, StoreSource) and (source._was_lost if source._last else source._was_read)
+
+    def _apply(self, name: str, document: dict[str, Any]) -> None:
+        if document != self._documents[name]:
+            self._documents[name] = document
+            self.combined = combine([*self._documents.items()], self.combined.documents)
+            self._values = {rule[:3]: rule.value for rule in list_rules(self.combined.rules)}
+            accepted = zip(self.sources, self.combined.documents, strict=True)
+            self._written = {layer[0]: split(*layer) for layer in accepted}
+
     async def _read(self, name: str) -> None:
         try:
             async with asyncio.timeout(_TIMEOUT_S), self._locks[name]:
-                if (document := await self.sources[name].read()) != self._documents[name]:
-                    self._documents[name] = document
-                    self.combined = combine([*self._documents.items()], self.combined.documents)
-                    self._values = {rule[:3]: rule.value for rule in list_rules(self.combined.rules)}
-                    accepted = zip(self.sources, self.combined.documents, strict=True)
-                    self._written = {layer[0]: split(*layer) for layer in accepted}
+                self._apply(name, await self.sources[name].read())
+                accepted = dict(zip(self.sources, self.combined.documents, strict=False)).get(name)
+                self._copies[name].save(checkpoint_of(self.sources[name]), accepted)
                 self.histories[name] = await read_history(self.sources[name])
             self._problems.pop(name, None)
         except (ConfigError, TimeoutError) as error:
             self._problems[name] = str(error) or f"{name}: no response within {_TIMEOUT_S:g} s"
-
-
-def excluding_all(rules: Rules, entries: Mapping[str, Sequence[Entry]]) -> dict[RuleKey, str]:
-    """Return a warning for the rules that together exclude every serving instance of a service."""
-    found: dict[RuleKey, str] = {}
-    for name, table in rules.services.items():
-        causes: list[RuleKey] = []
-        for entry in (each for each in entries.get(name, ()) if each.health in (SERVING, UNKNOWN)):
-            address = entry.registration.endpoint.address
-            if table.disabled.get(address) or table.weight.get(address) == 0:
-                causes.append((name, "disabled" if table.disabled.get(address) else "weight", address))
-            elif table.canary and not table.canary.percent and selects(table.canary, entry.registration):
-                causes.append((name, "canary", None))
-            else:
-                break
-        else:
-            effect = "calls fall back to excluded ones, or fail if the rule is forced"
-            found |= dict.fromkeys(causes, f"the rules leave no serving instance, so {effect}")
-    return found

@@ -9,7 +9,7 @@ import time
 import pytest
 
 import rpcfw
-from rpcfw._cli.console.rates import Rate, Timeline, Window
+from rpcfw._cli.console.rates import ErrorCounts, Rate, Timeline
 from rpcfw.config import TrafficRules
 from rpcfw.grpc import Grpc
 from rpcfw.telemetry import Statistics
@@ -117,10 +117,55 @@ async def test_a_grpc_port_has_statistics_unless_it_is_restricted(tmp_path, quic
 
 
 def test_errors_of_older_servers_are_counted_without_a_code():
-    window = Window()
+    errors = ErrorCounts(0)
     for count in (5, 7, 8):
-        window.add(Report("s", "p", count, {"a/b": Totals(count, count, {})}, {}))
-    assert window.new_errors == {("a/b", ""): 3}
+        errors.add(count, Report("s", "p", count, {"a/b": Totals(count, count, {})}, {}))
+    assert errors.take(8) == {("s", "a/b", ""): 3}
+
+
+@pytest.mark.parametrize(("uptime_s", "counted"), [(1, 9), (100, 4)])
+def test_each_error_since_the_start_of_the_console_is_counted_once(uptime_s, counted):
+    errors = ErrorCounts(0)
+    for now, count in ((2, 5), (60, 8), (60, 7), (61, 9)):
+        totals = {"a/b": Totals(count, count, {}, {"UNIMPLEMENTED": count})}
+        errors.add(now, Report("s", "p", now, totals, totals, {}, uptime_s))
+    assert errors.take(61) == {(server, "a/b", "UNIMPLEMENTED"): counted for server in ("s", "")}
+
+
+@pytest.mark.parametrize(
+    ("others", "query", "change", "warning"),
+    [
+        ({}, "", {"percent": 0}, "None"),
+        ({}, "", {"version": "1.0"}, "full share"),
+        ({}, "?weight=0", {"percent": 0}, "calls fall back"),
+        ({}, "?weight=0", {"force": True}, "calls fail"),
+        ({"route": {"new": {"methods": ["place"], "version": "1.1"}}}, "", {"percent": 0}, "route new still"),
+        ({"by_tag": "tag"}, "", {"percent": 0}, "by_tag still"),
+    ],
+)
+@pytest.mark.usefixtures("quick")
+async def test_a_change_of_a_canary_warns_about_its_effects(tmp_path, others, query, change, warning):
+    canary = {"percent": 1, "version": "1.1"}
+    rules = [source(tmp_path / "a.json", {"canary": canary, **others})]
+    async with served(Stable()) as old, served(Broken()) as new:
+        addresses = [old.endpoint.address + query, new.endpoint.address + "?tag=new"]
+        async with console_at(listing(tmp_path, {"shop.Orders": addresses}), tmp_path, rules=rules) as web:
+            await state_where(
+                web, lambda state: str(state).count("SERVING") == 2 and state["rules"]["listed"]
+            )
+            reply = await post(web, "edit", **RETRIES | {"kind": "canary"}, value=json.dumps(canary | change))
+    assert warning in str(reply)
+
+
+async def test_an_edit_finds_another_spelling_and_reports_a_rule_that_stays(tmp_path, quick):
+    rules = [source(tmp_path / "a.json", {"retries": 1}, **{"shop.Orders.place": {"retries": 1}})]
+    async with console_at(listing(tmp_path, {}), tmp_path, names=["shop.Orders"], rules=rules) as web:
+        await state_where(web, lambda state: state["rules"]["listed"])
+        assert not await post(
+            web, "edit", **RETRIES | {"target": "shop.Orders/place"}, value="2", expected="1"
+        )
+        source(tmp_path / "a.json", {"retires": 1})
+        assert "still applies" in await post(web, "edit", **RETRIES, value=None, expected="1")
 
 
 def test_a_timeline_is_bounded_and_expires():

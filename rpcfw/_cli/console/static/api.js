@@ -23,7 +23,7 @@ export function refreshing(method, onReply, onError = () => {}) {
     next = body;
     while (next && !isBusy) {
       [body, next, isBusy] = [next, null, true];
-      await request(method, body).then(onReply, onError).finally(() => (isBusy = false));
+      await request(method, body).then((reply) => onReply(reply, body), onError).finally(() => (isBusy = false));
     }
   };
 }

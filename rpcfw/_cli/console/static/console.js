@@ -8,7 +8,8 @@ import { historyView, rulesView } from "./rules.js";
 import { instancesView, servicesView } from "./services.js";
 
 const $ = (selector) => document.querySelector(selector);
-let state, update, events, leaving;
+const SILENCE_MS = 10_000; // a state arrives every second or two
+let state, update, events, leaving, timer;
 
 function viewOf(page, encoded, tab) {
   if (page === "graph") return graphView();
@@ -51,9 +52,12 @@ function refresh() {
 
 function connect() {
   events?.close();
+  clearTimeout(timer);
   if (document.hidden) return; // browsers allow six connections per host, so background tabs give up theirs
   const own = (events = new EventSource("events"));
+  const after = (ms, run) => { clearTimeout(timer); timer = setTimeout(run, ms); };
   own.onmessage = ({ data }) => {
+    after(SILENCE_MS, own.onerror);
     state = JSON.parse(data);
     document.body.classList.remove("stale");
     (update ? refresh : show)();
@@ -62,8 +66,9 @@ function connect() {
     own.close();
     document.body.classList.add("stale");
     patch($("#problem"), "The connection to the console was lost. Reconnecting…");
-    setTimeout(connect, 1000);
+    after(1000, connect);
   };
+  after(SILENCE_MS, own.onerror);
 }
 
 function askForToken(error) {

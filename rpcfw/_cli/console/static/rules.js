@@ -5,6 +5,7 @@ import { badge, empty, field, h, patch, table } from "./dom.js";
 
 const NO_SOURCE = "To see and edit traffic rules, start the console with --rules SOURCE.";
 const FORCE = "Fail instead of falling back";
+const FULL_SHARE = " Without a canary rule, its instances receive a full share of the calls.";
 const BALANCERS = ["power_of_two", "round_robin", "smooth_weighted", "weighted_random", "least_in_flight", "least_loaded", "shortest_response"];
 const SELECTOR = [["version", "Version", "text"], ["labels", "Labels", "pairs"], ["addresses", "Addresses", "lines"], ["force", FORCE, "checkbox"]];
 /** For each kind of rule: its description, its fields as [name, label, type], and the label of its key if it has one. */
@@ -80,10 +81,13 @@ export function rulesPanel(service) {
   const target = h("input", { name: "service", value: service, list: "targets", required: true, placeholder: "shop.Orders or shop.Orders/place", oninput: rebase });
   const kind = h("select", { name: "kind", onchange: () => choose(kind.value) }, Object.keys(KINDS).map((name) => h("option", {}, name)));
   const key = h("input", { name: "key", list: "addresses", oninput: rebase }), keyField = field("Key", key);
-  const chosen = () => ({ target: target.value.trim(), kind: kind.value, key: key.required ? key.value.trim() : null });
+  const spellings = new Map(), chosen = () => spellings.get(nameOf(typed())) ?? typed(); // previews report the stored spelling
+  const typed = () => ({ target: target.value.trim(), kind: kind.value, key: key.required ? key.value.trim() : null });
   const isBlank = () => [...fields.querySelectorAll("input:not([type=checkbox]), [name=value], textarea")].every((one) => !one.value);
-  const loadPreview = refreshing("preview", ({ selected, total, warning }) => patch(preview, `Selects ${selected.length} of ${total} instances `,
-    selected.slice(0, 20).map((address) => badge("accent", address)), selected.length > 20 && "…", h("span.warn", {}, warning)), (error) => patch(preview, error.message));
+  const loadPreview = refreshing("preview", ({ rule: [target, kind, key], selected, total, warning }, sent) => {
+    spellings.set(nameOf(sent), { target, kind, key });
+    patch(preview, `Selects ${selected.length} of ${total} instances `, selected.slice(0, 20).map((address) => badge("accent", address)), selected.length > 20 && "…", h("span.warn", {}, warning));
+  }, (error) => patch(preview, error.message));
 
   function rebase() {
     replaced = current(state, chosen());
@@ -121,7 +125,7 @@ export function rulesPanel(service) {
     }
   }
   const rollBack = (rule) => report(`Rolled back ${nameOf(rule)}`, edit(rule, JSON.stringify({ ...JSON.parse(rule.value), percent: 0 }), rule));
-  const remove = (rule) => confirm(`Remove the ${rule.kind} rule of ${rule.target}?${rule.kind === "canary" ? " Without a canary rule, its instances receive a full share of the calls." : ""}`) &&
+  const remove = (rule) => confirm(`Remove the ${rule.kind} rule of ${rule.target}?${rule.kind === "canary" ? FULL_SHARE : ""}`) &&
     report(`Removed ${nameOf(rule)}`, edit(rule, null, rule));
   const [list, setRows] = table("Rules in effect", [
     ...NAME_COLUMNS,
@@ -149,7 +153,7 @@ export function rulesPanel(service) {
       (target.replace(/^\/|[./]\w+$/g, "") === service || target.startsWith(`${service.replaceAll(".", "_")}_`)));
     setRows(rulesOf(state).filter((rule) => !service || isOwn(rule)), "There are no rules. Clients and servers use their own settings.");
     try {
-      if (!(preview.hidden = !form.checkValidity())) loadPreview({ ...chosen(), value: entered() });
+      if (!(preview.hidden = !form.checkValidity())) loadPreview({ ...typed(), value: entered() });
     } catch (error) {
       patch(preview, error.message);
     }
@@ -176,7 +180,8 @@ export function rulesView({ rules }) {
 export function historyView() {
   let state;
   const problem = h("p.notice.bad");
-  const undo = ({ source, id, ...rule }) => report(`Undid the change of ${nameOf(rule)}`, request("undo", { source, id, author: localStorage.author }));
+  const undo = ({ source, id, ...rule }) => (rule.kind !== "canary" || rule.previous || confirm(`Undo removes the canary rule of ${rule.target}.${FULL_SHARE}`)) &&
+    report(`Undid the change of ${nameOf(rule)}`, request("undo", { source, id, author: localStorage.author }));
   const [list, setRows] = table("Changes", [
     ["Time", (one) => new Date(one.time * 1000).toLocaleString("sv"), null, (one) => one.time], ["Author", (one) => one.author], ...NAME_COLUMNS,
     ["Change", (one) => [describe(one.value), h("small.muted", {}, `was ${describe(one.previous)}`)]], ["Source", (one) => h("code", {}, one.source)],

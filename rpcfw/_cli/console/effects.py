@@ -1,0 +1,58 @@
+"""Warns about the unexpected effects of rules. It routes sample calls with the same code as a client."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from types import SimpleNamespace
+from typing import Any
+
+from rpcfw._cli.call.inventory import SERVING, UNKNOWN, Entry
+from rpcfw.config.rules.matching import RuleKey, selects
+from rpcfw.config.rules.model import Rules, TargetRules
+from rpcfw.config.rules.routing import Routing
+
+
+def routing_warnings(
+    name: str, table: TargetRules, entries: Sequence[Entry], previews: bool
+) -> Iterator[tuple[RuleKey, str]]:
+    """Yield the rules that leave no instance or are bypassed. `previews` includes bypasses that need metadata."""
+    known: list[Any] = [each.registration for each in entries]
+    live: list[Any] = [each.registration for each in entries if each.health in (SERVING, UNKNOWN)]
+    routing, addresses = Routing(name, table, None), [each.endpoint.address for each in live]
+    keys: dict[str, Sequence[str | None]] = {
+        "disabled": [each for each in addresses if table.disabled.get(each)],
+        "weight": [each for each in addresses if table.weight.get(each) == 0],
+    }
+    for call in _samples(name, table, [*filter(routing.excludes, live)]) if live else ():
+        plan = routing._plan(live, known, call, lambda *_: True)
+        if failed := [each for each in plan.ignored if each.is_forced or each in routing._exclusions]:
+            effect = "fail" if any(each.is_forced for each in failed) else "fall back to excluded ones"
+            for rule in failed + [each for each, *_ in plan.applied if each in routing._exclusions]:
+                kind, _, route = rule.name.removeprefix(f"{name} ").partition(" ")
+                for key in keys.get(kind, [route if kind == "route" else None]):
+                    yield (name, kind, key), f"the rules leave no serving instance, so calls {effect}"
+        elif (previews or not call.metadata) and any(map(routing.excludes, plan.nodes)):
+            yield (name, "canary", None), f"{plan.applied[-1][0].name} still sends calls to the canary"
+
+
+def _samples(service: str, table: TargetRules, excluded: Sequence[Any]) -> Iterator[Any]:
+    """Yield calls for both sides of the canary, for each route, and for the tags of excluded instances."""
+    calls = [(name, each.metadata) for each in table.route.values() for name in each.methods or ["_"]]
+    if key := table.by_tag:
+        calls += [("_", {key: tag}) for tag in {each.endpoint.labels.get(key, "") for each in excluded}]
+    for name, metadata in [*calls, ("_", {})]:
+        method = SimpleNamespace(service=service, name=name.replace("/", ".").rpartition(".")[2])
+        yield from (SimpleNamespace(method=method, metadata=metadata, draw=draw) for draw in (0, 100 - 1e-9))
+
+
+def released(service: str, before: Rules, after: Rules, entries: Sequence[Entry]) -> str:
+    """Return a warning if a change lifts the limit on the instances of a canary."""
+    old, new = (each.services.get(service, TargetRules()) for each in (before, after))
+    freed = [
+        each.endpoint.address
+        for each in (entry.registration for entry in entries if entry.registration.service == service)
+        if old.canary and old.canary.percent < 100 and selects(old.canary, each)
+        if not (new.canary and selects(new.canary, each)) and not old.disabled.get(each.endpoint.address)
+    ]
+    names = ", ".join(freed[:5]) + ", ..." * (len(freed) > 5)
+    return names and f"the previous canary gets a full share of the stable calls unless you drain {names}"
