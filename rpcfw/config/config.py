@@ -282,14 +282,16 @@ class Config(Generic[T]):
                 changed = [
                     name for name in old.files | new.files if new.files.get(name) != old.files.get(name)
                 ]
-                if error.source in changed:
-                    self._apply_valid_files(index, new.reverted(error.source, old))
-                    raise
-                for rest in (new.reverted(name, old) for name in changed):  # the error names no single file
+                # The error for a missing key or from a validator does not identify the file.
+                for name in sorted(changed, key=error.source.__ne__):
+                    rest = new.reverted(name, old)
                     with contextlib.suppress(ConfigError):
                         self._apply(self._applied | {index: rest})
                         self._copies[index].save(rest.checkpoint)
                         break
+                else:
+                    if error.source in changed:
+                        self._apply_valid_files(index, new.reverted(error.source, old))
             raise
         if isinstance(new, Folder):
             self._copies[index].save(new.checkpoint)
