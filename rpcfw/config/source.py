@@ -219,12 +219,10 @@ def _parse_env(text: str) -> Any:
             parts: list[Any] = list(parse_variables(binding.value))
             is_unset = any(getattr(part, "default", "") is None and part.name not in known for part in parts)
             written = original.partition("=")[2].lstrip()
-            if (
-                written.startswith("'")
-                and is_unset
-                and not any(getattr(part, "name", "") in known for part in parts)
-            ):
-                value, parts, is_unset = binding.value, [], False
+            if written.startswith("'") and is_unset:  # an unset variable stays as it is written
+                names = [part.name for part in parts if getattr(part, "default", "") is None]
+                known.maps.append({name: f"${{{name}}}" for name in names})
+                is_unset = False
             for part in parts:
                 value += part.resolve(known)
                 if len(value) > 64 * 1024:

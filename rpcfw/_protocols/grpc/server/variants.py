@@ -28,7 +28,7 @@ _JAVA_WRAPPER: Final = re.compile(rb"\n.(hessian[24]|fastjson2?|kryo|fury|protos
 
 
 def query_of(exchange: Exchange) -> dict[str, str]:
-    """Return the query parameters of a GET request. Each character of a value stands for one byte."""
+    """Return the query parameters of a GET request. Values are decoded as Latin-1."""
     return dict(parse_qsl(exchange.query, True, encoding="latin-1")) if exchange.method == "GET" else {}
 
 
