@@ -210,15 +210,15 @@ class CallRouting(Protocol):
     def permitted(
         self, nodes: Sequence[Any], known: Sequence[Any], call: RuledCall
     ) -> tuple[Sequence[Any], int, bool]:
-        """Return the permitted ones of `nodes`, the number of rules that leave none, and whether one is forced."""
+        """Return the permitted ones of `nodes`, a penalty for the rules that leave none, and whether one is forced."""
         ...
 
     def can_move(self, nodes: Sequence[Any], known: Sequence[Any], call: RuledCall) -> bool:
         """Return whether the call may go to one of `nodes` that has not stalled."""
         ...
 
-    def excludes(self, node: Any) -> bool:
-        """Return whether a node is disabled, drained or part of a canary at 0%."""
+    def excludes(self, node: Any, *, always: bool = False) -> bool:
+        """Return whether a node is disabled, drained or part of a canary at 0%. `always` omits possible previews."""
         ...
 
     def choose(

@@ -315,6 +315,8 @@ class Config(Generic[T]):
                 self._sources[index] = reopened = _opened(given)
                 with contextlib.suppress(ConfigError):  # so that it notices if the store loses the key
                     getattr(reopened, "_resume", dict)(checkpoint_of(source))
+                if hasattr(source, "_seen_at"):  # etcd's revision tells a deletion from a loss
+                    vars(reopened)["_seen_at"] = vars(source).get("_seen_at", 0)
                 await source.close()
 
 

@@ -201,7 +201,7 @@ class Pool(KnownNodes):
         node = self._choice.by_rules(routing, nodes, call, now)
         if self._outlier is not None and self._outlier.out and not routing.excludes(node):
             for each in self.nodes.values():  # excluded nodes must not count toward `max_ejected`
-                if each.ejected and routing.excludes(each):
+                if each.ejected and routing.excludes(each, always=True):
                     returned = EjectionDecision(each.address, False, now, "a traffic rule excludes it")
                     self._apply([returned, *self._outlier.forget(each.address)])
                     self._refresh_soon()

@@ -14,7 +14,7 @@ from rpcfw.config.copies import Copy, checkpoint_of
 from rpcfw.config.files import DiskSource
 from rpcfw.config.rules.layers import combine, environment, split
 from rpcfw.config.rules.model import Rules
-from rpcfw.config.source import ConfigError, Source
+from rpcfw.config.source import ConfigError, Folder, Source
 
 logger = get_logger("rpcfw.rules")
 
@@ -116,7 +116,8 @@ class Follower:
     async def _read(self, index: int, source: Source, copy: Copy, reported: str) -> str:
         """Apply the rules of one source. Returns the error message if it cannot be read."""
         try:
-            if (layer := (source.name, await source.read())) != self._layers[index]:
+            layer = source.name, await source.read()
+            if layer != self._layers[index] or isinstance(layer[1], Folder):  # folders compare as merged
                 self._layers[index] = layer
                 self._combine()
             copy.save(checkpoint_of(source), self._good[index])

@@ -75,6 +75,14 @@ def combine(layers: Sequence[Layer], previous: Sequence[dict[str, Any]] = ()) ->
         for rule, value in pending:
             try:
                 earlier, problem = (values[rule], "") if rule in values else incomplete.get(rule, (None, ""))
+                half = incomplete.get(rule, (None, ""))
+                if (
+                    isinstance(half[0], dict)
+                    and isinstance(value, dict)
+                    and not _is_valid(name, rule, value)
+                    and _is_valid(name, rule, merged(half[0], value))
+                ):
+                    earlier, problem = incomplete.pop(rule)
                 values[rule] = _checked(name, rule, value, earlier)
                 if problem and not _is_valid(name, rule, value):
                     result.problems.remove(problem)
@@ -175,6 +183,8 @@ def _is_valid(name: str, rule: RuleKey, value: Any) -> bool:
 def _means(invalid: RuleKey, old: RuleKey) -> bool:
     """Return whether an invalid entry is a misspelling of a rule, or takes the place of its table."""
     target, kind, key = invalid
+    if target != old[0] and (target.strip().partition("/")[0], kind, key) == old:
+        return True
     if target != old[0]:
         return f"{old[0]}.".startswith(f"{target}.{kind}.")  # a name without its quotes
     return key is None and (not kind or bool(difflib.get_close_matches(kind, [old[1]])))

@@ -134,7 +134,9 @@ class Routing:
     ) -> tuple[Sequence[Node], int, bool]:
         """See `CallRouting.permitted`."""
         plan = self._plan(nodes, known, call, lambda *_: True)
-        return plan.nodes, len(plan.ignored), any(rule.is_forced for rule in plan.ignored)
+        counted = [rule for rule in plan.ignored if rule not in self._tag or rule.apply(known, call)]
+        penalty = sum(len(self._routes) + 4 if rule in self._exclusions else 1 for rule in counted)
+        return plan.nodes, penalty, any(rule.is_forced for rule in plan.ignored)
 
     def can_move(self, nodes: Sequence[Any], known: Sequence[Node], call: RuledCall) -> bool:
         """See `CallRouting.can_move`."""
@@ -143,10 +145,12 @@ class Routing:
             for node in self._plan(nodes, known, call, lambda rule, *_: not self._yields(rule)).nodes
         )
 
-    def excludes(self, node: Node) -> bool:
+    def excludes(self, node: Node, *, always: bool = False) -> bool:
         """See `CallRouting.excludes`."""
         rules, address = self._rules, node.endpoint.address
         is_rolled_back = rules.canary and not rules.canary.percent and selects(rules.canary, node)
+        if always and (self._routes or self._tag):
+            is_rolled_back = False
         return bool(rules.disabled.get(address) or rules.weight.get(address) == 0 or is_rolled_back)
 
     def check_sole(self, nodes: Sequence[Any], call: RuledCall) -> None:
@@ -223,15 +227,13 @@ class Routing:
 
         for rule in self._enabled:
             apply(rule)
-        is_tagged = False
         for rule, route, tag in self._matching(call):
             if pending and not self._is_preview(rule, route, tag, known, call):
                 apply(pending.pop())
             if apply(rule):
                 return plan
-            is_tagged = bool(tag)
         canary = self._rules.canary
-        if not (canary and not is_tagged and call.draw < canary.percent and apply(self._canary[0])):
+        if not (canary and call.draw < canary.percent and apply(self._canary[0])):
             for rule in (*(pending if self._rolled_back else self._stable), *self._untagged):
                 apply(rule)
         return plan
@@ -262,6 +264,8 @@ class Routing:
         ):
             self._mixed.add((rule.name, tag))  # a restart of that node must not make it a preview
             return False
+        if canary.version and not all(map(version_of, rule.apply(known, call))):
+            return False  # a node that has not connected yet may be stable
         if route is None or route.addresses or not self._stable[0].is_forced:
             return True
         return bool(
@@ -276,12 +280,11 @@ class Routing:
         def select(nodes: Sequence[Node]) -> Sequence[Node]:
             # Nodes that registered with weight 0 must not receive calls only because a rule leaves no others.
             serving = {*map(id, _serving(nodes))}
-            left = [node for node in nodes if keeps(node)]
-            return (
-                left
-                if any(id(node) in serving or node.endpoint.address in self._weights for node in left)
-                else []
-            )
+            return [
+                node
+                for node in nodes
+                if keeps(node) and (id(node) in serving or node.endpoint.address in self._weights)
+            ]
 
         kept = Derived(select)
         return _Filter(
