@@ -14,6 +14,7 @@ import functools
 import inspect
 import io
 import sys
+import threading
 import weakref
 from collections.abc import Iterable, Iterator, Mapping, MappingView
 from types import MappingProxyType, MemberDescriptorType, SimpleNamespace
@@ -233,7 +234,28 @@ def _copy_fields(rule: tuple[Any, ...], rules: Copier, found: Found, value: Any)
     return new
 
 
-copy_with: Final[Any] = _copy if records is None else records.snapshot
+class _Path(threading.local):
+    """The IDs of the values that this thread is copying, outermost first."""
+
+    def __init__(self) -> None:
+        self.ids: list[int] = []
+
+
+_path: Final = _Path()
+
+
+def _copy_unless_circular(rules: Copier, found: Found, value: Any) -> Any:
+    """Reject a cycle long before the recursion limit, at which the garbage collector's finalizers would fail."""
+    if id(value) in (ids := _path.ids):
+        raise _NeedsCare
+    ids.append(id(value))
+    try:
+        return _copy(rules, found, value)
+    finally:
+        ids.pop()
+
+
+copy_with: Final[Any] = _copy_unless_circular if records is None else records.snapshot
 
 
 def _share(interface: Any, rules: Copier, found: Found, value: Any) -> Any:

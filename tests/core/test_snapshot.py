@@ -116,3 +116,19 @@ def test_the_copy_of_an_error_is_equal_and_independent(error):
     assert (type(copied), str(copied), vars(copied)) == (type(error), str(error), vars(error))
     copied.add_note("second")
     assert error.__notes__ == ["first"]
+
+
+@pytest.mark.parametrize("wrap", WRAPPERS, ids=range(len(WRAPPERS)))
+def test_a_cycle_is_found_long_before_the_recursion_limit(wrap):
+    """Near the limit, any finalizer that the garbage collector runs would fail."""
+
+    class Probe:
+        def __deepcopy__(self, memo):
+            visits.append(1)
+            return self
+
+    rpcfw.register_type(Probe, int, encode=id, decode=lambda _: Probe())
+    visits, items = [], [Probe()]
+    items.append(wrap(items))
+    snapshot(items)
+    assert len(visits) < 100

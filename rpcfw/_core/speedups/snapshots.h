@@ -41,10 +41,28 @@ static PyObject *copied_record(PyObject *rules, PyObject *found, PyObject *value
     return copy;
 }
 
+/* The outermost values that this thread is copying. The addresses are only compared. */
+#define TRACKED_DEPTH 64
+static _Thread_local struct {
+    int depth;
+    void *values[TRACKED_DEPTH];
+} path;
+
+/* Enter a value. A cycle fails long before the recursion limit, at which the garbage collector's finalizers would fail. */
+static int enter_value(PyObject *value) {
+    if (path.depth < TRACKED_DEPTH) path.values[path.depth] = value;
+    else
+        for (int i = 0; i < TRACKED_DEPTH; i++)
+            if (path.values[i] == value) return PyErr_SetString(PyExc_RecursionError, "circular value"), -1;
+    if (Py_EnterRecursiveCall(" while copying a result")) return -1;
+    path.depth++;
+    return 0;
+}
+
 /* Containers are copied before their items, so a rule or another thread cannot change them during the loop. */
 static PyObject *copied(PyObject *rules, PyObject *found, PyObject *value) {
     if (is_scalar(value)) return Py_NewRef(value);
-    if (Py_EnterRecursiveCall(" while copying a result")) return NULL;
+    if (enter_value(value) < 0) return NULL;
     PyObject *copy, *key, *part;
     if (PyList_CheckExact(value)) {
         copy = PyList_GetSlice(value, 0, PY_SSIZE_T_MAX);
@@ -67,6 +85,7 @@ static PyObject *copied(PyObject *rules, PyObject *found, PyObject *value) {
                                            : PyObject_CallFunctionObjArgs(rule, rules, found, value, NULL);
         Py_XDECREF(rule);
     }
+    path.depth--;
     Py_LeaveRecursiveCall();
     return copy;
 }
