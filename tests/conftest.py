@@ -208,6 +208,15 @@ async def _loop_left_empty() -> AsyncIterator[None]:
         await asyncio.sleep(0)
 
 
+@pytest.fixture(autouse=True, scope="session")
+def ignore_finalizers_at_the_recursion_limit() -> Iterator[None]:
+    """Some tests send input that reaches the limit. A collection there fails the finalizers of other tests' garbage."""
+    report = sys.unraisablehook
+    sys.unraisablehook = lambda found: None if found.exc_type is RecursionError else report(found)
+    yield
+    sys.unraisablehook = report
+
+
 @pytest.fixture
 def small_heap() -> Iterator[None]:
     """The collector passes over what other tests have left: to look through that takes it half a second each time."""
