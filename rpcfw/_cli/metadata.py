@@ -11,8 +11,10 @@ import os
 import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import cast
 
 from rpcfw._cli.output import CommandError, Exit, say
+from rpcfw._core.metadata import repeated
 from rpcfw._core.text.text_input import TextError, secret_text_of
 
 AUTHORIZATION = "authorization"
@@ -39,11 +41,13 @@ class TypedMetadata:
 class _CurrentValues(Mapping[str, str]):
     """Metadata that follows its files, so that a long-running command sends rotated tokens."""
 
-    def __init__(self, values: dict[str, str | Callable[[], str]]) -> None:
+    def __init__(self, values: dict[str, list[str | Callable[[], str]]]) -> None:
         self._values = values
 
     def __getitem__(self, name: str) -> str:
-        return value if isinstance(value := self._values[name], str) else value()
+        return cast(
+            "str", repeated([each if isinstance(each, str) else each() for each in self._values[name]])
+        )
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._values)
@@ -56,13 +60,14 @@ def read_metadata(pairs: Sequence[str], token_file: Path | None = None) -> Typed
     """Parse ``--metadata`` and ``--token-file``.
 
     Args:
-        pairs: ``name=value`` or ``name=@FILE`` items. If a name is repeated, the last value wins.
+        pairs: ``name=value`` or ``name=@FILE`` items. A name can be repeated.
         token_file: A file with a bearer token, or None to read the token from the environment.
 
     Raises:
         CommandError: If a value cannot be read. The message does not reveal the value.
     """
-    values, options = _token(token_file)
+    token, options = _token(token_file)
+    values = {name: [value] for name, value in token.items()}
     for pair in pairs:
         name, equals, text = pair.partition("=")
         name = name.strip().lower()
@@ -79,7 +84,10 @@ def read_metadata(pairs: Sequence[str], token_file: Path | None = None) -> Typed
             )
             raise CommandError(message, Exit.USAGE) from None
         content = _content(name, text)
-        values[name] = text if content is None else content
+        earlier = (
+            [] if name == AUTHORIZATION or name[0] == ":" else values.get(name, [])
+        )  # these have one value
+        values[name] = [*earlier, text if content is None else content]
         options += ["-m", f"{name}=..." if content is None else shlex.quote(f"{name}={text}")]
     return TypedMetadata(_CurrentValues(values), options)
 

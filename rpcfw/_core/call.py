@@ -25,10 +25,8 @@ from rpcfw._core.metadata import (
     Metadata,
     MetadataChanges,
     MetadataPairs,
-    SuccessOnly,
     add_metadata,
     as_mapping,
-    merge_headers,
     pack_metadata,
     parts_of,
     unpack_metadata,
@@ -36,7 +34,7 @@ from rpcfw._core.metadata import (
 from rpcfw._core.principal import NOBODY, Principal, acting_for, replicating
 from rpcfw._core.speedups import choice
 from rpcfw._core.speedups.carrier import list_current_task, make_carrier
-from rpcfw.errors import Code, RpcError
+from rpcfw.errors import RpcError
 
 Route = CallRoute  # for programs that import it from here
 MAX_TIMEOUT_S = 42_949.0
@@ -462,6 +460,7 @@ def metadata_values(name: str, metadata: Metadata | None = None) -> list[str | b
             exchange
             and is_header
             and metadata.get(name) == unpack_metadata(context.metadata or b"\x80").get(name)
+            and metadata.get(name) in (None, exchange.headers[name])
         ):
             raw = getattr(exchange, "raw_headers", ())
             sent = [value.decode(errors="replace") for key, value in raw if key == name.encode()]
@@ -480,30 +479,6 @@ def set_reply_metadata(metadata: Metadata | MetadataPairs) -> None:
     assert call.server_context is not None
     pack_metadata(entries := as_mapping(metadata))  # validate now, so that the traceback points at the caller
     call.server_context.set_reply_metadata(entries)
-
-
-ResponseChange = tuple[int | None, Sequence[tuple[str, str]]]
-"""The status and headers from one call of `rpcfw.http.set_response`."""
-response_log: ContextVar[tuple[object, list[ResponseChange]]] = ContextVar("rpcfw_response_log")
-"""The `ServerContext` of a call that may be replayed, and the changes to its response."""
-
-
-def change_response(context: Any, status: int | None, headers: Sequence[tuple[str, str]]) -> None:
-    """Set the status and headers of a call's response, as far as the protocol of its context has them."""
-    if hasattr(context, "_set_response"):
-        context._set_response(status, headers)
-        return
-    earlier = getattr(context, "reply_metadata", None) or {}
-    joined: dict[str, str] = {}
-    for name, value in merge_headers(
-        [(name, earlier[name]) for name in dict(headers) if name in earlier], headers
-    ):
-        joined[name] = SuccessOnly(f"{joined[name]}, {value}" if name in joined else value)
-    try:
-        context.set_reply_metadata(joined)
-    except RpcError as error:
-        if error.code is not Code.FAILED_PRECONDITION:  # the protocol has no reply metadata
-            raise
 
 
 def check_timeout(timeout_s: float | None, what: str, *, may_have_passed: bool = False) -> None:

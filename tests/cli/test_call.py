@@ -202,6 +202,8 @@ def test_replies_of_one_way_calls_and_of_nothing(at_shop: Rpcfw) -> None:
 def test_metadata_goes_and_comes(at_shop: Rpcfw) -> None:
     done = at_shop("call", "shop.Orders.nothing", "-m", "caller=ada", "--show-metadata")
     assert done.err == "served-by: ada\n"
+    done = at_shop("call", "shop.Orders.nothing", "-m", "caller=ada", "-m", "caller=bob", "--show-metadata")
+    assert done.err.replace("\nserved-by:", ",") == "served-by: ada, bob\n"
 
 
 def test_a_declared_error_is_told_with_its_fields_and_exits_with_1(at_shop: Rpcfw) -> None:

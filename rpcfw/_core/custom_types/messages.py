@@ -5,9 +5,11 @@ Importing this module does not import protobuf. A program that annotates a messa
 
 from __future__ import annotations
 
+import array
 import contextlib
 import functools
 import importlib
+import math
 import operator
 import re
 import sys
@@ -202,7 +204,21 @@ def _is_vector(field: Any, items: list[Any]) -> bool:
     return field.cpp_type <= field.CPPTYPE_UINT64 and {*map(type, items)} == {int}
 
 
+def _in_range(field: Any, value: Any) -> Any:
+    """Check a float's range. `json_format` reads large quoted numbers as infinity, and rejects the largest float."""
+    if type(value) not in (str, float) or not re.search(r"\d", str(value)):
+        return value
+    number = float(value)
+    if field.cpp_type == field.CPPTYPE_FLOAT and abs(number) > 3e38:
+        (number,) = array.array("f", [number])
+    if math.isinf(number):
+        raise ValueError(f"{field.name}: {value!s:.40} is out of range")
+    return number if abs(number) > 3e38 else value
+
+
 def _known_value(field: Any, value: Any, *place: Any) -> Any:
+    if field.cpp_type in (field.CPPTYPE_FLOAT, field.CPPTYPE_DOUBLE):
+        return _in_range(field, value)
     is_integer = field.cpp_type <= field.CPPTYPE_UINT64 or field.enum_type
     is_float = is_integer and (
         type(value) is float or (type(value) is str and re.fullmatch(r"-?\d++[.eE][-+.eE\d]*", value))

@@ -21,6 +21,8 @@ from rpcfw.errors import REDIRECT_TO, Code, Origin, Redirect, RpcError, ServiceE
 
 logger = get_logger("rpcfw")
 
+UNDECLARED = "; see the server's log for the traceback"
+"""The end of the message for an undeclared exception."""
 _PLAIN = (str, int, float, type(None))
 _FOR_RETRIES = ("retry_after_s", "waited_s", "outcome")
 """The error details that clients use to decide whether to retry."""
@@ -81,7 +83,7 @@ def _caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exc
         "%s failed: %s: %s%s", codec.path, type(error).__name__, error, how_to_declare(error), exc_info=error
     )
     if not dev:
-        message = f"{codec.path} failed with {type(error).__name__}; see the server's log for the traceback"
+        message = f"{codec.path} failed with {type(error).__name__}{UNDECLARED}"
         return RpcError(Code.UNKNOWN, message)
     failure = RpcError(Code.UNKNOWN, f"{codec.path} failed: {type(error).__name__}: {error}")
     failure.remote_traceback = "".join(traceback.format_exception(error))

@@ -10,7 +10,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 from urllib.parse import parse_qs, quote
 
-from rpcfw._core.call import change_response, current_call, response_log
+from rpcfw._core.call import current_call
+from rpcfw._core.response_changes import record_change
 from rpcfw._core.results import context_of
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.headers import headers_of
@@ -136,7 +137,4 @@ def set_response(
         elif not re.fullmatch("[0-9]{1,19}", str(value)):
             raise ValueError(f"Content-Length must be a number of bytes, got {value!r}")
     call, status = current_call(), status and int(status)
-    context = context_of(call) or call.server_context
-    change_response(context, status, pairs)
-    if (log := response_log.get(None)) and log[0] is context:
-        log[1].append((status, pairs))
+    record_change(context_of(call) or call.server_context, (status, pairs))

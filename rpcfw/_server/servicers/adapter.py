@@ -129,7 +129,8 @@ class _Method:
         failure, status = None if task.cancelled() else task.exception(), context._conclude()
         if status is None:
             return task.result()
-        if failure and not isinstance(failure, self._grpc.aio.BaseError | NotImplementedError):
+        is_abort = type(failure) is Exception and not failure.args
+        if failure and not (is_abort or isinstance(failure, self._grpc.aio.BaseError | NotImplementedError)):
             logger.error("%s: the servicer raised an exception", self._spec.path, exc_info=failure)
         raise status
 

@@ -16,9 +16,11 @@ from google.rpc import status_pb2
 
 from rpcfw._core.call import current_call, serving
 from rpcfw._core.metadata import grouped, parts_of
+from rpcfw._core.response_changes import Part, record_change
+from rpcfw._core.results import context_of
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.grpc.server.calls import GrpcCall
-from rpcfw._protocols.grpc.server.metadata import _pairs, add_trailers, send_headers
+from rpcfw._protocols.grpc.server.metadata import _pairs
 from rpcfw._protocols.grpc.status import error_with_details
 from rpcfw._protocols.http.errors import EXECUTED
 from rpcfw._protocols.http.headers import RESERVED_METADATA
@@ -46,6 +48,20 @@ class BlockingRequests(itertools.chain[Any]):
 
     def next(self) -> Any:
         return next(self)
+
+
+def _normalized(metadata: Any) -> list[Any]:
+    """Return the pairs that grpcio sends. It accepts bytes for every key and for text values."""
+
+    def text(part: Any) -> Any:
+        return part.decode(errors="replace") if isinstance(part, bytes) else part
+
+    pairs = [(text(key), value) for key, value in _pairs(metadata or ())]
+    return [
+        (key, value if key.endswith("-bin") else text(value))
+        for key, value in pairs
+        if key != "grpc-internal-encoding-request"  # an option of grpcio, not a header
+    ]
 
 
 class ServicerContext:
@@ -99,10 +115,19 @@ class ServicerContext:
             for kind, name in certificate.get("subjectAltName", ())
             if kind in _NAME_KINDS
         ]
-        exchange = getattr(self._call.server_context, "exchange", None)
+        context, uris = context_of(self._call), [name for kind, name in names if kind == "URI"]
+        if exchange := getattr(context, "exchange", None):
+            is_secure = exchange.scheme == "https"
+        else:
+            is_secure = hasattr(context, "connection") and context.connection.session.link.get_extra_info(
+                "cipher"
+            )
         found = {
-            "transport_security_type": ["ssl"]
-            * bool(certificate or (exchange and exchange.scheme == "https")),
+            "transport_security_type": ["ssl" if certificate or is_secure else "insecure"],
+            "security_level": [
+                "TSI_PRIVACY_AND_INTEGRITY" if certificate or is_secure else "TSI_SECURITY_NONE"
+            ],
+            "peer_spiffe_id": uris if len(uris) == 1 and uris[0].startswith("spiffe://") else [],
             **{key: [name for kind, name in names if kind == wanted] for wanted, key in _NAME_KINDS.items()},
             _NAMES[0]: [name for _, name in names],
             _NAMES[1]: [name for key, name in subject if key == "commonName"],
@@ -132,12 +157,15 @@ class ServicerContext:
 
     def send_initial_metadata(self, initial_metadata: Any) -> Awaitable[None] | None:
         async def send() -> None:
-            self._variables.run(send_headers, initial_metadata or ())
+            self._variables.run(self._add_metadata, "headers", _normalized(initial_metadata))
 
         if threading.get_ident() == self._thread:
             return send()
         self._wait(send())
         return None
+
+    def _add_metadata(self, part: Part, pairs: list[Any]) -> None:
+        record_change(context_of(self._call) or self._call.server_context, (part, pairs))
 
     def set_trailing_metadata(self, trailing_metadata: Any) -> None:
         self._trailers = tuple(_pairs(trailing_metadata or ()))
@@ -175,6 +203,8 @@ class ServicerContext:
             self._loop.call_soon_threadsafe(
                 lambda: self._loop.call_later(_UNWIND_S, self._interrupted.cancel)
             )
+        if self._is_blocking:
+            raise Exception  # as in grpcio, because interceptors recognize an abort by this exact class
         raise self._grpc.aio.AbortError("the servicer aborted the call")
 
     def abort_with_status(self, status: Any) -> NoReturn:
@@ -256,9 +286,9 @@ class ServicerContext:
             self._is_blocking and given
         ):  # grpcio's blocking server accepts later changes
             given, message, trailers = self._aborted
-        pairs: list[Any] = list(_pairs(trailers or ()))
+        pairs: list[Any] = _normalized(trailers)
         if own := [pair for pair in pairs if pair[0] not in (_DETAILS, EXECUTED)]:  # from a relayed error
-            add_trailers(own)
+            self._add_metadata("trailers", own)
         number = given.value[0] if isinstance(given, self._grpc.StatusCode) else given
         if not (number or self._aborted):
             return None

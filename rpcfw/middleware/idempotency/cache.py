@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from rpcfw._core.call import Call, Handler, ResponseChange, change_response, response_log
+from rpcfw._core.call import Call, Handler
 from rpcfw._core.call_scope import passed_guards
 from rpcfw._core.codec.pydantic_types import holds_references
 from rpcfw._core.idempotency_keys import (
@@ -33,6 +33,7 @@ from rpcfw._core.idempotency_keys import (
 from rpcfw._core.interface import CallKind, MethodSpec
 from rpcfw._core.interface.dependencies import dependency_of, parameters_of
 from rpcfw._core.method_codec import codec_of
+from rpcfw._core.response_changes import ResponseChange, change_response, response_log
 from rpcfw._core.result_copy import decode_copy, encode_copy
 from rpcfw._core.results import (
     INSPECTED,
@@ -70,10 +71,10 @@ class IdempotencyCache:
     """Server middleware that runs a call at most once per idempotency key.
 
     The result or error is stored and returned for any retry with the same key. So are the status and headers from
-    `rpcfw.http.set_response`, but other reply metadata is not stored. If a retry arrives while the first attempt is
-    still running, the retry waits for its outcome. If the connection is lost, the handler keeps running until the
-    call's deadline so that the client can retry. The handler is cancelled once no caller is waiting. Streaming calls
-    and calls without a key are not affected.
+    `rpcfw.http.set_response` and the metadata of a grpcio servicer, but other reply metadata is not stored. If a retry
+    arrives while the first attempt is still running, the retry waits for its outcome. If the connection is lost, the
+    handler keeps running until the call's deadline so that the client can retry. The handler is cancelled once no
+    caller is waiting. Streaming calls and calls without a key are not affected.
 
     Keys are scoped to the method and, with authentication, to the user. Reusing a key with different arguments fails
     with `INVALID_ARGUMENT`. Arguments must therefore decode deterministically, so avoid random default values.
@@ -225,15 +226,14 @@ class IdempotencyCache:
         if known is not None:
             if is_reused(call, digest, known.digest):
                 raise reused_key(call)
-            if known.error is not None:
-                raise copy_error(known.error)
             try:
                 response += msgspec.msgpack.decode(known.response) if known.response else ()
-                return (
-                    None if response and known.result == _NONE else decode_copy(method.result, known.result)
-                )
+                if known.error is None:
+                    is_empty = response and known.result == _NONE
+                    return None if is_empty else decode_copy(method.result, known.result)
             except Exception as problem:
                 raise unreadable(method, problem) from problem
+            raise copy_error(known.error)
         reserved.set_result(None)
         passed_guards.set(None)
         response_log.set((context_of(call), response))
@@ -266,7 +266,8 @@ class IdempotencyCache:
             if forget is not None:  # the call did not run, and a retry may succeed
                 await forget(key, method)
             else:
-                await self._keep(identity, method, Outcome(error=error_to_keep(method, error)))
+                failure = Outcome(error=error_to_keep(method, error), response=_encoded(response))
+                await self._keep(identity, method, failure)
             raise
         finally:
             _, encoded, encoding = early
@@ -275,7 +276,7 @@ class IdempotencyCache:
             if response and result is None:  # a response without a body needs no result
                 encoded, encoding = None, _NONE
             encoding = encoding if encoded is result else encode_copy(method.result, result)
-            outcome = Outcome(encoding, response=msgspec.msgpack.encode(response) if response else b"")
+            outcome = Outcome(encoding, response=_encoded(response))
         except Exception as problem:  # the server reports this error to the first caller itself
             code, why = Code.INTERNAL, f"failed to serialize the result: {problem}"
             if holds_references(method.result):
@@ -303,6 +304,10 @@ class IdempotencyCache:
             await self._store.finish(key, method, msgspec.structs.replace(outcome, digest=digest))
         except Exception as problem:
             logger.warning("failed to store the outcome of a call to %s: %s", method.path, problem)
+
+
+def _encoded(changes: list[ResponseChange]) -> bytes:
+    return msgspec.msgpack.encode(changes) if changes else b""
 
 
 class _Run:

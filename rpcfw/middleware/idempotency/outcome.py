@@ -20,7 +20,7 @@ class Outcome(msgspec.Struct, frozen=True):
         error: An `RpcError` or a declared error, if the call failed.
         digest: A hash of the arguments, used to detect a key that is reused with different arguments. The check is
             skipped if the store does not return the hash.
-        response: The encoded status and headers from `rpcfw.http.set_response`, if the call set any.
+        response: The encoded status and headers from `rpcfw.http.set_response` or from a grpcio servicer, if any.
     """
 
     result: bytes = b""

@@ -33,7 +33,10 @@ from rpcfw.errors import Code, RpcError
 Pairs = Iterable[tuple[str, str | bytes]]
 
 _MAX_PADDING: Final = 4096
-_RESERVED: Final = ("content-type", "connect-content-encoding", EXECUTED)
+_RESERVED: Final = {
+    *(f"grpc-{name}" for name in ("status", "message", "status-details-bin", "encoding", "accept-encoding")),
+    *("content-type", "connect-content-encoding", EXECUTED),
+}
 _GET_PARAMETERS: Final = ("message", "encoding", "base64", "compression", "connect")
 
 
@@ -249,7 +252,7 @@ class GrpcCall(ExchangeContext, eq=False):
     def _checked(pairs: Pairs) -> Headers:
         headers = [header for name, value in pairs for header in headers_of({name: value})]
         for name, _ in headers:
-            if (name.startswith("grpc-") and name != "grpc-retry-pushback-ms") or name in _RESERVED:
+            if name in _RESERVED:
                 raise RpcError(Code.INTERNAL, f"the reply metadata key {name!r} is reserved by gRPC")
         return headers
 

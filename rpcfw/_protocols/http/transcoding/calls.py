@@ -20,9 +20,10 @@ from rpcfw._core.custom_types.message_pools import TypeFinder
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.metadata import Metadata, merge_headers
 from rpcfw._protocols.dispatcher import ServedMethod
+from rpcfw._protocols.dispatcher.outcomes import UNDECLARED
 from rpcfw._protocols.http.calls import HttpCall
 from rpcfw._protocols.http.encodings import BINARY
-from rpcfw._protocols.http.errors import HttpError, InvalidRequest, UnsafeToRetry
+from rpcfw._protocols.http.errors import HttpError, InvalidRequest, UnsafeToRetry, error_response
 from rpcfw._protocols.http.exchange import Exchange, Response
 from rpcfw._protocols.http.headers import headers_of, metadata_of
 from rpcfw._protocols.http.policies.browsers import check_untyped_body
@@ -30,7 +31,7 @@ from rpcfw._protocols.http.transcoding.codec import ProtoCodec
 from rpcfw._protocols.http.transcoding.fields import as_json
 from rpcfw._protocols.http.transcoding.rules import path_fields
 from rpcfw._protocols.protobuf.method import proto_method
-from rpcfw.errors import Code
+from rpcfw.errors import Code, RpcError
 
 _PREFIX: Final = "grpc-metadata-"
 _SECONDS: Final = {"H": 3600, "M": 60, "S": 1, "m": 1e-3, "u": 1e-6, "n": 1e-9}
@@ -48,8 +49,8 @@ class ProtoCall(HttpCall, eq=False):
             for name, value in exchange.headers.items():  # a proxy may vouch for either spelling
                 if headers.setdefault(key := name.removeprefix(_PREFIX), value) != value:
                     raise HttpError(400, f"the headers {key!r} and {_PREFIX + key!r} differ; send only one")
-            if headers.keys() != exchange.headers.keys():
-                self.metadata = metadata_of(headers, self.dispatcher.settings.max_metadata_bytes)
+            _add_forwarded(headers, exchange)
+            self.metadata = metadata_of(headers, self.dispatcher.settings.max_metadata_bytes)
             if text := headers.get("grpc-timeout"):
                 if not re.fullmatch("[0-9]{1,20}[HMSmun]", text):
                     raise HttpError(400, f"expected a Grpc-Timeout such as 5S or 250m, got {text!r:.40}")
@@ -95,6 +96,13 @@ class ProtoCall(HttpCall, eq=False):
         return status, headers, b'{"error":%b}\n' % body if is_line and not self.exchange.started else body
 
 
+def _add_forwarded(headers: dict[str, str], exchange: Exchange) -> None:
+    """Add the headers of a proxy. Servicers behind grpc-gateway trust the last address, because it adds that one."""
+    host = exchange.peer.partition(" ")[0].rpartition(":")[0].strip("[]") or "unknown"
+    headers["x-forwarded-for"] = ", ".join(filter(None, [headers.get("x-forwarded-for"), host]))
+    headers.setdefault("x-forwarded-host", headers.get("host", ""))
+
+
 def has_whole_names(operation: Any, values: Sequence[str], path: str) -> bool:
     """Return whether each segment of a path that has an encoded slash holds a whole resource name."""
     names = {text for _, text in path_fields(operation.rule, values)} if operation.is_proto else set()
@@ -110,7 +118,11 @@ def use_status_errors(exchange: Exchange) -> None:
 def _status_response(hook: Any, default: Response, error: Exception, spec: MethodSpec | None) -> Response:
     if hook and (own := hook(default, error, spec)) is not default:
         return cast("Response", own)
-    status, shown = default[0], msgspec.json.decode(default[2])  # reveal no more than the default response
+    status, shown = default[0], msgspec.json.decode(default[2])
+    if type(error) is RpcError and error.code is Code.UNKNOWN and not error.message.endswith(UNDECLARED):
+        shown = msgspec.json.decode(
+            error_response(error, dev=True)[2]
+        )  # only undeclared exceptions are hidden
     code, plain = Code.UNKNOWN if isinstance(error, UnsafeToRetry) else Code[shown["code"]], shown["details"]
     if isinstance(error, HttpError) and status in (404, 405):
         code, status = (Code.NOT_FOUND, 404) if status == 404 else (code, 501)

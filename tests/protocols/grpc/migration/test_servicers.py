@@ -38,6 +38,11 @@ USES = {
         c.set_trailing_metadata(pairs := [*PAIRS]),
         c.details() == "" and pairs.clear(),
     ),
+    "text as bytes": lambda c: (
+        c.set_trailing_metadata(pairs := (("x-page", b"Yg=="), ("grpc-request-id", "2"))),
+        c.send_initial_metadata((*pairs, (b"x-key", "1"))),
+    )[1],
+    "security": lambda c: sorted(c.auth_context().items()),
     "ok": lambda c: c.set_code(grpc.StatusCode.OK),
     "code": lambda c: (
         c.set_code(grpc.StatusCode.NOT_FOUND),
@@ -112,7 +117,11 @@ def outcomes(notes, port):
                 if call.code() != grpc.StatusCode.OK and method in ("Get", "Import"):
                     replies = []
                 sent = [
-                    [tuple(each) for each in part if each[0].startswith(("x-", "grpc-status-"))]
+                    [
+                        tuple(each)
+                        for each in part
+                        if each[0].startswith(("x-", "grpc-status-", "grpc-request-"))
+                    ]
                     for part in (call.initial_metadata(), call.trailing_metadata())
                 ]
                 found[method, use] = (call.code().name, call.details() or "", replies, sent)
@@ -151,7 +160,7 @@ async def test_the_outcome_equals_that_of_grpcio(notes, style):
         assert await asyncio.to_thread(outcomes, notes, server.endpoint.port) == expected
         async with rpcfw.connect(server.endpoint) as client:
             for method in METHODS:
-                for use in ("nothing", "headers", "trailers", "peer", "compression"):
+                for use in ("nothing", "headers", "trailers", "peer", "security", "compression"):
                     assert await call(notes, client, method, use) == expected[method, use][2]
                 with pytest.raises(rpcfw.RpcError, match="NOT_FOUND"):
                     await call(notes, client, method, "code")
@@ -293,3 +302,36 @@ def test_a_replicated_service_rejects_messages(notes):
 
     with pytest.raises(rpcfw.InterfaceError, match="contains a _pb2 message"):
         rpcfw.raft.replicated(Notes)
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "grpc"])
+@pytest.mark.parametrize("use", ["headers", "trailers", "code"])
+async def test_a_replay_has_the_metadata_of_the_first_reply(notes, scheme, use):
+    async with (
+        serve(notes, servicer_of(notes, "generators"), middleware=[IdempotencyCache()]) as server,
+        rpcfw.connect(f"{scheme}://127.0.0.1:{server.endpoint.port}") as client,
+    ):
+        for _ in range(2):
+            stub = client.stub(interface_of(notes.pb2))
+            stub = rpcfw.with_options(stub, metadata={":key": "k"}, reply_metadata=(found := {}))
+            with contextlib.suppress(rpcfw.RpcError):
+                await stub.Get(notes.Note(name=use))
+            assert [(key, each) for key in dict(PAIRS) for each in rpcfw.metadata_values(key, found)] == [
+                *PAIRS
+            ]
+
+
+async def test_a_blocking_abort_raises_the_exception_that_interceptors_expect(notes, caplog):
+    class Notes(notes.stubs.NotesServicer):
+        def Get(self, request, context):
+            try:
+                context.abort(grpc.StatusCode.NOT_FOUND, "gone")
+            except Exception as error:
+                raised.append(type(error))
+                raise
+
+    raised = []
+    async with serve(notes, Notes()) as server, rpcfw.connect(server.endpoint) as client:
+        with pytest.raises(rpcfw.RpcError, match="NOT_FOUND"):
+            await call(notes, client, "Get", "")
+    assert (raised, "raised an exception" in caplog.text) == ([Exception], False)

@@ -1,0 +1,70 @@
+"""A handler's changes to the status and headers of its response, in a form that a replay can apply again."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextvars import ContextVar
+from typing import Any, Literal
+
+from rpcfw._core.metadata import (
+    MetadataPairs,
+    SuccessOnly,
+    as_mapping,
+    merge_headers,
+    pack_metadata,
+    parts_of,
+    repeated,
+)
+from rpcfw.errors import Code, RpcError
+
+Part = Literal["headers", "trailers"]
+ResponseChange = tuple[int | Part | None, Sequence[tuple[str, Any]]]
+"""The status and headers from `rpcfw.http.set_response`, or the headers or trailers of a grpcio servicer."""
+response_log: ContextVar[tuple[object, list[ResponseChange]]] = ContextVar("rpcfw_response_log")
+"""The `ServerContext` of a call that may be replayed, and the changes to its response."""
+
+
+def record_change(context: Any, change: ResponseChange) -> None:
+    """Change a call's response, and record the change if the call may be replayed."""
+    change_response(context, *change)
+    if (log := response_log.get(None)) and log[0] is context:
+        log[1].append(change)
+
+
+def change_response(context: Any, status: int | Part | None, headers: Sequence[tuple[str, Any]]) -> None:
+    """Apply a `ResponseChange`, as far as the protocol of the context supports it."""
+    if isinstance(status, str):
+        add_metadata_pairs(context, status, headers)
+        return
+    if hasattr(context, "_set_response"):
+        context._set_response(status, headers)
+        return
+    earlier = getattr(context, "reply_metadata", None) or {}
+    joined: dict[str, str] = {}
+    for name, value in merge_headers(
+        [(name, earlier[name]) for name in dict(headers) if name in earlier], headers
+    ):
+        joined[name] = SuccessOnly(f"{joined[name]}, {value}" if name in joined else value)
+    try:
+        context.set_reply_metadata(joined)
+    except RpcError as error:
+        if error.code is not Code.FAILED_PRECONDITION:  # the protocol has no reply metadata
+            raise
+
+
+def add_metadata_pairs(context: Any, part: Part, pairs: MetadataPairs) -> None:
+    """Send gRPC headers or add trailers. Other protocols add reply metadata, and keep the earlier values of a name."""
+    if hasattr(context, "add_trailers"):
+        (context.send_headers if part == "headers" else context.add_trailers)(pairs)
+        return
+    added, earlier = as_mapping(pairs), getattr(context, "reply_metadata", None) or {}
+    for name in added.keys() & earlier.keys():
+        added[name] = repeated([*parts_of(earlier[name]), *parts_of(added[name])], added[name])
+    before = {name: getattr(context, name, ()) for name in ("reply_headers", "error_headers")}
+    pack_metadata(added)  # validates the keys and values
+    context.set_reply_metadata(added)
+    for name, headers in before.items():  # HTTP has replaced the headers of the same names
+        if lost := [
+            pair for pair in headers if pair not in getattr(context, name) and pair[0] != "content-type"
+        ]:
+            setattr(context, name, [*lost, *getattr(context, name)])
