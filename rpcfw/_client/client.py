@@ -25,7 +25,7 @@ from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.replicated import ReplicatedCaller
 from rpcfw._client.rules import ClientView, RuleProvider, subscribe
 from rpcfw._client.waiting_channel import MAX_BACKOFF_S, SoleChannel, WaitingChannel
-from rpcfw._core.call import Call, Handler, Middleware, chain, check_timeout
+from rpcfw._core.call import Call, Handler, Middleware, attach_rules, chain, check_timeout
 from rpcfw._core.checks.arguments import (
     check_instance,
     check_mapping,
@@ -154,7 +154,9 @@ class Client:
             bottom = client_observers.around_attempts(
                 bottom, self._sole.endpoint.address if self._sole else ""
             )
-        self._handler = _stack(middleware or (), retry, bottom, rng)
+        context = contextvars.copy_context()
+        context.run(attach_rules.set, None if self.rules is None else self.rules.without_timeouts)
+        self._handler = context.run(_stack, middleware or (), retry, bottom, rng)
         if client_observers is not None:
             self._handler = client_observers.around_calls(self._handler)
         if self.rules is not None:
@@ -298,6 +300,8 @@ class Client:
 
     async def __aenter__(self) -> Self:
         self.attach()
+        if self.rules is not None:
+            await self.rules.wait()
         return self
 
     async def __aexit__(

@@ -51,6 +51,9 @@ class ClientRules(Protocol):
     def start(self) -> None:
         """Start following the rules on the running event loop."""
 
+    async def wait(self) -> None:
+        """Wait briefly for the first version of the rules."""
+
     def with_timeouts(self, handler: Handler) -> Handler:
         """Wrap a handler so that calls get their rules, including the timeout."""
         ...

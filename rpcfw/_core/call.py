@@ -205,6 +205,9 @@ class Candidates(Protocol):
 class CallRouting(Protocol):
     """One version of the routing rules of a service. `known` is `Candidates.known`."""
 
+    uses_versions: bool
+    forces_canary: bool
+
     def permitted(
         self, nodes: Sequence[Any], known: Sequence[Any], call: RuledCall
     ) -> tuple[Sequence[Any], int, bool]:
@@ -256,6 +259,10 @@ class RuledCall(Call, frozen=True, eq=False, kw_only=True):
 
 Handler = Callable[[Call], Awaitable[Any]]
 """An async callable that takes a `Call` and returns its result, or an async iterator for a streaming method."""
+
+
+attach_rules: ContextVar[Callable[[Handler], Handler] | None] = ContextVar("rpcfw_attach_rules", default=None)
+"""While a client builds its middleware: a wrapper that gives a call the current traffic rules, for sending it later."""
 
 
 Recover = Callable[[Call, float, RpcError], Awaitable[Any]]

@@ -15,7 +15,7 @@ from pydantic import BaseModel
 from rpcfw._core.call import CallContext, outside_call, serving
 from rpcfw._core.text.logs import get_logger
 from rpcfw._server.worker_state import IN_POOL_CALL
-from rpcfw.config.copies import Checkpoint, Copy, checkpoint_of
+from rpcfw.config.copies import OWN_FILES, Checkpoint, Copy, checkpoint_of
 from rpcfw.config.files import DiskSource
 from rpcfw.config.opening import open_source
 from rpcfw.config.snapshot import Layer, Setting, Snapshot, T
@@ -76,6 +76,7 @@ class Config(Generic[T]):
         self._expects_following = bool(self._given) and serving() is None
         reader = f"{settings.__module__}.{settings.__qualname__} {self._section}"
         self._copies = {index: Copy(source, reader) for index, source in enumerate(self._sources)}
+        self._own_files = Copy(OWN_FILES, reader)
         self._unsaved: dict[int, Checkpoint] = {}
         self._skipped: list[ConfigError] | None = None  # if set, unreadable stores are collected here
 
@@ -223,7 +224,10 @@ class Config(Generic[T]):
         return [(self._sources[index].name, documents[index]) for index in order]
 
     def _apply(self, documents: dict[int, dict[str, Any]]) -> Snapshot[T]:
-        new = Snapshot(self._settings, self._section, self._layers(documents), self._overrides)
+        own_files = self._snapshot.own_files if self._snapshot else self._own_files.restore(OWN_FILES)
+        new = Snapshot(self._settings, self._section, self._layers(documents), self._overrides, own_files)
+        if any(new.own_files.values()):
+            self._own_files.save({}, new.own_files)
         old, self._snapshot, self._applied = self._snapshot, new, dict(documents)
         for index, copy in self._copies.items():
             if index in self._unsaved and documents[index] is self._read[index]:

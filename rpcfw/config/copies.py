@@ -9,6 +9,7 @@ import contextlib
 import hashlib
 import os
 import tempfile
+import types
 from pathlib import Path
 from typing import Any, Literal
 
@@ -26,6 +27,10 @@ class _Saved(msgspec.Struct):
     format: Literal[1]
     checkpoint: Checkpoint
     document: dict[str, Any] | None
+
+
+OWN_FILES: Any = types.SimpleNamespace(name="env_file and secrets_dir", _resume=dict)
+"""Stands for the files that a settings class reads itself. Their copy only has a document."""
 
 
 def checkpoint_of(source: Source) -> Checkpoint:

@@ -87,7 +87,10 @@ class DiskSource:
             previous = version
 
     async def update(self, change: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
-        """Atomically replace the file with `change(document)`. A missing file is created."""
+        """Atomically replace the file with `change(document)`. A missing file is created.
+
+        If the file has been emptied or deleted since it was read, the change applies to the contents that readers keep.
+        """
         path = self._path.resolve()  # keeps a symbolic link intact
         if path.is_dir():
             raise ConfigError(self.name, "", "a folder cannot be updated; name a file, or edit the ConfigMap")
@@ -97,8 +100,13 @@ class DiskSource:
                 for _ in range(_ATTEMPTS):
                     before = _read(path) if path.exists() else None
                     old = before.data if before else b""
-                    document = change(parse_document(old, self.name, format))
-                    data = dump_document(document, self.name, format, old)
+                    base = (
+                        old
+                        if old.strip() or self.name not in self._accepted
+                        else self._accepted[self.name].data
+                    )
+                    document = change(parse_document(base, self.name, format))
+                    data = dump_document(document, self.name, format, base)
                     if data == old or await asyncio.to_thread(
                         _replace, path, data, before, self._permissions_of
                     ):
@@ -115,6 +123,9 @@ class DiskSource:
 
     async def close(self) -> None:
         """Do nothing, because no file stays open."""
+
+    def _is_blank(self) -> bool:
+        return self._path.is_file() and not _read_or_describe(self._path).data.strip()
 
     def _checkpoint(self) -> dict[str, tuple[bytes, int]]:
         return {name: (content.data, content.status.st_ino) for name, content in self._accepted.items()}

@@ -241,10 +241,12 @@ def _is_table(hint: Any) -> bool:
 
 
 def _keeps_default(field: FieldInfo, empty: object) -> bool:
-    """Return whether an empty table sets nothing. Otherwise, it clears a dict or enables an optional table."""
+    """Return whether an empty table sets nothing. Otherwise, `{}` clears a dict or enables an optional table."""
     if isinstance(empty, CommentedOut) and type(None) in get_args(field.annotation):
         return _is_table(field.annotation) and not field.is_required()
-    return field.default is not None and not field.is_required() and bool(_field_types(field.annotation))
+    is_unwritten = empty is None or isinstance(empty, CommentedOut)
+    is_table = _is_table(field.annotation) if is_unwritten else bool(_field_types(field.annotation))
+    return field.default is not None and not field.is_required() and is_table
 
 
 def _field_types(hint: Any) -> dict[str, Any]:

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from os import PathLike
+from pathlib import Path
 from typing import Any, Generic, NamedTuple, TypeVar, get_args, get_origin
 
 import pydantic_settings as settings
@@ -27,6 +30,7 @@ from rpcfw.config.keys import (
     warn_once,
 )
 from rpcfw.config.source import BinaryValue, ConfigError, FileValue, Folder, Variable, merged
+from rpcfw.config.values import parse_float
 
 T = TypeVar("T", bound=BaseModel)
 Layer = tuple[str, dict[str, Any]]
@@ -56,10 +60,17 @@ class Snapshot(Generic[T]):
 
     Attributes:
         value: The instance of the settings class.
+        own_files: The values from the class's `env_file` and `secrets_dir`. Pass them to the next version, so that an
+            emptied file does not remove them.
     """
 
     def __init__(
-        self, model: type[T], section: str, documents: Sequence[Layer], overrides: dict[str, Any]
+        self,
+        model: type[T],
+        section: str,
+        documents: Sequence[Layer],
+        overrides: dict[str, Any],
+        own_files: dict[str, Any] | None = None,
     ) -> None:
         self._model = model
         self._section = section.split(".") if section else []
@@ -69,13 +80,14 @@ class Snapshot(Generic[T]):
         self._variables: list[tuple[Layer, str, Variable]] = []
         self._typos: list[ConfigError] = []
         below, above = self._sources_of_class(model)
+        self.own_files, self._earlier_files = dict[str, Any](), own_files or {}
         for name, values in below:
-            self._add(name, values, is_strict=False)
+            self._add(name, self._with_emptied(name, values), is_strict=False)
         for name, document in documents:
             self._add_document(name, document)
         self._add_nested_environment()
         for name, values in above:
-            self._add(name, values, is_strict=False)
+            self._add(name, self._respelled(self._with_emptied(name, values)), is_strict=False)
         self._add("command line", overrides)
         if self._typos and not self._layers:
             raise self._typos[0]
@@ -101,6 +113,37 @@ class Snapshot(Generic[T]):
         if values:
             matcher = KeyMatcher(name, self._secrets, self._types_at, is_strict)
             self._layers.append((name, matcher.match(values, self._model, tuple(self._section))))
+
+    def _with_emptied(self, name: str, values: dict[str, Any]) -> dict[str, Any]:
+        """Return the values of a class's own source, with the earlier values of its emptied files."""
+        earlier: dict[str, Any] = self._earlier_files.get(name, {})
+        if name == "secrets_dir":
+            kept = values | {key: earlier[key] for key in values if values[key] == "" and key in earlier}
+        elif name == "env_file":
+            given: Any = self._model.model_config.get("env_file") or ()
+            paths = [
+                Path(each).expanduser() for each in ([given] if isinstance(given, str | PathLike) else given)
+            ]
+            is_emptied = earlier and any(path.is_file() and not path.read_bytes().strip() for path in paths)
+            kept = merged(earlier, values) if is_emptied else values
+        else:
+            return values
+        for key in (key for key in kept if kept[key] != values.get(key)):
+            warn_once(
+                name, key, "its file is empty, so the previous value is kept; to remove it, delete the file"
+            )
+        self.own_files[name] = kept
+        return kept
+
+    def _respelled(self, values: dict[str, Any], *place: str) -> dict[str, Any]:
+        """Give the keys of variables the letter case of the dictionary keys that they override."""
+        earlier = self._value_at(place) if place else {}
+        names = {str(key).casefold(): key for key in earlier} if isinstance(earlier, dict) else {}
+        keys = [key if not names or key in earlier else names.get(key, key) for key in values]
+        return {
+            key: self._respelled(value, *place, key) if isinstance(value, dict) else value
+            for key, value in zip(keys if len({*keys}) == len(keys) else values, values.values(), strict=True)
+        }
 
     def _types_at(self, key: Key) -> list[Any]:
         is_ours = [*map(folded, key[: len(self._section)])] == [*map(folded, self._section)]
@@ -135,7 +178,7 @@ class Snapshot(Generic[T]):
                 self._model, source, [name, prefix + name] if is_file else [name], value
             ):
                 self._secrets.update([str(value)] if is_file else [])
-                self._add(source, values)
+                self._add(source, self._respelled(values))
                 return True
         written = variable.casefold()
         if key.startswith("rpcfw_") and "__" not in key:
@@ -158,7 +201,10 @@ class Snapshot(Generic[T]):
                 return False
             taken = earlier if isinstance(earlier, dict) else {}
             keeps_hyphens = any(map(_has_free_keys, kinds)) and folded(part) not in taken
-            parts.append(part if keeps_hyphens else folded(part))
+            part = part if keeps_hyphens else folded(part)
+            parts.append(
+                part if part in taken else {str(key).casefold(): str(key) for key in taken}.get(part, part)
+            )
         if not value or not self._add_tables(source, _below(parts, value if is_file else str(value))):
             return False
         return any(name in self._model.model_fields for name in self._layers[-1][1])
@@ -189,7 +235,7 @@ class Snapshot(Generic[T]):
         if not issubclass(model, settings.BaseSettings):
             return [], []
         arguments = settings.InitSettingsSource(model, {})
-        environment = settings.EnvSettingsSource(model)
+        environment = _ExactEnvironment(model)
         dotenv, secrets = settings.DotEnvSettingsSource(model), settings.SecretsSettingsSource(model)
         sources = model.settings_customise_sources(model, arguments, environment, dotenv, secrets)
         if arguments not in sources:
@@ -275,6 +321,14 @@ class Snapshot(Generic[T]):
         return _scrubbed(plain) if isinstance(plain, str) else plain
 
 
+class _ExactEnvironment(settings.EnvSettingsSource):
+    """Keeps the digits of the numbers in a variable's JSON, for `Decimal` fields."""
+
+    def decode_complex_value(self, field_name: str, field: Any, value: Any) -> Any:
+        decoded = super().decode_complex_value(field_name, field, value)
+        return value if decoded is value else json.loads(value, parse_float=parse_float)
+
+
 def _below(path: Sequence[str], value: Any) -> Any:
     return {path[0]: _below(path[1:], value)} if path else value
 
@@ -307,7 +361,7 @@ def _as_variable(model: Any, source: str, spellings: list[str], value: str) -> d
     """Return the settings that an environment variable with one of these names would set."""
     if not issubclass(model, settings.BaseSettings):
         return {}
-    reader = settings.EnvSettingsSource(model)
+    reader = _ExactEnvironment(model)
     options = bool(reader.case_sensitive), bool(reader.env_ignore_empty), reader.env_parse_none_str
     text = value if isinstance(value, BinaryValue) else str(value)
     reader.env_vars = parse_env_vars(dict.fromkeys(spellings, text), *options)

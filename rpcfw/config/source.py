@@ -5,6 +5,7 @@ This module does no I/O. Its errors never quote a value, because any value may b
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import io
 import json
@@ -145,11 +146,7 @@ def dump_document(document: dict[str, Any], name: str, format: str, previous: by
         elif format == "yaml":
             text = _yaml().dump(_marked(document, mark), text)
         else:
-            import tomlkit
-
-            table = tomlkit.parse(text)
-            _edit(table, old, document)
-            text = tomlkit.dumps(table)
+            text = _edited_toml(text, old, document)
         text = re.sub(rf'"?{mark}([-+.\w]+)"?', r"\1", text)
         data = (text.replace("\n", "\r\n") if b"\r\n" in previous else text).encode()
     except TextError as error:
@@ -179,14 +176,33 @@ def _marked(value: Any, mark: str) -> Any:
     return mark + value.text if isinstance(value, WrittenFloat) else value
 
 
-def _edit(table: MutableMapping[str, Any], old: dict[str, Any], new: dict[str, Any]) -> None:
+def _edited_toml(text: str, old: dict[str, Any], new: dict[str, Any]) -> str:
+    import tomlkit
+
+    def inline(value: Any) -> Any:
+        if not isinstance(value, dict):
+            return value
+        (table := tomlkit.inline_table()).update({key: inline(item) for key, item in value.items()})
+        return table
+
+    with contextlib.suppress(ValueError):
+        _edit(table := tomlkit.parse(text), old, new, lambda value: value)
+        if _parse_toml(edited := tomlkit.dumps(table)) == new:
+            return edited
+    _edit(table := tomlkit.parse(text), old, new, inline)  # a dotted key cannot hold an ordinary table
+    return tomlkit.dumps(table)
+
+
+def _edit(
+    table: MutableMapping[str, Any], old: dict[str, Any], new: dict[str, Any], item: Callable[[Any], Any]
+) -> None:
     for key in old.keys() - new.keys():
         del table[key]
     for key, value in new.items():
         if value and isinstance(value, dict) and isinstance(old.get(key), dict):
-            _edit(table[key], old[key], value)
+            _edit(table[key], old[key], value, item)
         elif key not in old or old[key] != value:
-            table[key] = value
+            table[key] = item(value)
 
 
 def _check_depth(value: Any, left: int) -> None:

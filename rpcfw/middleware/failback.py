@@ -15,7 +15,7 @@ from typing import Any, Self
 
 import msgspec
 
-from rpcfw._core.call import Call, Handler
+from rpcfw._core.call import Call, Handler, attach_rules
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.codec.instances import instance_maker, revealing
 from rpcfw._core.interface import CallKind
@@ -123,9 +123,10 @@ class Failback:
                 if not self._may_queue(call, error) or "saga-step" in call.metadata:  # its saga must abort
                     raise
                 self._note(call, error)
-            self._queue(handler, call, timeout_s)
+            self._queue(later, call, timeout_s)
             return None
 
+        later = (attach_rules.get() or (lambda inner: inner))(handler)
         return fail_back
 
     def _may_queue(self, call: Call, error: RpcError) -> bool:
@@ -138,6 +139,9 @@ class Failback:
 
     def _queue(self, handler: Handler, call: Call, timeout_s: float) -> None:
         arguments = tuple(map(_copy, call.arguments, (each.type for each in call.method.parameters)))
+        call = Call(
+            *msgspec.structs.astuple(call)[: len(Call.__struct_fields__)]
+        )  # without its traffic rules
         call = msgspec.structs.replace(call, arguments=arguments, route=None, reply_metadata=None)
         task = asyncio.get_running_loop().create_task(
             self._deliver(handler, call, timeout_s), name=f"rpcfw failback {call.method.path}"

@@ -296,3 +296,54 @@ def test_a_binary_file_is_ignored_or_read_exactly_or_rejected(data):
 def test_an_empty_secret_is_reported_at_startup(caplog):
     Config(Shop, write("toml", "password", "a"), save("d/password", "")).explain()
     assert "d/password: the file is empty" in caplog.text
+
+
+class Keys(BaseSettings, env_prefix="SHOPKEYS_", env_nested_delimiter="__"):
+    keys: dict[str, str] = {"free": "1"}
+    prices: dict[str, Decimal] = {}
+
+
+@pytest.mark.parametrize("place", ["keys.EU", "keys__eu", "SHOPKEYS_KEYS__EU", ".env", "environment"])
+def test_a_variable_overrides_a_dictionary_key_in_upper_case(place, tmp_path, monkeypatch):
+    (tmp_path / "a.toml").write_text('keys = { EU = "test" }\n')
+    if place == "environment":
+        monkeypatch.setenv("SHOPKEYS_KEYS__EU", "live")
+    else:
+        (tmp_path / place).write_text("SHOPKEYS_KEYS__EU=live\n" if place == ".env" else "live")
+    assert Config(Keys, tmp_path).current.keys == {"EU": "live"} | (
+        {"eu": "live"} if place == "environment" else {}
+    )
+
+
+@pytest.mark.parametrize("place", ["prices", ".env", "environment"])
+def test_a_decimal_in_the_json_of_a_variable_keeps_its_digits(place, tmp_path, monkeypatch):
+    text = f'{{"tea": {DIGITS}}}'
+    if place == "environment":
+        monkeypatch.setenv("SHOPKEYS_PRICES", text)
+    else:
+        (tmp_path / place).write_text(f"SHOPKEYS_PRICES={text}\n" if place == ".env" else text)
+    assert str(Config(Keys, tmp_path).current.prices["tea"]) == DIGITS
+
+
+@pytest.mark.parametrize(("text", "size"), [("\n#  free: 2", 1), ("null", 1), ("{}", 0)])
+def test_only_an_explicit_empty_table_clears_a_default_dictionary(text, size, tmp_path):
+    (tmp_path / "a.yaml").write_text(f"keys: {text}\n")
+    assert len(Config(Keys, tmp_path).current.keys) == size
+
+
+async def test_an_emptied_file_of_the_class_keeps_its_values_also_in_a_new_worker(
+    tmp_path, monkeypatch, caplog
+):
+    class Own(BaseSettings, env_prefix="SHOPOWN_", env_file=tmp_path / ".env", secrets_dir=tmp_path):
+        password: str
+        host: str = "localhost"
+
+    monkeypatch.setenv("RPCFW_WORKER_COPIES", str(tmp_path / "copies"))
+    config = Config(Own)
+    for password, line in ("old", "SHOPOWN_HOST=a"), ("new", "SHOPOWN_HOST=b"), ("", ""):
+        (tmp_path / "shopown_password").write_text(password)
+        (tmp_path / ".env").write_text(line)
+        await config.reload()
+    for each in (config, Config(Own)):
+        assert each.current.model_dump() == {"password": "new", "host": "b"}
+    assert caplog.text.count("the previous value is kept") == 2

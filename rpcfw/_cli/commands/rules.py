@@ -109,15 +109,21 @@ def set_(  # noqa: PLR0913  # one per option
 ) -> None:
     """Add or replace a rule. Running clients and servers follow the change."""
     from rpcfw._cli.rule_check import warn_of_unmatched
+    from rpcfw.config.copies import Copy
     from rpcfw.config.rules.editing import set_rule
     from rpcfw.config.rules.history import peek
     from rpcfw.config.rules.model import METHOD_RULES
 
     async def write(opened: Source) -> tuple[dict[str, Any], RuleKey]:
+        Copy(opened, "rules").restore(opened)  # if the store has lost the key, start from the cached document
         document = await peek(opened)
         rule = await set_rule(opened, target, kind, value, key, author=author)
         if not (document or is_file):
             say(f"created {opened.name}; only processes that read this source follow its rules")
+            if "://" in source:
+                say(
+                    "if the store has lost its data, write the whole document again, because this replaces it"
+                )
         return document, rule
 
     with reporting():

@@ -8,9 +8,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rpcfw.config.copies import Copy, checkpoint_of
+from rpcfw.config.files import DiskSource
 from rpcfw.config.rules import editing
 from rpcfw.config.rules.document import stored_rules
 from rpcfw.config.rules.editing import StaleRule, list_rules, set_rule, undo_change, unset_rule
+from rpcfw.config.rules.follower import open_all
 from rpcfw.config.rules.history import Change, read_history
 from rpcfw.config.rules.layers import combine, split
 from rpcfw.config.rules.matching import RuleKey
@@ -21,11 +23,11 @@ _TIMEOUT_S, _POLL_S = 2.0, 5.0
 
 
 class RuleSources:
-    """The rules of several sources, of which later ones take precedence. An unreadable source keeps its last rules."""
+    """The rules of several sources, with the precedence that clients use. An unreadable source keeps its last rules."""
 
     def __init__(self, sources: Sequence[Source]) -> None:
         self.sources: dict[str, Source] = {}
-        for source in sources:  # a repeated source takes its last position
+        for source in open_all(sources):  # a repeated source takes its last position
             self.sources[source.name] = self.sources.pop(source.name, source)
         self.histories: dict[str, list[Change]] = {}
         self._documents: dict[str, dict[str, Any]] = {name: {} for name in self.sources}
@@ -86,7 +88,9 @@ class RuleSources:
                     "", "", f"not saved: {kind} of {target} has changed; check its new value first"
                 )
             expected = stored_rules(self._documents[source.name], source, target).get(rule)
-        was_missing = self._is_missing(source.name)
+        was_missing = self._is_missing(source.name) or (
+            isinstance(source, DiskSource) and not source._path.exists()
+        )
         if value is ...:
             await unset_rule(source, target, kind, key, author=author, expected=expected)
         else:
@@ -95,7 +99,7 @@ class RuleSources:
         if value is ... and rule in self._values and self.combined.origins.get(rule) == source.name:
             raise ConfigError(source.name, "", "the rule still applies; correct or remove it in this source")
         if was_missing and not self._is_missing(source.name):
-            return f"this created the missing key {source.name}; check its name and its contents"
+            return f"this created the missing source {source.name}; check its name and its contents"
         origin = self.combined.origins.get(rule, source.name)
         return "" if origin == source.name else f"the rule in {origin} applies now"
 
@@ -128,7 +132,8 @@ class RuleSources:
 
     async def _read(self, name: str) -> None:
         try:
-            async with asyncio.timeout(_TIMEOUT_S), self._locks[name]:
+            is_file = isinstance(self.sources[name], DiskSource)  # it may wait for a half-written file
+            async with asyncio.timeout(None if is_file else _TIMEOUT_S), self._locks[name]:
                 self._apply(name, await self.sources[name].read())
                 accepted = dict(zip(self.sources, self.combined.documents, strict=False)).get(name)
                 self._copies[name].save(checkpoint_of(self.sources[name]), accepted)

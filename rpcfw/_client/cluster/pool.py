@@ -12,6 +12,8 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
+import msgspec
+
 from rpcfw._client.cluster.choice import Choice, RuledNodes, unavailable
 from rpcfw._client.cluster.handover import moved
 from rpcfw._client.cluster.known_nodes import KnownNodes, PoolOwner
@@ -140,7 +142,7 @@ class Pool(KnownNodes):
         """Select the node for a call. Raise `RpcError` if no node becomes available before the timeout."""
         route, is_noted = call.route, False
         wait = Wait(self._loop, math.inf if self._waits(call) else self._options.wait_s, call.deadline)
-        in_time = not wait.is_over()
+        in_time, halfway = not wait.is_over(), (self._loop.time() + call.deadline) / 2
         while True:
             now = self._loop.time()
             self._refresh_stale()
@@ -150,6 +152,8 @@ class Pool(KnownNodes):
                 node = self.nodes.get(route.pinned)
                 nodes = [node] if node is not None and node.peer.up else []
             elif nodes and isinstance(call, RuledCall) and call.rules.routing is not None:
+                if now >= halfway and not call.rules.routing.forces_canary:
+                    call = msgspec.structs.replace(call, draw=100.0)  # stop waiting for the canary to connect
                 if (node := self._by_rules(nodes, call, now, may_wait=in_time)) is not None:
                     return node
                 nodes = []
@@ -173,7 +177,10 @@ class Pool(KnownNodes):
             if route is not None and not is_noted:
                 is_noted = True
                 route.note(now, "cluster", f"waiting for a node: {route.pinned or self._no_node_reason()}")
-            in_time = await self._waiting.changes_before(wait.ends_at) or not wait.is_over()
+            ends_at = (
+                min(halfway, wait.ends_at) if now < halfway and isinstance(call, RuledCall) else wait.ends_at
+            )
+            in_time = await self._waiting.changes_before(ends_at) or not wait.is_over()
 
     def _by_rules(self, ready: Sequence[Node], call: RuledCall, now: float, *, may_wait: bool) -> Node | None:
         """Return the node for a call that has routing rules, or None if the call should wait."""
@@ -220,7 +227,16 @@ class Pool(KnownNodes):
         if ignored and nodes.wider and (size := self._options.subset):
             found, still_ignored, _ = routing.permitted(nodes.wider, nodes.known, call)
             wanted = {each.endpoint.address: each for each in found if not isinstance(each, Node)}
-            if wanted and still_ignored < ignored:
+            if still_ignored >= ignored:  # only a connection reveals a version that the registry lacks
+                others = (
+                    each for each in nodes.wider if routing.uses_versions and not isinstance(each, Node)
+                )
+                wanted = {
+                    each.endpoint.address: each
+                    for each in others
+                    if not (each.version or each.endpoint.is_grpc)
+                }
+            if wanted:
                 self._added |= subset_of_each(wanted, self._owner.client_id, size).keys()
                 self.update([*self.listed.values()])
                 self._refresh_soon()  # another service may already have connected to them

@@ -69,6 +69,11 @@ class Subscription:
         if self._follower is None and not self._closed:
             self._follower = self._acquire()
 
+    async def wait(self) -> None:
+        """Wait briefly for the first version of the rules."""
+        if self._follower is not None and not self._follower.is_ready:
+            await self._follower.wait()
+
     async def close(self) -> None:
         """Stop following the rules."""
         follower, self._follower, self._closed = self._follower, None, True
@@ -140,6 +145,7 @@ class Subscription:
             await follower.wait(call.remaining_s(asyncio.get_running_loop()) / 2)
             if follower.is_ready:
                 return await self._send(handler, call, sets_timeout=sets_timeout)
+            follower.report_early_call()
             self._compile(follower.rules)  # the sources that have answered
             if self._rules_of(call.method.service, call.method.name, follower.rules):
                 return await self._apply(handler, call, follower.rules, sets_timeout=sets_timeout)
@@ -183,7 +189,7 @@ class Subscription:
                     balancer.use_clock(asyncio.get_running_loop().time)
             rules, known = table.model_copy(update=_NOT_ROUTING), routings.get(service)
             if known is None or known[0] != rules:
-                known = rules, Routing(service, rules, balancer)
+                known = rules, Routing(service, rules, balancer, known and known[1])
             if not known[1].is_empty:
                 self._routings[service] = known
 

@@ -81,9 +81,19 @@ async def unset_rule(
 
 async def undo_change(source: Source, id: int, *, author: str = "") -> Rule:
     """Restore and return the rule that a change replaced. Raises StaleRule if the rule has changed since."""
-    change = next((each for each in await read_history(source) if each.id == id), None)
+    history = await read_history(source)
+    change = next((each for each in history if each.id == id), None)
     if change is None:
         raise ConfigError(source.name, "", f"there is no change {id}; run rpcfw rules history to list them")
+    for later in history:  # an equal value may be another operator's decision
+        if (
+            later.id > id
+            and later.rule == change.rule
+            and later.author not in (change.author, _author(author))
+        ):
+            raise StaleRule(
+                source.name, "", f"{later.author} has changed this rule since, in change {later.id}"
+            )
     if change.previous is not None and not _is_amendment(change.kind, change.previous):
         normalized(change.rule, change.previous, source)
     await _edit(source, rule := Rule(*change.rule, change.previous), author, change.value)
@@ -138,12 +148,16 @@ async def _edit(source: Source, rule: Rule, author: str, expected: Any) -> tuple
             raise problem
         return changed, stored
 
-    with contextlib.suppress(KeyError, OSError):  # a container's user may have no name
-        author = author or getpass.getuser()
-    await update_recorded(source, change, author or "unknown")
+    await update_recorded(source, change, _author(author))
     if problem:
         log.warning("another rule is invalid, so rpcfw 0.3 ignores this change until you fix it: %s", problem)
     return stored, existed
+
+
+def _author(given: str) -> str:
+    with contextlib.suppress(KeyError, OSError):  # a container's user may have no name
+        return given or getpass.getuser()
+    return "unknown"
 
 
 def _is_amendment(kind: str, value: Any) -> bool:

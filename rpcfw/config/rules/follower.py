@@ -32,7 +32,9 @@ def first_document(source: Source) -> dict[str, Any]:
     """Return the document to use until a source has been read. Raises ConfigError for an unreadable file."""
     document = Copy(source, "rules").restore(source)
     if document is None and isinstance(source, DiskSource):
-        split(source.name, document := source.read_now())
+        document = source.read_now()
+        if not isinstance(document, Folder):  # one file's error must not disable the others
+            split(source.name, document)
     return document or {}
 
 
@@ -71,7 +73,7 @@ class Follower:
         self._on_change = on_change
         self.rules = Rules()
         self._combine()
-        self.is_ready = False
+        self.is_ready = self._has_early_call = False
         self.users = 0
         self._on_end = on_end
         self._ready: asyncio.Future[None] = loop.create_future()
@@ -83,6 +85,15 @@ class Follower:
     async def wait(self, timeout_s: float = FIRST_READ_S) -> None:
         """Wait until `is_ready` is true, or the timeout expires."""
         await asyncio.wait([self._ready], timeout=min(max(timeout_s, 0.0), 2 * FIRST_READ_S))
+
+    def report_early_call(self) -> None:
+        """Log once that a call could not wait for all sources."""
+        if not self._has_early_call:
+            self._has_early_call = True
+            logger.warning(
+                "sending calls before the traffic rules of %s have arrived; add cache=FOLDER to the URL",
+                ", ".join(self._layers[index][0] for index in self._unread),
+            )
 
     async def release(self) -> None:
         """Remove one user. After the last one, close the sources."""

@@ -128,6 +128,11 @@ async def update_recorded(source: Source, edit: Edit, author: str) -> None:
 
     if change(document := await peek(source)) == document:
         return None
+    if not document and isinstance(source, DiskSource) and source._is_blank() and await _knows_rules(place):
+        reason = (
+            "the file is empty, but processes keep its rules; restore it, or clear them with {} or a comment"
+        )
+        raise ConfigError(source.name, "", reason)
     is_announced = False
     async with _optional(place, source):
         while not is_announced:
@@ -157,6 +162,12 @@ async def peek(source: Source) -> dict[str, Any]:
     with contextlib.suppress(_Abort):
         await source.update(abort)
     return found
+
+
+async def _knows_rules(place: Source) -> bool:
+    with contextlib.suppress(ConfigError):
+        return bool(_parse(await peek(place), place).rules)
+    return False
 
 
 async def _swap(place: Source, expected: dict[str, Any], history: _History) -> bool:

@@ -30,6 +30,12 @@ class Combined(NamedTuple):
     documents: list[dict[str, Any]]
 
 
+class _Accepted(dict[str, Any]):
+    """A source's document without its errors. For a folder, `owners` has the file of each rule."""
+
+    owners: dict[RuleKey, str | None]
+
+
 class OtherOptions(Options):
     """rpcfw's options with unvalidated rules, so that an invalid rule does not affect the other options."""
 
@@ -64,10 +70,12 @@ def combine(layers: Sequence[Layer], previous: Sequence[dict[str, Any]] = ()) ->
     result = Combined(Rules(), {}, [], [])
     for index, (name, document) in enumerate(layers):
         before = split(name, previous[index]) if index < len(previous) else {}
+        owners, files = getattr(previous[index], "owners", {}) if before else {}, _valid_files(document)
         try:
             written = split(name, document, unknown := list[str]())
             result.problems.extend(unknown)
-            written = before | written if unknown else written  # a rule may have moved to a misspelled table
+            if unknown:  # a rule may have moved to a misspelled table
+                written = {rule: before[rule] for rule in before if owners.get(rule) not in files} | written
         except ConfigError as error:
             result.problems.append(str(error))
             written = before
@@ -93,7 +101,9 @@ def combine(layers: Sequence[Layer], previous: Sequence[dict[str, Any]] = ()) ->
                 incomplete[rule] = value, str(error)
                 kept = [old for old in before if old == rule or (old not in written and _means(rule, old))]
                 pending += [(old, before.pop(old)) for old in kept]
-        result.documents.append(_document(accepted))
+        result.documents.append(good := _Accepted(_document(accepted)))
+        good.owners = {rule: owners.get(rule) for rule in accepted}
+        good.owners.update((rule, file) for file, rules in files.items() for rule in rules)
     return result._replace(
         rules=Rules.model_validate(_document(values)["rpcfw"]["rules"]) if values else Rules()
     )
@@ -111,16 +121,23 @@ def explain(layers: Sequence[Layer]) -> list[Setting]:
 
 def split(name: str, document: dict[str, Any], problems: list[str] | None = None) -> dict[RuleKey, Any]:
     """Return a document's rules without validating them. Raises ConfigError if the table itself is invalid."""
-    select(document, ["rpcfw", "rules"], name)  # reports a misspelled table
     found: dict[RuleKey, Any] = {}
     if isinstance(document, Folder):
         for file, part in document.files.items():
-            for rule, value in split(file, part, problems).items():
+            try:
+                rules = split(file, part, problems)
+            except ConfigError as error:
+                if problems is None:
+                    raise
+                problems.append(str(error))
+                continue
+            for rule, value in rules.items():
                 is_table = isinstance(found.get(rule), dict) and isinstance(value, dict)
                 found[rule] = (
                     merged(found[rule], value) if is_table and not _is_valid(file, rule, value) else value
                 )
         return found
+    select(document, ["rpcfw", "rules"], name)  # reports a misspelled table
     section = Snapshot(_Unchecked, "rpcfw", [(name, _without_comments(document))], {}).value.rules
     Snapshot(Rules, "rpcfw.rules", [(name, {"rpcfw": {"rules": {"format": section.format}}})], {})
     try:
@@ -137,6 +154,16 @@ def split(name: str, document: dict[str, Any], problems: list[str] | None = None
                 continue  # a YAML table whose entries are all commented out
             for key, each in value.items() if kind in KEYED and isinstance(value, dict) else [(None, value)]:
                 found[target, kind, _address(key) if key and kind != "route" else key] = each
+    return found
+
+
+def _valid_files(document: dict[str, Any]) -> dict[str, dict[RuleKey, Any]]:
+    """Return the rules of each file of a folder that has no misspelled table."""
+    found: dict[str, dict[RuleKey, Any]] = {}
+    for file, part in document.files.items() if isinstance(document, Folder) else ():
+        with contextlib.suppress(ConfigError):
+            rules = split(file, part, problems := list[str]())
+            found |= {} if problems else {file: rules}
     return found
 
 

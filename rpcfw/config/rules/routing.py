@@ -73,9 +73,12 @@ class Routing:
         service: The name of the service.
         rules: The service's rules.
         balancer: The balancer that a rule selected, if any.
+        earlier: The version that this one replaces, if any.
     """
 
-    def __init__(self, service: str, rules: TargetRules, balancer: Balancer | None) -> None:
+    def __init__(
+        self, service: str, rules: TargetRules, balancer: Balancer | None, earlier: Routing | None = None
+    ) -> None:
         self._service = service
         self._rules = rules
         self._balancer = balancer
@@ -115,6 +118,16 @@ class Routing:
         self._rolled_back = self._stable if canary and not canary.percent else []
         self._exclusions = self._enabled + self._rolled_back
         self._mixed: set[tuple[str, str]] = set()  # the routes and tags that have selected a stable node
+        if (
+            earlier
+            and canary
+            and (old := earlier._rules).canary
+            and _selector(old.canary) == _selector(canary)
+        ):
+            same = {f"{service} route {name}" for name, route in routes if old.route.get(name) == route}
+            same.update(rule.name for rule in self._tag if old.by_tag == rules.by_tag)
+            self._mixed = {each for each in earlier._mixed if each[0] in same}
+        self.forces_canary = any(rule.is_forced for rule in self._canary)
         self.is_forced = any(each and each.force for each in (rules, canary, *rules.route.values()))
         versioned = [each for each in (canary, *rules.route.values()) if each and each.version]
         self.uses_versions, self.forces_versions = (
@@ -228,7 +241,8 @@ class Routing:
         for rule in self._enabled:
             apply(rule)
         for rule, route, tag in self._matching(call):
-            if pending and not self._is_preview(rule, route, tag, known, call):
+            # Check at any percentage, so that a rollback knows which routes have selected stable nodes.
+            if self._canary and not self._is_preview(rule, route, tag, known, call) and pending:
                 apply(pending.pop())
             if apply(rule):
                 return plan
@@ -304,6 +318,10 @@ class Routing:
         if rule.name not in self._reported and rule not in self._tag:  # a caller can send any tag
             self._reported.add(rule.name)
             logger.warning("ignoring the rule %r while it would leave no instance", rule.name)
+
+
+def _selector(rule: Selector) -> tuple[object, ...]:
+    return rule.labels, rule.version, rule.addresses
 
 
 def _conditions(route: Route) -> int:

@@ -10,12 +10,15 @@ import pytest
 
 import rpcfw
 from rpcfw._cli.console.rates import ErrorCounts, Rate, Timeline
-from rpcfw.config import TrafficRules
+from rpcfw._cli.console.rules import RuleSources
+from rpcfw.config import TrafficRules, open_source
 from rpcfw.grpc import Grpc
 from rpcfw.telemetry import Statistics
 from rpcfw.telemetry.statistics import Report, Totals
 from tests.cli.console.browser import opened_page
 from tests.cli.console.services import ADMIN, STATISTICS, console_at, listing, repeating, state_where
+from tests.config.rules.fleet import Store
+from tests.config.rules.test_routing import virtual_time
 
 RETRIES = {"target": "shop.Orders", "kind": "retries", "key": None}
 
@@ -246,3 +249,20 @@ async def test_a_bad_canary_is_found_and_rolled_back_with_one_click(tmp_path):
         await page.until("$$('tbody tr').length === 5")
         assert (len(failures), page.errors) == (count, [])
         assert "force" not in (tmp_path / "rules.json").read_text()  # older clients would reject it
+
+
+async def test_an_edit_goes_to_the_source_that_clients_prefer(tmp_path):
+    await (store := Store()).set("retries", 1)
+    rules = RuleSources([store, open_source(source(tmp_path / "a.json", {"retries": 2}))])
+    await rules.edit(("shop.Stock", "retries", None), 3, ..., "ada")
+    assert store.document["rpcfw"]["rules"]["services"]["shop.Stock"] == {"retries": 3}
+
+
+@virtual_time
+async def test_the_console_waits_for_a_file_that_may_be_half_written(tmp_path):
+    (path := tmp_path / "a.toml").write_text('[rpcfw.rules.services."a.B"]\nretries = 1\n')
+    rules = RuleSources([open_source(path)])
+    await rules._read(str(path))
+    path.write_text("# no rules\n")
+    await rules._read(str(path))
+    assert (rules.summary({})["listed"], rules.summary({})["problem"]) == ([], "")

@@ -5,11 +5,13 @@ import asyncio
 import pytest
 
 import rpcfw
+from rpcfw.config import TrafficRules
 from rpcfw.config.rules.matching import unmatched
 from rpcfw.config.rules.model import Rules
-from rpcfw.registry import Registration
+from rpcfw.middleware import Failback
+from rpcfw.registry import MemoryRegistry, Registration
 from rpcfw.testing import simulate
-from tests.config.rules.fleet import SERVICE, Stock, Store, fleet, spread
+from tests.config.rules.fleet import SERVICE, Stock, Store, Warehouse, connect, fleet, serve, spread
 from tests.config.rules.simulation import scenario
 from tests.config.rules.test_routing import virtual_time
 
@@ -110,3 +112,108 @@ async def test_a_forced_version_applies_to_the_first_call_to_a_single_server():
     async with fleet(store, "a") as (stub, _, _):
         with pytest.raises(rpcfw.RpcError, match="canary 0%"):
             await stub.take()
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+@virtual_time
+async def test_failback_delivers_by_the_current_rules(is_late):
+    @rpcfw.service(SERVICE)
+    class Notes:
+        def __init__(self):
+            self.count = 0
+
+        async def note(self) -> None:
+            self.count += 1
+
+    def reject(handler):
+        async def handle(call):
+            if is_busy:
+                raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "busy", executed=False)
+            return await handler(call)
+
+        return handle
+
+    store, kept, drained, is_busy = Store(), Notes(), Notes(), True
+    await store.set("disabled", not is_late, "mem://b")
+    async with (
+        serve(kept, listen="mem://a"),
+        serve(drained, listen="mem://b"),
+        Failback() as failback,
+        connect("mem://a", "mem://b", rules=TrafficRules(store), middleware=[failback, reject]) as client,
+    ):
+        for _ in range(30):
+            await client.stub(Notes).note()
+        await store.set("disabled", True, "mem://b")
+        is_busy = False
+        await asyncio.sleep(60)
+    assert (kept.count, drained.count) == (30, 0)
+
+
+@pytest.mark.parametrize("percent", [0, 10])
+@virtual_time
+async def test_an_edit_does_not_turn_a_route_into_a_preview(percent):
+    canary = {"labels": {"track": "new"}}
+    await (store := Store()).set("canary", canary | {"percent": percent})
+    await store.set("route", {"labels": {"zone": "eu"}}, "near")
+    registry, urls = MemoryRegistry(), ["mem://eu?zone=eu", "mem://bad?zone=eu&track=new", "mem://us"]
+    listed = [Registration(SERVICE, rpcfw.Endpoint.parse(url)) for url in urls]
+    async with (
+        fleet(Store(), "eu", "bad", "us"),
+        connect(registry, rules=TrafficRules(store)) as client,
+        registry.register(listed[1]),
+        registry.register(listed[2]),
+    ):
+        async with registry.register(listed[0]):
+            await client.ready(Stock, 3)
+            await spread(client.stub(Stock))
+        await asyncio.sleep(600)
+        await store.set("canary", canary | {"percent": 0})
+        await store.set("disabled", False, "mem://other")
+        assert await spread(client.stub(Stock)) == {"us": 30}
+
+
+@virtual_time
+async def test_first_calls_follow_slow_rules_or_say_that_they_do_not(caplog):
+    await (store := Store(delay_s=1)).set("disabled", True, "mem://b")
+    async with fleet(store, "a", "b", timeout_s=0.2) as (stub, _, _):
+        assert (await spread(stub), caplog.text) == ({"a": 30}, "")
+        lazy = connect("mem://a", "mem://b", rules=TrafficRules(store), timeout_s=0.2)
+        await asyncio.gather(*(lazy.stub(Stock).name() for _ in range(3)))
+        await lazy.close()
+    assert caplog.text.count("before the traffic rules of store have arrived") == 1
+
+
+@virtual_time
+async def test_a_subset_grows_until_it_finds_a_version():
+    @rpcfw.service(SERVICE, version="1.1")
+    class Newer:
+        async def name(self) -> str:
+            return "new"
+
+    await (store := Store()).set("canary", {"percent": 100, "version": "1.1", "force": True})
+    async with fleet(Store(), *"abcde"), serve(Newer(), listen="mem://f"):
+        for _ in range(5):
+            urls, cluster = [f"mem://{name}" for name in "abcdef"], rpcfw.ClusterOptions(subset=1)
+            async with connect(*urls, rules=TrafficRules(store), cluster=cluster) as client:
+                assert await client.stub(Stock).name() == "new"
+
+
+def test_a_call_does_not_wait_for_a_hung_canary_until_its_deadline():
+    async def main(simulation):
+        async def run(*_):
+            async with rpcfw.serve(Warehouse("hung"), listen="tcp://hung:7000"):
+                await asyncio.Event().wait()
+
+        await (store := Store()).set("canary", {"percent": 100, "labels": {"tag": "new"}})
+        simulation.host("hung", run)
+        await asyncio.sleep(1)
+        simulation.pause("hung")
+        async with (
+            rpcfw.serve(Warehouse("a"), listen="tcp://127.0.0.1:7001") as server,
+            rpcfw.connect(
+                server.endpoint, "tcp://hung:7000?tag=new", rules=TrafficRules(store), timeout_s=0.3
+            ) as client,
+        ):
+            return {await client.stub(Stock).name() for _ in range(30)}
+
+    assert simulate(main, seed=1) == {"a"}

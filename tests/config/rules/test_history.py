@@ -153,3 +153,29 @@ async def test_a_custom_source_is_editable_without_a_history():
     with pytest.raises(StaleRule, match="is now 1"):
         await unset_rule(store, SERVICE, "retries", expected=2)
     assert await read_history(store) == []
+
+
+async def test_undo_does_not_remove_an_equal_change_of_another_author(source):
+    await set_rule(source, SERVICE, "retries", 1, author="ada")
+    await unset_rule(source, SERVICE, "retries", author="ada")
+    await set_rule(source, SERVICE, "retries", 1, author="bob")
+    with pytest.raises(StaleRule, match="bob has changed this rule since, in change 3"):
+        await undo_change(source, 1, author="ada")
+
+
+async def test_an_edit_of_an_emptied_file_keeps_its_rules_or_fails(tmp_path):
+    source = open_source(path := tmp_path / "rules.toml")
+    await set_rule(source, SERVICE, "retries", 1)
+    await source.read()
+    path.write_text("")
+    with pytest.raises(ConfigError, match="processes keep its rules"):
+        await set_rule(open_source(path), SERVICE, "timeout_s", 2)
+    await set_rule(source, SERVICE, "timeout_s", 2)
+    assert {rule.kind for rule in list_rules(await read_rules(source))} == {"retries", "timeout_s"}
+
+
+async def test_a_table_can_be_added_below_a_dotted_key(tmp_path):
+    (path := tmp_path / "rules.toml").write_text(f'[rpcfw.rules.services]\n"{SERVICE}".retries = 1 # why\n')
+    await set_rule(source := open_source(path), SERVICE, "disabled", True, "mem://a")
+    await set_rule(source, SERVICE, "route", {"labels": {"zone": "eu"}}, "near")
+    assert (len(list_rules(await read_rules(source))), "# why" in path.read_text()) == (3, True)

@@ -95,3 +95,18 @@ async def test_the_next_client_starts_with_the_last_good_rules(tmp_path):
         path.write_text(text)
         async with serve(Warehouse("a"), listen="mem://a"), connect("mem://a", rules=rules) as client:
             assert 100 < await client.stub(Stock).left_s() < 700
+
+
+@pytest.mark.parametrize("typo", [{"rules": {"service": {"pay.Cards": {}}}}, {"rule": {}}, {"rules": 5}])
+def test_a_typo_in_one_file_of_a_folder_does_not_affect_the_others(typo, tmp_path):
+    def folder(pay, stock):
+        return [("folder", Folder({"pay.json": pay, "stock.json": document(stock)}, {}))]
+
+    combined = combine(folder(document({}, **{"pay.Cards": {"retries": 1}}), {"retries": 2, "timeout_s": 1}))
+    for retries in (3, 4):
+        combined = combine(folder({"rpcfw": typo}, {"retries": retries}), combined.documents)
+        found = combined.rules.model_dump(exclude_unset=True)["services"]
+        assert found == {"pay.Cards": {"retries": 1}, SERVICE: {"retries": retries}}
+        assert "pay.json" in combined.problems[0]
+    (tmp_path / "pay.json").write_text(json.dumps({"rpcfw": typo}))
+    TrafficRules(tmp_path)
