@@ -15,6 +15,7 @@ from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 from pydantic import AliasChoices, AliasPath, RootModel, SecretBytes
 from pydantic.fields import FieldInfo
 
+import rpcfw._core.hints  # noqa: F401  # before its submodules, or threads can deadlock
 from rpcfw._core.hints.aliases import aliased, is_alias
 from rpcfw._core.hints.scope import UnresolvedAnnotation
 from rpcfw._core.text.logs import get_logger
