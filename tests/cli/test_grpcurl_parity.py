@@ -126,3 +126,8 @@ def test_the_other_forms_of_grpcurl_are_accepted_and_invalid_base64_is_not(rpcfw
     done = rpcfw("call", url, "p.Jobs/Echo", "-d", '{"mask": {"paths": ["job_id"]}, "runFor": "1h"}')
     assert json.loads(done.out) == {"mask": "jobId", "runFor": "3600s"}
     assert "blob is not valid base64" in rpcfw("call", url, "p.Jobs/Echo", "-d", '{"blob": "!"}').err
+
+
+def test_a_mask_without_a_standard_json_form_is_sent(rpcfw, url):
+    rpcfw("call", url, "p.Jobs/Echo", "-d", '{"nextJob": {"mask": {"paths": ["line_1"]}}}')
+    assert RECEIVED[-1].endswith(b"line_1")

@@ -98,26 +98,40 @@ class JsonCall:
 def _parse(text: str, new: Any, descriptor_pool: Any) -> Any:
     if not text.startswith("{") and not new.DESCRIPTOR.full_name.startswith("google.protobuf."):
         raise ValueError(f"expected a JSON object, got {text!r:.40}")
-    document = _standard(new.DESCRIPTOR, json.loads(text, object_pairs_hook=_unique))
+    document = _standard(new.DESCRIPTOR, json.loads(text, object_pairs_hook=_unique), masks := list[Any]())
     _known(new.DESCRIPTOR, document)  # rejects what json_format would corrupt
-    return json_format.ParseDict(document, new(), descriptor_pool=descriptor_pool)
+    message = json_format.ParseDict(document, new(), descriptor_pool=descriptor_pool)
+    if masks:
+        _restore_masks(message, masks)
+    return message
 
 
-def _standard(descriptor: Any, value: Any, field: Any = None) -> Any:
+def _restore_masks(message: Any, masks: list[Any]) -> None:
+    if message.DESCRIPTOR.full_name == "google.protobuf.FieldMask" and message.paths[:1] == ["#"]:
+        message.paths[:] = masks[int(message.paths[1])]
+    for field, value in message.ListFields():
+        items = value.values() if hasattr(value, "values") and field.is_repeated else value
+        for item in items if field.is_repeated else [value]:
+            if hasattr(item, "ListFields"):
+                _restore_masks(item, masks)
+
+
+def _standard(descriptor: Any, value: Any, masks: list[Any], field: Any = None) -> Any:
     """Replace the other forms that grpcurl accepts: a mask as an object, and a duration such as ``1h``."""
     name = descriptor.full_name if descriptor else ""
     if name and isinstance(value, list):
-        return [_standard(descriptor, item, field) for item in value]
+        return [_standard(descriptor, item, masks, field) for item in value]
     if name == "google.protobuf.Duration" and field and isinstance(value, str):
         return _from_text(field, value)
     if name == "google.protobuf.FieldMask" and isinstance(value, dict):
-        return FieldMask(**value).ToJsonString()
+        masks.append(FieldMask(**value).paths)  # a path such as line_1 has no form in standard JSON
+        return f"#,{len(masks) - 1}"
     if not name or name in JSON_TYPES or not isinstance(value, dict):
         return value
     is_map = descriptor.GetOptions().map_entry
     fields = dict.fromkeys(value, descriptor.fields[1]) if is_map else _fields_by_key(descriptor)
     return {
-        key: _standard(fields[key].message_type, part, fields[key]) if key in fields else part
+        key: _standard(fields[key].message_type, part, masks, fields[key]) if key in fields else part
         for key, part in value.items()
     }
 

@@ -33,7 +33,7 @@ JSON_TYPES: Final[dict[str, Any]] = {
 }
 """The messages whose JSON is not an object with their fields."""
 _ANY: Final = "google.protobuf.Any"
-_TEXTS: Final = {
+TEXTS: Final = {
     "google.protobuf.BytesValue": (r"[\w+/\r\n-]*+[=\r\n]*", "valid base64"),
     "google.protobuf.Duration": (r"[-+]?\d+(\.\d*)?s", "a duration such as 1.5s"),
     "google.protobuf.Timestamp": (
@@ -232,8 +232,8 @@ def _known_value(field: Any, value: Any, *place: Any) -> Any:
         if field.type == field.TYPE_BYTES
         else getattr(field.message_type, "full_name", "")
     )
-    if kind in _TEXTS and type(value) is str and not re.fullmatch(_TEXTS[kind][0], value, re.ASCII):
-        raise ValueError(f"{field.name} is not {_TEXTS[kind][1]}")
+    if kind in TEXTS and type(value) is str and not re.fullmatch(TEXTS[kind][0], value, re.ASCII):
+        raise ValueError(f"{field.name} is not {TEXTS[kind][1]}")
     return _known(field.message_type, value, *place)
 
 

@@ -6,6 +6,7 @@ import base64
 import contextlib
 import json
 import math
+import re
 import string
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
@@ -54,8 +55,9 @@ class Status(NamedTuple):
             note = f"the error details are too large for gRPC, which allows {_MAX_DETAILS_BYTES:,} bytes"
             return Status(self.code, f"{self.message[:200]} ({note})").trailers()
         message = self.message.encode(errors="backslashreplace")[:_MAX_MESSAGE_BYTES].decode(errors="ignore")
-        while len(quoted := quote(message, _UNESCAPED)) > _MAX_MESSAGE_BYTES:
-            message = message[: len(message) // 2]
+        if len(quoted := quote(message, _UNESCAPED)) > _MAX_MESSAGE_BYTES:
+            whole = re.sub("%.?$", "", quoted[: _MAX_MESSAGE_BYTES - 3])
+            quoted = quote(message := unquote(whole, errors="ignore") + "...", _UNESCAPED)
         if quoted[:1] == " " or quoted[-1:] == " ":  # not allowed at the ends of a header
             quoted = quoted.replace(" ", "%20")
         trailers = [("grpc-status", str(self.code.value)), ("grpc-message", quoted)]

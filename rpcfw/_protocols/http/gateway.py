@@ -158,6 +158,10 @@ class Gateway:
         )
         if length > self._limits.max_message_bytes and not operation.method.kind.streams_in:
             raise body_too_large(self._limits.max_message_bytes)
+        if self._proto_calls and not operation.is_proto:  # every route of a gateway must name the true peer
+            metadata = self._proto_calls.with_forwarded(
+                dict(headers), exchange, self._limits.max_metadata_bytes
+            )
         cls: type[HttpCall] = self._proto_calls.ProtoCall if operation.is_proto else HttpCall
         return (cls if operation.form is None else FormCall)(
             exchange,

@@ -6,19 +6,22 @@ module converts the common fields itself, and passes the others to `json_format`
 
 from __future__ import annotations
 
+import base64
 import functools
 import json
 import math
+import re
 from typing import Any, Final
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
-from rpcfw._core.custom_types.messages import message_type
+from rpcfw._core.custom_types.messages import TEXTS, message_type
 from rpcfw._protocols.protobuf.converter import located
 from rpcfw._protocols.protobuf.records import Convert, FieldError, check_oneofs, oneofs_of
 
 _MAX_SEARCHED_BYTES: Final = 1 << 16
+_BASE64: Final = re.compile(r"[\w+/-]*+={0,2}", re.ASCII)
 _INTEGERS: Final = (
     FieldDescriptor.CPPTYPE_INT32,
     FieldDescriptor.CPPTYPE_INT64,
@@ -65,13 +68,17 @@ def _reader(descriptor: Any, is_strict: bool) -> Convert:
     steps = {field.name: (field.name, _field_reader(field, is_strict)) for field in descriptor.fields}
     steps |= {field.json_name: steps[field.name] for field in descriptor.fields}
     oneofs = oneofs_of(descriptor.fields)
+    kinds = {field.name: field.message_type or field.enum_type for field in descriptor.fields}
+    nullable = {
+        name for name, kind in kinds.items() if kind and kind.file.name == "google/protobuf/struct.proto"
+    }
 
     def read(entries: Any) -> dict[str, Any]:
         if type(entries) is not dict:
             raise _UncommonError
         fields, others = {}, {}
         for key, value in entries.items():
-            if step := steps.get(key):
+            if (step := steps.get(key)) and (value is not None or step[0] in nullable):
                 try:
                     fields[step[0]] = step[1](value)
                 except _UncommonError:
@@ -90,16 +97,46 @@ def _reader(descriptor: Any, is_strict: bool) -> Convert:
 
 
 def _field_reader(field: Any, is_strict: bool) -> Convert:
+    if field.message_type and field.message_type.GetOptions().map_entry:
+        key, item = (_value_reader(each, is_strict) for each in field.message_type.fields)
+        return lambda entries: (
+            {key(name): item(value) for name, value in entries.items()}
+            if type(entries) is dict
+            else _uncommon(entries)
+        )
     read = _value_reader(field, is_strict)
     if not field.is_repeated:
         return read
     return lambda items: list(map(read, items)) if type(items) is list else _uncommon(items)
 
 
+def _well_known_reader(descriptor: Any) -> Convert:
+    cls, name = GetMessageClass(descriptor), descriptor.full_name
+    if descriptor.file.name == "google/protobuf/wrappers.proto":
+        read = _value_reader(descriptor.fields[0], True)
+        return lambda value: {"value": read(value)}
+
+    def read_time(value: Any) -> Any:
+        if type(value) is not str or not re.fullmatch(TEXTS[name][0], value, re.ASCII):
+            raise _UncommonError
+        (message := cls()).FromJsonString(value)
+        return message
+
+    def read_struct(value: Any) -> Any:
+        (message := cls()).update(value if type(value) is dict else _uncommon(value))
+        return message
+
+    if name == "google.protobuf.Value":
+        read_parent = _well_known_reader(descriptor.fields_by_name["struct_value"].message_type)
+        return lambda value: read_parent({"": value}).fields[""]
+    return read_time if name in TEXTS else read_struct if name == "google.protobuf.Struct" else _uncommon
+
+
 def _value_reader(field: Any, is_strict: bool) -> Convert:
     if inner := field.message_type:
-        is_special = _is_uncommon(inner) or inner.GetOptions().map_entry
-        return _uncommon if is_special else lambda value: _reader(inner, is_strict)(value)  # noqa: PLW0108  # it may be recursive
+        if _is_uncommon(inner):
+            return _well_known_reader(inner)
+        return lambda value: _reader(inner, is_strict)(value)  # noqa: PLW0108  # it may be recursive
     if field.enum_type:
         numbers = {key: each.number for each in field.enum_type.values for key in (each.name, each.number)}
         return lambda value: (
@@ -107,12 +144,24 @@ def _value_reader(field: Any, is_strict: bool) -> Convert:
         )
     if field.cpp_type in _INTEGERS:
         return _integer
-    if field.type == field.TYPE_DOUBLE:
+    if field.type in (field.TYPE_DOUBLE, field.TYPE_FLOAT):
+        limit = math.inf if field.type == field.TYPE_DOUBLE else 3e38
         return lambda value: (
-            value if type(value) in (int, float) and math.isfinite(value) else _uncommon(value)
+            value if type(value) in (int, float) and abs(value) < limit else _not_finite(value)
         )
+    if field.type == field.TYPE_BYTES:
+        return _bytes
     cls = {field.TYPE_STRING: str, field.TYPE_BOOL: bool}.get(field.type)
     return lambda value: value if type(value) is cls else _uncommon(value)
+
+
+def _not_finite(value: Any) -> Any:
+    return float(value) if value in ("NaN", "Infinity", "-Infinity") else _uncommon(value)
+
+
+def _bytes(value: Any) -> Any:
+    is_plain = type(value) is str and _BASE64.fullmatch(value)
+    return base64.urlsafe_b64decode(value + "==") if is_plain else _uncommon(value)
 
 
 def _integer(value: Any) -> Any:

@@ -13,7 +13,8 @@ from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, I
 from concurrent.futures import Executor
 from typing import Any, NamedTuple
 
-from rpcfw._core.interface import MethodSpec, blocking_of, is_async, spec_of
+from rpcfw._core.call_scope import passed_guards
+from rpcfw._core.interface import CallKind, MethodSpec, blocking_of, is_async, spec_of
 from rpcfw._core.interface.dependencies import dependencies_of
 from rpcfw._core.interface.markers import markers_of, record_remote
 from rpcfw._core.interface.options import NO_OPTIONS, attach, options_of
@@ -26,6 +27,7 @@ from rpcfw._server.servicers.context import BlockingRequests, ServicerContext, l
 from rpcfw.errors import Code, InterfaceError, RpcError
 
 Send = Callable[[Any], Awaitable[None]]
+_running: contextvars.ContextVar[ServicerContext] = contextvars.ContextVar("rpcfw_servicer_context")
 
 
 def from_servicer(
@@ -114,6 +116,8 @@ class _Method:
         create = getattr(
             self._grpc, f"{_kind(spec.kind.streams_in, spec.kind.streams_out)}_rpc_method_handler"
         )
+        if interceptors and spec.kind is CallKind.UNARY:
+            written = _reporting_entry(written)
         self._handler = create(written, spec.parameters[0].type.FromString, spec.result.SerializeToString)
 
     async def run(self, request: Any, send: Send) -> Any:
@@ -127,6 +131,8 @@ class _Method:
             context._end(is_cancelled=not task.done())
             await _stop(task)
         failure, status = None if task.cancelled() else task.exception(), context._conclude()
+        if self._interceptors and self._spec.kind is CallKind.UNARY and not context._has_entered:
+            passed_guards.set(False)  # an idempotency key must not keep an interceptor's rejection
         if status is None:
             return task.result()
         is_abort = type(failure) is Exception and not failure.args
@@ -135,6 +141,7 @@ class _Method:
         raise status
 
     async def _handle(self, context: ServicerContext) -> Any:
+        _running.set(context)
         server_context: Any = context._call.server_context
         executors: Executors = server_context.locate()[1].executors
         handler = await self._intercept(context, executors) if self._interceptors else self._handler
@@ -182,6 +189,22 @@ class _Method:
             proceed = functools.partial(each.intercept_service, proceed)
         start = functools.partial(proceed, _CallDetails(path, context.invocation_metadata()))
         return await (_in_thread(executors.threads(), start) if is_blocking else start())
+
+
+def _reporting_entry(written: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a method, so that the call knows whether its interceptors let it pass."""
+
+    def enter(request: Any, context: Any) -> Any:
+        # An interceptor may wrap the context, or run the method in a thread without context variables.
+        for each in (context, _running.get(None)):
+            if isinstance(each, ServicerContext):
+                each._has_entered = True
+        return written(request, context)
+
+    async def enter_async(request: Any, context: Any) -> Any:
+        return await enter(request, context)
+
+    return functools.wraps(written)(enter_async if is_async(written) else enter)
 
 
 class _CallDetails(NamedTuple):

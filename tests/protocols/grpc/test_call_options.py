@@ -3,6 +3,7 @@
 import asyncio
 import copy
 import math
+from urllib.parse import unquote
 
 import msgpack
 import pytest
@@ -14,6 +15,7 @@ import rpcfw.blocking
 from rpcfw import Code
 from rpcfw._core.call import metadata_values
 from rpcfw._core.metadata import add_metadata, unpack_metadata
+from rpcfw._protocols.grpc.status import Status
 from rpcfw._protocols.http.headers import metadata_of
 from rpcfw.grpc import Grpc
 from rpcfw.transport import default_transports
@@ -151,3 +153,24 @@ async def test_repeated_values_are_propagated_unless_middleware_replaces_them(ur
     ):
         stub = rpcfw.with_options(client.stub(Lab), metadata=[("role", "admin"), ("tag", "a"), ("tag", "b")])
         assert await stub.act() == "[['guest'], ['a', 'b']]"
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "grpc"])
+async def test_an_infinite_timeout_replaces_that_of_the_method(scheme):
+    @rpcfw.service
+    class Slow:
+        @rpcfw.method(timeout_s=5)
+        async def is_limited(self) -> bool:
+            return rpcfw.current_call().remaining_s(asyncio.get_running_loop()) < 10
+
+    async with (
+        rpcfw.serve(Slow(), listen="tcp://127.0.0.1:0", protocols=[rpcfw.grpc.Grpc()]) as server,
+        rpcfw.connect(f"{scheme}://127.0.0.1:{server.endpoint.port}") as client,
+    ):
+        assert await client.stub(Slow).is_limited()
+        assert not await rpcfw.with_options(client.stub(Slow), timeout_s=math.inf).is_limited()
+
+
+def test_a_long_status_message_keeps_as_much_as_fits():
+    message = dict(Status(rpcfw.Code.ABORTED, "茶" * 250).trailers())["grpc-message"]
+    assert unquote(message) == "茶" * 227 + "..."

@@ -423,11 +423,15 @@ async def test_no_spelling_or_zero_value_is_dropped(serving, service, mode):
         assert service.seen[-1].read_mask.paths == ["name", "tags"]
         response = await web.put("/v1/next", json={"parts": [{"pageCount": 3}]})
         assert ("use 'page_count'" if mode == "python" else '"pageCount":3') in response.text
+        item = {"pageCount": 3}
+        for path, body in (
+            ("/v1/add", item),
+            ("/v1/add", [item]),
+            ("/transcoding.Shelf/Echo", {"request": item}),
+        ):
+            assert mode != "python" or "use 'page_count'" in (await web.post(path, json=body)).text
         assert (await web.get("/v1%2Fbooks/1")).status_code == 404
-    async with (
-        rpcfw.serve(service, listen="tcp://127.0.0.1:0", protocols=[rpcfw.grpc.Grpc()]) as server,
-        httpx.AsyncClient(base_url=f"http://127.0.0.1:{server.endpoint.port}", trust_env=False) as web,
-    ):
+    async with serving(rest_only=True) as web:
         assert (await web.post("/transcoding.Shelf/Echo", json={"request": {}})).status_code == 400
 
 
@@ -438,16 +442,13 @@ async def test_the_last_forwarded_address_is_always_the_peer(serving, service):
             await web.get("/v1/echo", headers={name: "10.0.0.5"} if name else {})
             assert service.call.metadata["x-forwarded-for"] == "10.0.0.5, " * bool(name) + "127.0.0.1"
             assert service.call.metadata["x-forwarded-host"] == web.base_url.netloc.decode()
+        await web.post(
+            "/transcoding.Shelf/Echo", json={"request": {}}, headers={"x-forwarded-for": "10.0.0.6"}
+        )
+        assert service.call.metadata["x-forwarded-for"] == "10.0.0.6, 127.0.0.1"
 
 
 @proto_modes
 async def test_the_largest_float_of_a_response_is_a_valid_request(serving):
     async with serving() as web:
         assert (await web.post("/v1/echo", json={"ratio": 3.4028235e38})).json()["ratio"] == 3.4028235e38
-
-
-@every_mode
-async def test_rest_only_leaves_no_json_route_unless_the_caller_asks_for_connect(serving):
-    async with serving(rest_only=True) as web:
-        for headers, status in ({}, 404), ({"connect-protocol-version": "1"}, 200):
-            assert (await web.post("/transcoding.Shelf/Echo", json={}, headers=headers)).status_code == status

@@ -5,6 +5,7 @@ import datetime
 import enum
 import json
 import random
+import re
 from typing import Any
 
 import pytest
@@ -39,6 +40,8 @@ class Node:
     by_name: dict[str, "Node"]
     counts: dict[int, int]
     children: list["Node"]
+    span: datetime.timedelta
+    notes: dict[str, Any]
     parent: "Node | None" = None
 
 
@@ -67,7 +70,7 @@ SCALARS = [
     "NaN",
     "COLOR_RED",
 ]
-SCALARS += ["COLOR_BLUE", "2026-01-01T00:00:00Z", "\ud800", [], {}]
+SCALARS += ["COLOR_BLUE", "2026-01-01T00:00:00Z", "\ud800", [], {}, "1.5s", "YQ", "-_8"]
 
 
 def draw(rng, descriptor, depth=0):
@@ -89,7 +92,7 @@ def is_well_formed(descriptor, value):
     """`json_format` reads a string or a list as an empty message, and skips invalid characters in base64."""
     if descriptor is None or descriptor.file is not DESCRIPTOR.file or value is None:
         return True
-    if type(value) is not dict or ":" in str(value.get("data")):
+    if type(value) is not dict or re.search(r"[:.]", str(value.get("data"))):
         return False
     if descriptor.GetOptions().map_entry:
         return all(is_well_formed(descriptor.fields[1].message_type, each) for each in value.values())
@@ -143,3 +146,11 @@ def test_the_content_of_an_any_is_checked_and_sorted():
     assert parse("Struct", dict.fromkeys(keys)) == parse("Struct", dict.fromkeys(reversed(keys)))
     with pytest.raises(ValueError, match="not an exact integer"):
         parse(Int64Value.__name__, "9007199254740993.0")
+
+
+def test_common_fields_do_not_need_the_slow_parser(monkeypatch):
+    item = {"share": "NaN", "name": None, "data": "YQ", "at": "2026-01-01T00:00:00Z", "span": "1.5s"}
+    text = json.dumps({"children": [item | {"notes": {"a": [1]}, "counts": {"1": 2}}]}).encode()
+    expected = json_format.Parse(text, GetMessageClass(DESCRIPTOR)()).SerializeToString()
+    monkeypatch.delattr("rpcfw._protocols.protobuf.json_messages._parsed")
+    assert parse_json(DESCRIPTOR, text).SerializeToString() == expected

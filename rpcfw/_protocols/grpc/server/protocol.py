@@ -147,7 +147,7 @@ class Grpc(HttpProtocol):
         elif dialect.is_framed:
             dialect = dialect_of(headers["content-type"], WEB_TEXT in headers.get("accept", ""))
         elif http is not None and dialect.is_json and "connect-protocol-version" not in headers:
-            if route is None or http.rest_only:
+            if route is None:
                 dialect = None
             elif exchange.path[1:] == route[0].path and (operation := _operation(http, exchange)):
                 http.handle(exchange)

@@ -8,6 +8,7 @@ from typing import Any
 
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, ServiceDescriptorProto
 
+from rpcfw._core.custom_types.message_pools import TypeFinder
 from rpcfw._core.interface import ServiceSpec
 from rpcfw._protocols.grpc.server.standard_files import POOL
 from rpcfw._protocols.protobuf.descriptors import pool_of
@@ -87,6 +88,10 @@ class FileIndex:
                         }
                     }
                 return {"file_descriptor_response": {"file_descriptor_proto": self._with_imports(found)}}
+        if kind == "file_containing_symbol" and self._exposed is None:  # such as the content of an Any
+            with contextlib.suppress(KeyError):
+                file = TypeFinder(POOL).FindMessageTypeByName(asked).file
+                return {"file_descriptor_response": {"file_descriptor_proto": self._with_imports(file)}}
         name = asked if isinstance(asked, str) else f"{asked.containing_type}[{asked.extension_number}]"
         return _error(Code.NOT_FOUND, f"unknown {noun} {name!r:.200}")
 

@@ -49,8 +49,7 @@ class ProtoCall(HttpCall, eq=False):
             for name, value in exchange.headers.items():  # a proxy may vouch for either spelling
                 if headers.setdefault(key := name.removeprefix(_PREFIX), value) != value:
                     raise HttpError(400, f"the headers {key!r} and {_PREFIX + key!r} differ; send only one")
-            _add_forwarded(headers, exchange)
-            self.metadata = metadata_of(headers, self.dispatcher.settings.max_metadata_bytes)
+            self.metadata = with_forwarded(headers, exchange, self.dispatcher.settings.max_metadata_bytes)
             if text := headers.get("grpc-timeout"):
                 if not re.fullmatch("[0-9]{1,20}[HMSmun]", text):
                     raise HttpError(400, f"expected a Grpc-Timeout such as 5S or 250m, got {text!r:.40}")
@@ -96,11 +95,12 @@ class ProtoCall(HttpCall, eq=False):
         return status, headers, b'{"error":%b}\n' % body if is_line and not self.exchange.started else body
 
 
-def _add_forwarded(headers: dict[str, str], exchange: Exchange) -> None:
-    """Add the headers of a proxy. Servicers behind grpc-gateway trust the last address, because it adds that one."""
+def with_forwarded(headers: dict[str, str], exchange: Exchange, max_bytes: int) -> bytes:
+    """Return the metadata with a proxy's headers. Servicers trust the last address, because grpc-gateway adds it."""
     host = exchange.peer.partition(" ")[0].rpartition(":")[0].strip("[]") or "unknown"
     headers["x-forwarded-for"] = ", ".join(filter(None, [headers.get("x-forwarded-for"), host]))
     headers.setdefault("x-forwarded-host", headers.get("host", ""))
+    return metadata_of(headers, max_bytes)
 
 
 def has_whole_names(operation: Any, values: Sequence[str], path: str) -> bool:

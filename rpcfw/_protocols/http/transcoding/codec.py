@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 from urllib.parse import urlencode
 
@@ -122,14 +122,24 @@ class CheckedCodec(OperationCodec):
             self._binding = Binding(operation) if operation.rule else None
             self._proto = proto_method(method.spec)
         if (item := self.decode_item) is not None:
-            self.decode_item = lambda data: self._checked(item(data))
+            self.decode_item = lambda data: self._checked(self._spelled(item, data))
         if (array := self.decode_array) is not None:
-            self.decode_array = lambda data: [*map(self._checked, array(data))]
+            self.decode_array = lambda data: [*map(self._checked, self._spelled(array, data))]
         if operation.response:
             whole, name = self._encode, operation.response.name
             self._encode = lambda value: bytes(
                 msgspec.json.decode(whole(value), type=dict[str, msgspec.Raw])[name]
             )
+
+    def _spelled(self, decode: Callable[[bytes], Any], data: bytes) -> Any:
+        decoded, document = decode(data), json.loads(data)
+        for item in document if isinstance(document, list) else [document]:
+            self._check_spellings(item)
+        return decoded
+
+    def _check_spellings(self, request: Any) -> None:
+        if self._proto is not None:
+            check_spellings(self._proto._request, bare(self.method.spec.parameters[0].type), request)
 
     def _checked(self, request: Any) -> Any:
         if self._proto is not None:
@@ -154,9 +164,11 @@ class CheckedCodec(OperationCodec):
                 if body and content_type[0] == JSON and (path := self.operation.rule.body):
                     document = json.loads(self._normalized(body, *content_type).strip() or b"{}")
                     binding.check_mask_place(document)
-                    check_spellings(
-                        binding.request, binding.cls, document if path == "*" else {path: document}
-                    )
+                    self._check_spellings(document if path == "*" else {path: document})
+            elif body and content_type[0] == JSON and not (self.stream or self.operation.is_rest):
+                document = json.loads(self._normalized(body, *content_type).strip() or b"{}")
+                name = self.method.spec.parameters[0].name
+                self._check_spellings(document.get(name) if isinstance(document, dict) else document[0])
             if others and self._binding:
                 self._add(self._binding, arguments[0], others)
             return tuple(map(self._checked, arguments))

@@ -11,6 +11,7 @@ import grpc
 import httpx
 import pytest
 from google.rpc.status_pb2 import Status
+from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from grpc_status import rpc_status
 
 import rpcfw
@@ -335,3 +336,32 @@ async def test_a_blocking_abort_raises_the_exception_that_interceptors_expect(no
         with pytest.raises(rpcfw.RpcError, match="NOT_FOUND"):
             await call(notes, client, "Get", "")
     assert (raised, "raised an exception" in caplog.text) == ([Exception], False)
+
+
+@pytest.mark.parametrize("style", ["generators", "blocking"])
+async def test_a_key_keeps_an_error_of_the_method_but_not_of_an_interceptor(notes, style):
+    class Once(Deny):
+        def intercept_service(self, continuation, details):
+            seen.append(details)
+            return continuation(details) if seen[1:] else super().intercept_service(continuation, details)
+
+    seen, cache = [], IdempotencyCache(scope=lambda call: "")
+    async with (
+        serve(notes, servicer_of(notes, style), [Once()], middleware=[cache]) as server,
+        rpcfw.connect(server.endpoint) as client,
+    ):
+        stub = rpcfw.with_options(client.stub(interface_of(notes.pb2)), metadata={":key": "k"})
+        for code in ("PERMISSION_DENIED", "NOT_FOUND", "NOT_FOUND"):
+            with pytest.raises(rpcfw.RpcError, match=code):
+                await stub.Get(notes.Note(name="code"))
+    assert len(seen) == 2
+
+
+async def test_reflection_describes_an_imported_message_that_no_service_uses(notes):
+    async with (
+        serve(notes, servicer_of(notes, "generators")) as server,
+        grpc.aio.insecure_channel(f"127.0.0.1:{server.endpoint.port}") as channel,
+    ):
+        request = reflection_pb2.ServerReflectionRequest(file_containing_symbol="google.rpc.Status")
+        call = reflection_pb2_grpc.ServerReflectionStub(channel).ServerReflectionInfo([request])
+        assert (await call.read()).file_descriptor_response.file_descriptor_proto
