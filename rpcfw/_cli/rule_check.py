@@ -78,7 +78,14 @@ async def _check(rules: Rules, urls: Sequence[str]) -> list[str]:
         return ""
 
     failures = await asyncio.gather(*(ask(as_url(url)) for url in urls))
-    return [*filter(None, failures)] or [
+    unchecked = [
+        f"cannot check the version {each.version} of {name}, because the registry has no versions; pass servers with -e"
+        for name, table in rules.services.items()
+        if instances.get(name) and not any(found.version for found in instances[name])
+        for each in (table.canary, *table.route.values())
+        if each and each.version
+    ]
+    return [*filter(None, failures)] or unchecked + [
         f"{' '.join(filter(None, rule))} matches nothing: {reason}"
         for rule, reason in unmatched(rules, instances, methods).items()
     ]

@@ -50,7 +50,7 @@ from rpcfw._protocols.native.datagram import SCHEME, DatagramChannel, has_transp
 from rpcfw.balancer import Balancer, PowerOfTwo
 from rpcfw.crash_points import around_attempts
 from rpcfw.middleware.retry import Retry, retries_in_stack
-from rpcfw.registry import Registry, is_registry_url, open_registry
+from rpcfw.registry import Registration, Registry, is_registry_url, open_registry
 from rpcfw.registry.opening import BUILT_IN, near_scheme, registry_schemes
 from rpcfw.router import ToLeader
 from rpcfw.transport import Transport, default_transports
@@ -181,6 +181,23 @@ class Client:
         if self._cluster is None:
             return {self.channels[0].endpoint.address: True}, set()
         return await self._cluster.servers(call)
+
+    async def _excluded(self, service: str) -> set[str]:
+        """Return the addresses of the connected servers that the traffic rules of a service exclude."""
+        if (
+            self.rules is None
+            or self._cluster is None
+            or not (routing := await self.rules.routing_of(service))
+        ):
+            return set()
+        return {
+            node.address
+            for pool in self._cluster._pools.values()
+            for node in pool.nodes.values()
+            if routing.excludes(
+                Registration(service, node.endpoint, version=node.peer.offered.get(service, ("",))[0])
+            )
+        }
 
     def __del__(self) -> None:
         loop: asyncio.AbstractEventLoop | None = getattr(self, "_loop", None)  # __init__ may have failed

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple, Protocol
 
 from rpcfw._client.cluster.peer import offered_by
-from rpcfw._core.call import Handler
+from rpcfw._core.call import CallRouting, Handler
 from rpcfw._core.checks.arguments import check_object
 from rpcfw.registry import Registration
 
@@ -53,6 +53,10 @@ class ClientRules(Protocol):
 
     async def wait(self) -> None:
         """Wait briefly for the first version of the rules."""
+
+    async def routing_of(self, service: str) -> CallRouting | None:
+        """Return the current routing rules of a service, if it has any."""
+        ...
 
     def with_timeouts(self, handler: Handler) -> Handler:
         """Wrap a handler so that calls get their rules, including the timeout."""

@@ -15,7 +15,7 @@ from pydantic import BaseModel
 from rpcfw._core.call import CallContext, outside_call, serving
 from rpcfw._core.text.logs import get_logger
 from rpcfw._server.worker_state import IN_POOL_CALL
-from rpcfw.config.copies import OWN_FILES, Checkpoint, Copy, checkpoint_of
+from rpcfw.config.copies import OWN_FILES, Checkpoint, Copy, checkpoint_of, continue_from
 from rpcfw.config.files import DiskSource
 from rpcfw.config.opening import open_source
 from rpcfw.config.snapshot import Layer, Setting, Snapshot, T
@@ -223,9 +223,25 @@ class Config(Generic[T]):
         order = sorted(documents, key=lambda index: (not isinstance(self._sources[index], DiskSource), index))
         return [(self._sources[index].name, documents[index]) for index in order]
 
-    def _apply(self, documents: dict[int, dict[str, Any]]) -> Snapshot[T]:
+    def _validated(self, documents: dict[int, dict[str, Any]], *, may_keep_files: bool) -> Snapshot[T]:
+        """Create a snapshot. With `may_keep_files`, an invalid `env_file` or `secrets_dir` keeps its last values."""
         own_files = self._snapshot.own_files if self._snapshot else self._own_files.restore(OWN_FILES)
-        new = Snapshot(self._settings, self._section, self._layers(documents), self._overrides, own_files)
+        create = functools.partial(
+            Snapshot, self._settings, self._section, self._layers(documents), self._overrides
+        )
+        try:
+            return create(own_files)
+        except ConfigError as error:
+            if may_keep_files and own_files and any(own_files.values()):
+                with contextlib.suppress(ConfigError):
+                    new = create(own_files, rereads=False)
+                    _log.warning("keeping the previous values of env_file and secrets_dir: %s", error)
+                    return new
+            raise
+
+    def _apply(self, documents: dict[int, dict[str, Any]], *, is_change: bool = False) -> Snapshot[T]:
+        is_replacement = self._snapshot is None and bool(os.environ.get("RPCFW_WORKER_CRASHED"))
+        new = self._validated(documents, may_keep_files=is_change or is_replacement)
         if any(new.own_files.values()):
             self._own_files.save({}, new.own_files)
         old, self._snapshot, self._applied = self._snapshot, new, dict(documents)
@@ -268,7 +284,7 @@ class Config(Generic[T]):
             if self._read[index] != self._applied[index]:
                 before = self.latest
                 try:
-                    self._apply(self._read)
+                    self._apply(self._read, is_change=True)
                 except ConfigError:  # an invalid update of another source must not block this one
                     self._apply_valid_files(index, self._read[index])
                 if self.latest != before:
@@ -280,7 +296,7 @@ class Config(Generic[T]):
     def _apply_valid_files(self, index: int, new: dict[str, Any]) -> None:
         """Apply one source. If a file in a folder is invalid, apply the other files and then raise ConfigError."""
         try:
-            self._apply(self._applied | {index: new})
+            self._apply(self._applied | {index: new}, is_change=True)
         except ConfigError as error:
             if isinstance(new, Folder) and isinstance(old := self._applied[index], Folder):
                 changed = [
@@ -290,7 +306,7 @@ class Config(Generic[T]):
                 for name in sorted(changed, key=error.source.__ne__):
                     rest = new.reverted(name, old)
                     with contextlib.suppress(ConfigError):
-                        self._apply(self._applied | {index: rest})
+                        self._apply(self._applied | {index: rest}, is_change=True)
                         self._copies[index].save(rest.checkpoint)
                         break
                 else:
@@ -317,10 +333,7 @@ class Config(Generic[T]):
         for index, (given, source) in enumerate(zip(self._given, self._sources, strict=True)):
             if source is not given and not isinstance(source, DiskSource):
                 self._sources[index] = reopened = _opened(given)
-                with contextlib.suppress(ConfigError):  # so that it notices if the store loses the key
-                    getattr(reopened, "_resume", dict)(checkpoint_of(source))
-                if hasattr(source, "_seen_at"):  # etcd's revision tells a deletion from a loss
-                    vars(reopened)["_seen_at"] = vars(source).get("_seen_at", 0)
+                continue_from(source, reopened)
                 await source.close()
 
 

@@ -38,6 +38,15 @@ def checkpoint_of(source: Source) -> Checkpoint:
     return getattr(source, "_checkpoint", dict)()
 
 
+def continue_from(old: Source, new: Source) -> None:
+    """Give a reopened source the last data of its predecessor, so that it notices an emptied file or a lost key."""
+    if new is not old and (checkpoint := checkpoint_of(old)):
+        with contextlib.suppress(ConfigError):
+            getattr(new, "_resume", dict)(checkpoint)
+        if hasattr(old, "_seen_at"):  # etcd's revision tells a deletion from a loss
+            vars(new)["_seen_at"] = vars(old).get("_seen_at", 0)
+
+
 class Copy:
     """One reader's copy of a source, in the store's `cache` folder or in the folder that workers share.
 

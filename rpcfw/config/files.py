@@ -105,6 +105,10 @@ class DiskSource:
                         if old.strip() or self.name not in self._accepted
                         else self._accepted[self.name].data
                     )
+                    if before and base is old and self.name in self._accepted:
+                        self._wait_s(
+                            self.name, before
+                        )  # an edit must not make readers accept a truncated file
                     document = change(parse_document(base, self.name, format))
                     data = dump_document(document, self.name, format, base)
                     if data == old or await asyncio.to_thread(
@@ -124,8 +128,13 @@ class DiskSource:
     async def close(self) -> None:
         """Do nothing, because no file stays open."""
 
-    def _is_blank(self) -> bool:
-        return self._path.is_file() and not _read_or_describe(self._path).data.strip()
+    def _damage(self) -> str:
+        """Return "empty" or "truncated" if the file may be, and otherwise an empty string."""
+        if not self._path.is_file():
+            return ""
+        if not (data := _read_or_describe(self._path).data).strip():
+            return "empty"
+        return "" if _ends_line(data) or format_of(self.name) == "json" else "truncated"
 
     def _checkpoint(self) -> dict[str, tuple[bytes, int]]:
         return {name: (content.data, content.status.st_ino) for name, content in self._accepted.items()}
@@ -186,7 +195,11 @@ class DiskSource:
         usable, wait_s, problems = dict(contents), 0.0, list[ConfigError]()
         for name, content in contents.items():
             try:
-                wait_s = max(wait_s, self._wait_s(name, content))
+                is_resumed = name in self._accepted and not self._accepted[name].status.st_ctime
+                age_s = (
+                    max(time.time() - content.status.st_ctime, 0) if is_resumed else 0
+                )  # it changed while unwatched
+                wait_s = max(wait_s, self._wait_s(name, content) - age_s)
             except ConfigError as error:
                 problems.append(error)
                 del usable[name]

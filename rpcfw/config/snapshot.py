@@ -61,7 +61,7 @@ class Snapshot(Generic[T]):
     Attributes:
         value: The instance of the settings class.
         own_files: The values from the class's `env_file` and `secrets_dir`. Pass them to the next version, so that an
-            emptied file does not remove them.
+            emptied file does not remove them. With `rereads=False`, they replace those files.
     """
 
     def __init__(
@@ -71,6 +71,8 @@ class Snapshot(Generic[T]):
         documents: Sequence[Layer],
         overrides: dict[str, Any],
         own_files: dict[str, Any] | None = None,
+        *,
+        rereads: bool = True,
     ) -> None:
         self._model = model
         self._section = section.split(".") if section else []
@@ -79,8 +81,8 @@ class Snapshot(Generic[T]):
         self._placeholders: list[tuple[str, Key]] = []
         self._variables: list[tuple[Layer, str, Variable]] = []
         self._typos: list[ConfigError] = []
-        below, above = self._sources_of_class(model)
         self.own_files, self._earlier_files = dict[str, Any](), own_files or {}
+        below, above = self._sources_of_class(model, None if rereads else own_files)
         for name, values in below:
             self._add(name, self._with_emptied(name, values), is_strict=False)
         for name, document in documents:
@@ -230,7 +232,9 @@ class Snapshot(Generic[T]):
                 for field in (values.keys() - own - links) & table.keys():
                     warn_once(name, dotted((*place, field)), "ignored; use an env_prefix for this table only")
 
-    def _sources_of_class(self, model: type[BaseModel]) -> tuple[list[Layer], list[Layer]]:
+    def _sources_of_class(
+        self, model: type[BaseModel], known: dict[str, Any] | None = None
+    ) -> tuple[list[Layer], list[Layer]]:
         """Read a class's own sources. Returns those below the documents, and the environment and those above."""
         if not issubclass(model, settings.BaseSettings):
             return [], []
@@ -244,7 +248,10 @@ class Snapshot(Generic[T]):
             raise TypeError(f"{model.__name__}.settings_customise_sources must return init_settings")
         names: dict[object, str] = {environment: "environment", dotenv: "env_file", secrets: "secrets_dir"}
         named = [(names.get(source, type(source).__name__), source) for source in sources]
-        layers = [(name, _evaluate(name, source)) for name, source in named]
+        layers = [
+            (name, known[name] if known and name in known else _evaluate(name, source))
+            for name, source in named
+        ]
         split = sources.index(environment if environment in sources else arguments) + 1
         return layers[split:][::-1], layers[:split][::-1]
 

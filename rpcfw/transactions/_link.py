@@ -115,12 +115,18 @@ class Link:
         arguments = message.gid, message.branch, message.method, message.action
         servers, preferred = await self.client._servers(Call(spec_of(branches).methods["act"], arguments))
         preferred.add(place.server)
+        excluded = await self.client._excluded(message.method.partition("/")[0])  # a last resort
         self._failing = {address: at for address, at in self._failing.items() if address in servers}
         shuffled = new_rng().sample([*servers], len(servers))
         replies, errors = set[str](), list[RpcError]()
         for address in sorted(
             shuffled,
-            key=lambda each: (each not in preferred, self._failing.get(each, 0), each != place.server),
+            key=lambda each: (
+                each in excluded,
+                each not in preferred,
+                self._failing.get(each, 0),
+                each != place.server,
+            ),
         ):
             try:
                 if not servers[address]:

@@ -1,5 +1,6 @@
 """Each way of writing a setting, in each format, gives the intended value or is reported."""
 
+import asyncio
 import dataclasses
 import json
 from decimal import Decimal
@@ -347,3 +348,22 @@ async def test_an_emptied_file_of_the_class_keeps_its_values_also_in_a_new_worke
     for each in (config, Config(Own)):
         assert each.current.model_dump() == {"password": "new", "host": "b"}
     assert caplog.text.count("the previous value is kept") == 2
+
+
+async def test_an_invalid_env_file_blocks_neither_other_sources_nor_a_new_worker(tmp_path, monkeypatch):
+    class Own(BaseSettings, env_prefix="SHOPOWN_", env_file=tmp_path / ".env"):
+        size: int
+        host: str
+
+    monkeypatch.setenv("RPCFW_WORKER_COPIES", str(tmp_path / "copies"))
+    (tmp_path / ".env").write_text("SHOPOWN_SIZE=5")
+    (path := tmp_path / "a.json").write_text('{"host": "a"}')
+    async with Config(Own, path) as config, asyncio.timeout(60):
+        config.subscribe((changes := asyncio.Queue()).put_nowait)
+        (tmp_path / ".env").write_text("SHOPOWN_SIZE=five")
+        path.write_text('{"host": "b"}')
+        assert (await changes.get()).model_dump() == {"size": 5, "host": "b"}
+    with pytest.raises(ConfigError, match="valid integer"):
+        Config(Own, path).explain()
+    monkeypatch.setenv("RPCFW_WORKER_CRASHED", "1")
+    assert Config(Own, path).current.size == 5

@@ -14,6 +14,8 @@ from rpcfw import transactions as tx
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw.auth import BearerToken, Login, Principal, StaticTokens
 from rpcfw.balancer import ConsistentHash, LeastInFlight, RoundRobin
+from rpcfw.config import TrafficRules, open_source
+from rpcfw.config.rules.editing import set_rule
 from rpcfw.middleware import Broadcast, Failsafe, only_for
 from rpcfw.registry import Registration
 from rpcfw.registry.memory import MemoryRegistry
@@ -557,3 +559,20 @@ async def test_each_absence_of_an_unknown_shard_gets_the_whole_wait(tmp_path, mo
                 b.transactions._participant.steps = known
                 with pytest.raises(rpcfw.RpcError, match="waiting for others" if known else "not a step"):
                     await app._act(undo, place, 30)
+
+
+async def test_a_compensation_only_goes_to_a_disabled_server_if_no_other_has_its_record(tmp_path):
+    a, b, shard = (participant(tmp_path, *names, service=Cards()) for names in ("aa", "ba", "cc"))
+    for each in (b, shard):
+        await set_rule(open_source(tmp_path / "rules.json"), "Cards", "disabled", True, each.address)
+    app, stub = coordinator(
+        tmp_path, [a, b, shard], interface=Cards, rules=TrafficRules(tmp_path / "rules.json")
+    )
+    async with a, b, shard, app, asyncio.timeout(60):
+        for server in (b, shard):
+            with contextlib.suppress(KeyError):
+                async with app.saga() as id:
+                    await pinned(stub, server).charge()
+                    raise KeyError
+            await finished(app, id)
+    assert [each.service.refunds.qsize() for each in (a, b, shard)] == [1, 0, 1]

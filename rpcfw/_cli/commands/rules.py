@@ -68,7 +68,7 @@ def show(
 ) -> None:
     """List the rules in a source."""
     from rpcfw._cli.rule_check import warn_of_unmatched
-    from rpcfw.config.rules.document import stored_rules, validated
+    from rpcfw.config.rules.document import MISPLACED, is_misplaced, stored_rules, validated
     from rpcfw.config.rules.editing import Rule
 
     async def read(opened: Source) -> tuple[dict[str, Any], list[Rule]]:
@@ -77,6 +77,8 @@ def show(
         if rules and not as_json:  # an invalid rule must not hide the others
             rows = [[rule.target, rule.kind, rule.key or "", to_json(rule.value)] for rule in rules]
             put_table(["Target", "Rule", "For", "Value"], rows)
+        if is_misplaced(document, opened.name):
+            say(f"warning: {MISPLACED}")
         validated(document, opened)
         return document, rules
 
@@ -116,8 +118,10 @@ def set_(  # noqa: PLR0913  # one per option
 
     async def write(opened: Source) -> tuple[dict[str, Any], RuleKey]:
         Copy(opened, "rules").restore(opened)  # if the store has lost the key, start from the cached document
-        document = await peek(opened)
+        document, was_empty = await peek(opened), getattr(opened, "_damage", str)() == "empty"
         rule = await set_rule(opened, target, kind, value, key, author=author)
+        if was_empty and not document:
+            say(f"{opened.name} was empty; processes that kept its earlier contents now discard them")
         if not (document or is_file):
             say(f"created {opened.name}; only processes that read this source follow its rules")
             if "://" in source:

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 import signal
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import rpcfw
@@ -120,4 +120,12 @@ async def serve(options: ConsoleOptions) -> None:
         async with asyncio.TaskGroup() as tasks:
             for name in rules.sources:
                 tasks.create_task(rules.follow(name))
+            tasks.create_task(_poll(own_admin_token))
             await console.follow_fleet()
+
+
+async def _poll(read_tokens: Callable[[], str]) -> None:
+    """Check the token files while they are unused, so that a failed rotation cannot keep a revoked token."""
+    while True:
+        read_tokens()
+        await asyncio.sleep(1)

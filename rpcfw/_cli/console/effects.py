@@ -23,9 +23,10 @@ def routing_warnings(
         "disabled": [each for each in addresses if table.disabled.get(each)],
         "weight": [each for each in addresses if table.weight.get(each) == 0],
     }
+    excluding = routing._exclusions + routing._stable  # no sample is outside the share of a canary at 100%
     for call in _samples(name, table, [*filter(routing.excludes, live)]) if live else ():
         plan = routing._plan(live, known, call, lambda *_: True)
-        if failed := [each for each in plan.ignored if each.is_forced or each in routing._exclusions]:
+        if failed := [each for each in plan.ignored if each.is_forced or each in excluding]:
             effect = "fail" if any(each.is_forced for each in failed) else "fall back to excluded ones"
             for rule in failed + [each for each, *_ in plan.applied if each in routing._exclusions]:
                 kind, _, route = rule.name.removeprefix(f"{name} ").partition(" ")

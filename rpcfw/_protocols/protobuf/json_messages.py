@@ -111,7 +111,8 @@ def _field_reader(field: Any, is_strict: bool) -> Convert:
 
 
 def _well_known_reader(descriptor: Any) -> Convert:
-    cls, name = GetMessageClass(descriptor), descriptor.full_name
+    cls: Any = GetMessageClass(descriptor)
+    name = descriptor.full_name
     if descriptor.file.name == "google/protobuf/wrappers.proto":
         read = _value_reader(descriptor.fields[0], True)
         return lambda value: {"value": read(value)}

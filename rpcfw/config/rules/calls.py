@@ -74,6 +74,13 @@ class Subscription:
         if self._follower is not None and not self._follower.is_ready:
             await self._follower.wait()
 
+    async def routing_of(self, service: str) -> Routing | None:
+        """Return the current routing rules of a service, if it has any."""
+        await self.wait()
+        if self._follower is not None and self._follower.rules is not self._version:
+            self._compile(self._follower.rules)
+        return self._routings[service][1] if service in self._routings else None
+
     async def close(self) -> None:
         """Stop following the rules."""
         follower, self._follower, self._closed = self._follower, None, True

@@ -16,6 +16,14 @@ KEYED = ("weight", "disabled", "route")
 """The kinds of rule that have a key: an instance's address, or a route's name."""
 
 
+MISPLACED = "rpcfw.services: unknown table; did you mean rpcfw.rules.services?"
+
+
+def is_misplaced(document: dict[str, Any], name: str) -> bool:
+    """Return whether a document has rules directly in the `rpcfw` table."""
+    return any(folded(key).partition(".")[0] == "services" for key in select(document, ["rpcfw"], name))
+
+
 def stored_rules(document: dict[str, Any], source: Source, target: str = "") -> dict[RuleKey, Any]:
     """Return each valid rule as `list_rules` shows it, and each invalid rule as it is written.
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from rpcfw._core.text.logs import get_logger
 from rpcfw.config.config import _opened
-from rpcfw.config.copies import Copy, checkpoint_of
+from rpcfw.config.copies import Copy, checkpoint_of, continue_from
 from rpcfw.config.files import DiskSource
 from rpcfw.config.rules.layers import combine, environment, split
 from rpcfw.config.rules.model import Rules
@@ -43,7 +43,8 @@ class Follower:
 
     Args:
         given: The paths, URLs or sources.
-        initial: The `first_document` of each source, in the order of `open_all`. It receives each good version.
+        initial: Each source of `open_all` with its `first_document`. This follower stores its own sources and each good
+            version here, for the next one.
         on_change: Called with each new version of the rules.
         on_end: Called when this follower accepts no more users. It may be called more than once.
 
@@ -56,15 +57,18 @@ class Follower:
     def __init__(
         self,
         given: Sequence[Any],
-        initial: list[dict[str, Any]],
+        initial: list[tuple[Source, dict[str, Any]]],
         on_change: Callable[[Rules], None],
         on_end: Callable[[Follower], None],
     ) -> None:
         loop = asyncio.get_running_loop()
         sources = open_all(given)
+        self._sources = sources
+        for source, (earlier, _) in zip(sources, initial, strict=True):
+            continue_from(earlier, source)
         self._good = [
             Copy(source, "rules").restore(source) or first
-            for source, first in zip(sources, initial, strict=True)
+            for source, (_, first) in zip(sources, initial, strict=True)
         ]
         self._layers = [*zip((source.name for source in sources), self._good, strict=True), environment()]
         self._initial = initial
@@ -148,7 +152,7 @@ class Follower:
             if problem not in self._problems:
                 logger.warning("invalid traffic rule; keeping the previous version, if any: %s", problem)
         self._good, self._problems = combined.documents, combined.problems
-        self._initial[:] = self._good[:-1]
+        self._initial[:] = zip(self._sources, self._good, strict=False)
         if combined.rules != self.rules:
             self.rules = combined.rules
             logger.info("loaded %d traffic rules", len(combined.origins))

@@ -29,6 +29,7 @@ MAX_CHANGES, MAX_BYTES = 200, 200_000
 _LEASE_S = 2.0
 """How long other writers wait for an announced change."""
 _TIMEOUT_S = 3.0
+_REPAIR = "restore it, or if it is complete, end it with a comment line or write {}"
 
 Edit = Callable[[dict[str, Any]], tuple[dict[str, Any], RuleKey]]
 """Returns a copy of a document with one rule changed, and that rule."""
@@ -102,7 +103,8 @@ async def read_history(source: Source) -> list[Change]:
     history = _parse(stored := await peek(place), place)
     if stored:
         with contextlib.suppress(ConfigError):  # the source may be broken, or this user may only read
-            history.notice(stored_rules(await source.read(), source))
+            if not await _damage(source, document := await source.read(), place):
+                history.notice(stored_rules(document, source))
             if history.last_id != stored.get("last_id") and not await _swap(place, stored, history):
                 history = _parse(await peek(place), place)
     return history.changes
@@ -128,11 +130,8 @@ async def update_recorded(source: Source, edit: Edit, author: str) -> None:
 
     if change(document := await peek(source)) == document:
         return None
-    if not document and isinstance(source, DiskSource) and source._is_blank() and await _knows_rules(place):
-        reason = (
-            "the file is empty, but processes keep its rules; restore it, or clear them with {} or a comment"
-        )
-        raise ConfigError(source.name, "", reason)
+    if damage := await _damage(source, document, place):
+        raise ConfigError(source.name, "", f"the file looks {damage}, so processes keep its rules; {_REPAIR}")
     is_announced = False
     async with _optional(place, source):
         while not is_announced:
@@ -164,10 +163,16 @@ async def peek(source: Source) -> dict[str, Any]:
     return found
 
 
-async def _knows_rules(place: Source) -> bool:
-    with contextlib.suppress(ConfigError):
-        return bool(_parse(await peek(place), place).rules)
-    return False
+async def _damage(source: Source, document: dict[str, Any], place: Source) -> str:
+    """Return "empty" or "truncated" if a file looks so and has lost rules. Its readers ignore such a version."""
+    if isinstance(source, DiskSource) and (damage := source._damage()):
+        with contextlib.suppress(ConfigError):
+            if (
+                dict(_parse(await peek(place), place).rules or ()).keys()
+                - stored_rules(document, source).keys()
+            ):
+                return damage
+    return ""
 
 
 async def _swap(place: Source, expected: dict[str, Any], history: _History) -> bool:

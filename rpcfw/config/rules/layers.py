@@ -13,7 +13,7 @@ from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from rpcfw.config.keys import folded, select
 from rpcfw.config.options import Options
-from rpcfw.config.rules.document import KEYED, by_key
+from rpcfw.config.rules.document import KEYED, MISPLACED, by_key, is_misplaced
 from rpcfw.config.rules.matching import RuleKey
 from rpcfw.config.rules.model import FORMAT, Rules, TargetRules, address_of
 from rpcfw.config.snapshot import Layer, Setting, Snapshot
@@ -138,6 +138,8 @@ def split(name: str, document: dict[str, Any], problems: list[str] | None = None
                 )
         return found
     select(document, ["rpcfw", "rules"], name)  # reports a misspelled table
+    if problems is not None and is_misplaced(document, name):
+        problems.append(f"{name}: {MISPLACED}")
     section = Snapshot(_Unchecked, "rpcfw", [(name, _without_comments(document))], {}).value.rules
     Snapshot(Rules, "rpcfw.rules", [(name, {"rpcfw": {"rules": {"format": section.format}}})], {})
     try:

@@ -44,7 +44,7 @@ class TrafficRules:
 
     def __init__(self, *sources: str | os.PathLike[str] | Source) -> None:
         self._sources = sources or tuple(default_sources())
-        self._initial = [first_document(source) for source in open_all(self._sources)]
+        self._initial = [(source, first_document(source)) for source in open_all(self._sources)]
         self._methods: dict[str, set[str]] = {}
         self._unmatched: dict[RuleKey, str] = {}
         # Connections belong to an event loop, and each blocking client has its own.

@@ -141,6 +141,7 @@ def test_each_error_since_the_start_of_the_console_is_counted_once(uptime_s, cou
         ({}, "", {"percent": 0}, "None"),
         ({}, "", {"version": "1.0"}, "full share"),
         ({}, "?weight=0", {"percent": 0}, "calls fall back"),
+        ({}, "?weight=0", {"percent": 2}, "calls fall back"),
         ({}, "?weight=0", {"force": True}, "calls fail"),
         ({"route": {"new": {"methods": ["place"], "version": "1.1"}}}, "", {"percent": 0}, "route new still"),
         ({"by_tag": "tag"}, "", {"percent": 0}, "by_tag still"),

@@ -1,6 +1,8 @@
 """Exclusion wins over suspicion, `force` turns the fallback off, and rules that match nothing are reported."""
 
 import asyncio
+import time
+import types
 
 import pytest
 
@@ -217,3 +219,20 @@ def test_a_call_does_not_wait_for_a_hung_canary_until_its_deadline():
             return {await client.stub(Stock).name() for _ in range(30)}
 
     assert simulate(main, seed=1) == {"a"}
+
+
+@virtual_time
+async def test_a_reopened_client_keeps_the_rules_of_an_emptied_file_and_accepts_an_old_edit(
+    tmp_path, monkeypatch
+):
+    def table(name):
+        return f'[rpcfw.rules.services."{SERVICE}".disabled]\n"mem://{name}" = true\n'
+
+    (path := tmp_path / "rules.toml").write_text(table("b"))
+    rules, now = TrafficRules(path), time.time()
+    monkeypatch.setattr("rpcfw.config.files.time", types.SimpleNamespace(time=lambda: now + 600))
+    async with fleet(Store(), "a", "b"):
+        for text, expected in (table("b"), "a"), ("", "a"), (table("a"), "b"):
+            path.write_text(text)
+            async with connect("mem://a", "mem://b", rules=rules) as client:
+                assert await spread(client.stub(Stock)) == {expected: 30}

@@ -168,6 +168,7 @@ async def test_an_edit_of_an_emptied_file_keeps_its_rules_or_fails(tmp_path):
     await set_rule(source, SERVICE, "retries", 1)
     await source.read()
     path.write_text("")
+    assert len(await read_history(open_source(path))) == 1
     with pytest.raises(ConfigError, match="processes keep its rules"):
         await set_rule(open_source(path), SERVICE, "timeout_s", 2)
     await set_rule(source, SERVICE, "timeout_s", 2)
@@ -179,3 +180,15 @@ async def test_a_table_can_be_added_below_a_dotted_key(tmp_path):
     await set_rule(source := open_source(path), SERVICE, "disabled", True, "mem://a")
     await set_rule(source, SERVICE, "route", {"labels": {"zone": "eu"}}, "near")
     assert (len(list_rules(await read_rules(source))), "# why" in path.read_text()) == (3, True)
+
+
+@pytest.mark.parametrize("has_history", [False, True])
+async def test_an_edit_of_a_truncated_file_fails(tmp_path, has_history):
+    (path := tmp_path / "rules.toml").write_text(
+        text := f'[rpcfw.rules.services."{SERVICE}"]\ntimeout_s = 15\nretries = 1\n'
+    )
+    source = open_source(path)
+    await (set_rule(source, SERVICE, "retries", 2) if has_history else source.read())
+    path.write_text(text[: text.index("5")])
+    with pytest.raises(ConfigError, match="looks truncated"):
+        await set_rule(source, SERVICE, "force", True)

@@ -97,7 +97,10 @@ async def test_the_next_client_starts_with_the_last_good_rules(tmp_path):
             assert 100 < await client.stub(Stock).left_s() < 700
 
 
-@pytest.mark.parametrize("typo", [{"rules": {"service": {"pay.Cards": {}}}}, {"rule": {}}, {"rules": 5}])
+@pytest.mark.parametrize(
+    "typo",
+    [{"rules": {"service": {"pay.Cards": {}}}}, {"rule": {}}, {"rules": 5}, {"services": {"pay.Cards": {}}}],
+)
 def test_a_typo_in_one_file_of_a_folder_does_not_affect_the_others(typo, tmp_path):
     def folder(pay, stock):
         return [("folder", Folder({"pay.json": pay, "stock.json": document(stock)}, {}))]
