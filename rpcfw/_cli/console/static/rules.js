@@ -130,7 +130,7 @@ export function rulesPanel(service) {
   const [list, setRows] = table("Rules in effect", [
     ...NAME_COLUMNS,
     ["Value", (rule) => [describe(JSON.parse(rule.value)), h("small.warn", {}, rule.warning)]],
-    ["Source", ({ sources }) => [h("code", {}, sources.at(-1)), sources.length > 1 && h("small.muted", {}, `overrides ${sources.slice(0, -1).join(", ")}`)]],
+    ["Source", ({ sources }) => [h("code.path", {}, sources.at(-1)), sources.length > 1 && h("small.muted", {}, `overrides ${sources.slice(0, -1).join(", ")}`)]],
     ["Actions", (rule) => [JSON.parse(rule.value).percent > 0 ? action(state, "Roll back", () => rollBack(rule), "button.bad") : "", " ",
       action(state, "Edit", () => fill(rule)), " ", action(state, "Remove", () => remove(rule))], "number"],
   ], nameOf);
@@ -184,7 +184,7 @@ export function historyView() {
     report(`Undid the change of ${nameOf(rule)}`, request("undo", { source, id, author: localStorage.author }));
   const [list, setRows] = table("Changes", [
     ["Time", (one) => new Date(one.time * 1000).toLocaleString("sv"), null, (one) => one.time], ["Author", (one) => one.author], ...NAME_COLUMNS,
-    ["Change", (one) => [describe(one.value), h("small.muted", {}, `was ${describe(one.previous)}`)]], ["Source", (one) => h("code", {}, one.source)],
+    ["Change", (one) => [describe(one.value), h("small.muted", {}, `was ${describe(one.previous)}`)]], ["Source", (one) => h("code.path", {}, one.source)],
     ["Actions", (one) => action(state, "Undo", () => undo(one)), "number"],
   ], (one) => `${one.source} ${one.id}`, (one) => `${one.author} ${nameOf(one)}`);
   const load = refreshing("history", (changes) => setRows(changes, state.rules ? "No changes have been recorded." : NO_SOURCE));
