@@ -133,8 +133,9 @@ class OperationCodec:
         self._query_types = {each.name: each.type for each in operation.in_query}
         self._query_types |= {name: each.type for name, each in fields.items()}
         self.is_text = members_of(spec.result) == [str]
-        check_representable(spec.result)
-        self._encode = json_encoder(spec.result)
+        if not operation.is_proto:  # protobuf's JSON has its own encoder
+            check_representable(spec.result)
+            self._encode = json_encoder(spec.result)
         has_serializers = serializers_of(spec.result, is_json=False)
         self.write_chunk = serializer_of(spec.result) if has_serializers else same
         self._is_in_order = self._order == sorted(self._order) and operation.bind is None

@@ -80,7 +80,8 @@ class Gateway:
             logger.warning("%s", reason)
         self._router = Router(self._codecs)
         self._proto_calls: Any = None
-        if any(operation.is_proto for operation in self._codecs):
+        self._proto_services = {each.method.service for each in self._codecs if each.is_proto}
+        if self._proto_services:
             from rpcfw._protocols.http.transcoding import calls
 
             self._proto_calls = calls
@@ -158,7 +159,7 @@ class Gateway:
         )
         if length > self._limits.max_message_bytes and not operation.method.kind.streams_in:
             raise body_too_large(self._limits.max_message_bytes)
-        if self._proto_calls and not operation.is_proto:  # every route of a gateway must name the true peer
+        if self._proto_calls and not operation.is_proto and operation.method.service in self._proto_services:
             metadata = self._proto_calls.with_forwarded(
                 dict(headers), exchange, self._limits.max_metadata_bytes
             )

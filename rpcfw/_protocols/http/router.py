@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from urllib.parse import unquote
 
@@ -30,9 +31,13 @@ class Router:
                     f"{other.method.path} and {operation.method.path} both have the route "
                     f"{operation.verb} {operation.path}; change one of them"
                 )
-        self._templates = [
-            (path_pattern(shape), templates[shape]) for shape in sorted(templates, key=precedence)
-        ]
+
+        def rank(shape: str) -> tuple[bool, object]:
+            """In a .proto file's route, a custom verb such as ``:cancel`` is not part of the last segment."""
+            has_verb = re.search(r":[^/{}]+$", shape) and any(each.rule for each in templates[shape].values())
+            return not has_verb, precedence(shape)
+
+        self._templates = [(path_pattern(shape), templates[shape]) for shape in sorted(templates, key=rank)]
 
     def find(self, verb: str, path: str) -> tuple[Operation | None, tuple[str, ...]]:
         """Return the operation for a request and the values of its path parameters, or None if there is none.

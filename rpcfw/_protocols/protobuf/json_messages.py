@@ -21,6 +21,7 @@ from rpcfw._protocols.protobuf.converter import located
 from rpcfw._protocols.protobuf.records import Convert, FieldError, check_oneofs, oneofs_of
 
 _MAX_SEARCHED_BYTES: Final = 1 << 16
+_MAX_UNCOMMON_ITEMS: Final = 100
 _BASE64: Final = re.compile(r"[\w+/-]*+={0,2}", re.ASCII)
 _INTEGERS: Final = (
     FieldDescriptor.CPPTYPE_INT32,
@@ -107,7 +108,19 @@ def _field_reader(field: Any, is_strict: bool) -> Convert:
     read = _value_reader(field, is_strict)
     if not field.is_repeated:
         return read
-    return lambda items: list(map(read, items)) if type(items) is list else _uncommon(items)
+
+    def read_list(items: Any) -> list[Any]:
+        values, uncommon = list[Any](), 0
+        for item in items if type(items) is list else _uncommon(items):
+            try:
+                values.append(read(item))
+            except _UncommonError:  # a few such items must not slow down the whole list
+                if (uncommon := uncommon + 1) > _MAX_UNCOMMON_ITEMS:
+                    raise
+                values += getattr(_parsed(field.containing_type, {field.name: [item]}, is_strict), field.name)
+        return values
+
+    return read_list
 
 
 def _well_known_reader(descriptor: Any) -> Convert:
@@ -127,6 +140,11 @@ def _well_known_reader(descriptor: Any) -> Convert:
         (message := cls()).update(value if type(value) is dict else _uncommon(value))
         return message
 
+    if name == "google.protobuf.Empty":
+        return lambda value: value if value == {} else _uncommon(value)
+    if name == "google.protobuf.ListValue":
+        read_item = _well_known_reader(descriptor.fields[0].message_type)
+        return lambda value: read_item(value).list_value if type(value) is list else _uncommon(value)
     if name == "google.protobuf.Value":
         read_parent = _well_known_reader(descriptor.fields_by_name["struct_value"].message_type)
         return lambda value: read_parent({"": value}).fields[""]
@@ -140,9 +158,14 @@ def _value_reader(field: Any, is_strict: bool) -> Convert:
         return lambda value: _reader(inner, is_strict)(value)  # noqa: PLW0108  # it may be recursive
     if field.enum_type:
         numbers = {key: each.number for each in field.enum_type.values for key in (each.name, each.number)}
-        return lambda value: (
-            numbers[value] if type(value) in (str, int) and value in numbers else _uncommon(value)
-        )
+        others = range(0) if field.enum_type.is_closed else range(-(2**31), 2**31)
+
+        def read_enum(value: Any) -> Any:
+            if type(value) in (str, int) and value in numbers:
+                return numbers[value]
+            return value if type(value) is int and value in others else _uncommon(value)
+
+        return read_enum
     if field.cpp_type in _INTEGERS:
         return _integer
     if field.type in (field.TYPE_DOUBLE, field.TYPE_FLOAT):
@@ -168,6 +191,8 @@ def _bytes(value: Any) -> Any:
 def _integer(value: Any) -> Any:
     if type(value) is int:
         return value
+    if type(value) is float and value.is_integer() and abs(value) < 2**53:
+        return int(value)
     return int(value) if type(value) is str and value.removeprefix("-").isdecimal() else _uncommon(value)
 
 

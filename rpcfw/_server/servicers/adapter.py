@@ -14,6 +14,7 @@ from concurrent.futures import Executor
 from typing import Any, NamedTuple
 
 from rpcfw._core.call_scope import passed_guards
+from rpcfw._core.idempotency_keys import PACKED_KEY
 from rpcfw._core.interface import CallKind, MethodSpec, blocking_of, is_async, spec_of
 from rpcfw._core.interface.dependencies import dependencies_of
 from rpcfw._core.interface.markers import markers_of, record_remote
@@ -27,7 +28,6 @@ from rpcfw._server.servicers.context import BlockingRequests, ServicerContext, l
 from rpcfw.errors import Code, InterfaceError, RpcError
 
 Send = Callable[[Any], Awaitable[None]]
-_running: contextvars.ContextVar[ServicerContext] = contextvars.ContextVar("rpcfw_servicer_context")
 
 
 def from_servicer(
@@ -116,8 +116,6 @@ class _Method:
         create = getattr(
             self._grpc, f"{_kind(spec.kind.streams_in, spec.kind.streams_out)}_rpc_method_handler"
         )
-        if interceptors and spec.kind is CallKind.UNARY:
-            written = _reporting_entry(written)
         self._handler = create(written, spec.parameters[0].type.FromString, spec.result.SerializeToString)
 
     async def run(self, request: Any, send: Send) -> Any:
@@ -131,7 +129,7 @@ class _Method:
             context._end(is_cancelled=not task.done())
             await _stop(task)
         failure, status = None if task.cancelled() else task.exception(), context._conclude()
-        if self._interceptors and self._spec.kind is CallKind.UNARY and not context._has_entered:
+        if context._has_entered is False:
             passed_guards.set(False)  # an idempotency key must not keep an interceptor's rejection
         if status is None:
             return task.result()
@@ -141,7 +139,6 @@ class _Method:
         raise status
 
     async def _handle(self, context: ServicerContext) -> Any:
-        _running.set(context)
         server_context: Any = context._call.server_context
         executors: Executors = server_context.locate()[1].executors
         handler = await self._intercept(context, executors) if self._interceptors else self._handler
@@ -177,8 +174,13 @@ class _Method:
     async def _intercept(self, context: ServicerContext, executors: Executors) -> Any:
         path = f"/{self._spec.service}/{self._spec.name}"
 
+        handler = self._handler
+        if self._spec.kind is CallKind.UNARY and PACKED_KEY in context._call.metadata_bytes:
+            handler = handler._replace(unary_unary=_reporting_entry(handler.unary_unary, context))
+            context._has_entered = False
+
         def find(details: Any) -> Any:
-            return self._handler if details.method == path else None
+            return handler if details.method == path else None
 
         async def find_async(details: Any) -> Any:
             return find(details)
@@ -191,20 +193,19 @@ class _Method:
         return await (_in_thread(executors.threads(), start) if is_blocking else start())
 
 
-def _reporting_entry(written: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a method, so that the call knows whether its interceptors let it pass."""
+def _reporting_entry(written: Any, call: ServicerContext) -> Any:
+    """Wrap a method, so that a call knows whether its interceptors let it pass. Interceptors can still inspect it."""
 
-    def enter(request: Any, context: Any) -> Any:
-        # An interceptor may wrap the context, or run the method in a thread without context variables.
-        for each in (context, _running.get(None)):
-            if isinstance(each, ServicerContext):
-                each._has_entered = True
-        return written(request, context)
+    def enter(*arguments: Any, **named: Any) -> Any:
+        call._has_entered = True
+        return function(*arguments, **named)
 
-    async def enter_async(request: Any, context: Any) -> Any:
-        return await enter(request, context)
+    async def enter_async(*arguments: Any, **named: Any) -> Any:
+        return await enter(*arguments, **named)
 
-    return functools.wraps(written)(enter_async if is_async(written) else enter)
+    function = written.__func__ if inspect.ismethod(written) else written
+    wrapper = functools.wraps(function)(enter_async if is_async(written) else enter)
+    return types.MethodType(wrapper, written.__self__) if inspect.ismethod(written) else wrapper
 
 
 class _CallDetails(NamedTuple):

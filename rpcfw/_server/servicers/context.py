@@ -82,7 +82,10 @@ class ServicerContext:
         self._aborted: tuple[Any, str, Any] | None = None
         self._callbacks: list[Callable[[], object]] = []
         self._waiting: set[Any] = set()
-        self._is_done = self._is_cancelled = self._is_blocking = self._has_entered = False
+        self._is_done = self._is_cancelled = self._is_blocking = False
+        self._has_entered: bool | None = (
+            None  # only known for a call with interceptors and an idempotency key
+        )
         self._variables = contextvars.copy_context()  # the handler of another call may use this object
         self._task: asyncio.Task[Any] | None = None
         self._interrupted: asyncio.Future[None] = self._loop.create_future()

@@ -452,3 +452,40 @@ async def test_the_last_forwarded_address_is_always_the_peer(serving, service):
 async def test_the_largest_float_of_a_response_is_a_valid_request(serving):
     async with serving() as web:
         assert (await web.post("/v1/echo", json={"ratio": 3.4028235e38})).json()["ratio"] == 3.4028235e38
+
+
+async def test_custom_verbs_boolean_keys_and_other_services(tmp_path, monkeypatch):
+    (tmp_path / "files.proto").write_text("""
+        syntax = "proto3";
+        import "google/api/annotations.proto";
+        message File { string name = 1; }
+        message Found { string name = 1; map<bool, int32> counts = 2; }
+        service Files {
+          rpc Read(File) returns (Found) { option (google.api.http) = { get: "/v1/{name=files/**}" }; }
+          rpc Audit(File) returns (Found) { option (google.api.http) = { get: "/v1/{name=**}:audit" }; }
+        }""")
+    write(generate_from_proto([tmp_path / "files.proto"], tmp_path / "files_api")[0])
+    monkeypatch.syspath_prepend(tmp_path)
+    files = importlib.import_module("files_api.files")
+
+    class Files(files.Files):
+        async def read(self, request):
+            return files.Found(name=request.name)
+
+        async def audit(self, request):
+            return files.Found(name=request.name, counts={True: 3})
+
+    @rpcfw.service("Other")
+    class Other:
+        async def is_forwarded(self) -> bool:
+            return "x-forwarded-for" in rpcfw.current_call().metadata
+
+    async with (
+        rpcfw.serve(
+            Files(), Other(), listen="tcp://127.0.0.1:0", protocols=[Http(proto_json=True)]
+        ) as server,
+        httpx.AsyncClient(base_url=f"http://127.0.0.1:{server.endpoint.port}", trust_env=False) as web,
+    ):
+        assert (await web.get("/v1/files/a:audit")).json() == {"name": "files/a", "counts": {"true": 3}}
+        assert (await web.get("/v1/files/a:b")).json() == {"name": "files/a:b", "counts": {}}
+        assert (await web.post("/Other/is_forwarded")).json() is False

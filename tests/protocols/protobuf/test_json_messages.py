@@ -16,6 +16,7 @@ from google.rpc.status_pb2 import Status
 
 import rpcfw
 from rpcfw._core.interface.declare import spec_of
+from rpcfw._protocols.protobuf import json_messages
 from rpcfw._protocols.protobuf.json_messages import parse_json
 from rpcfw._protocols.protobuf.method import proto_method
 
@@ -146,6 +147,13 @@ def test_the_content_of_an_any_is_checked_and_sorted():
     assert parse("Struct", dict.fromkeys(keys)) == parse("Struct", dict.fromkeys(reversed(keys)))
     with pytest.raises(ValueError, match="not an exact integer"):
         parse(Int64Value.__name__, "9007199254740993.0")
+
+
+def test_one_uncommon_item_does_not_slow_down_its_list(monkeypatch):
+    parsed, parse = [], json_messages._parsed
+    monkeypatch.setattr(json_messages, "_parsed", lambda *given: parsed.append(given[1]) or parse(*given))
+    message = parse_json(DESCRIPTOR, b'{"numbers": [1, "1e2", 2.0], "colors": [1, 7]}')
+    assert (message.numbers, message.colors, parsed) == ([1, 100, 2], [1, 7], [{"numbers": ["1e2"]}])
 
 
 def test_common_fields_do_not_need_the_slow_parser(monkeypatch):

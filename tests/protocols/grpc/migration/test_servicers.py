@@ -6,6 +6,7 @@ import contextvars
 import inspect
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import grpc
 import httpx
@@ -342,8 +343,15 @@ async def test_a_blocking_abort_raises_the_exception_that_interceptors_expect(no
 async def test_a_key_keeps_an_error_of_the_method_but_not_of_an_interceptor(notes, style):
     class Once(Deny):
         def intercept_service(self, continuation, details):
-            seen.append(details)
-            return continuation(details) if seen[1:] else super().intercept_service(continuation, details)
+            seen.append(handler := continuation(details))
+            assert isinstance(handler.unary_unary.__self__, notes.stubs.NotesServicer)
+
+            def elsewhere(request, context):  # with a wrapped context, and without context variables
+                return contextvars.Context().run(handler.unary_unary, request, mock.Mock(wraps=context))
+
+            if seen[1:]:
+                return grpc.unary_unary_rpc_method_handler(elsewhere)
+            return super().intercept_service(continuation, details)
 
     seen, cache = [], IdempotencyCache(scope=lambda call: "")
     async with (
