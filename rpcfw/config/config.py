@@ -232,7 +232,7 @@ class Config(Generic[T]):
         try:
             return create(own_files)
         except ConfigError as error:
-            if may_keep_files and own_files and any(own_files.values()):
+            if may_keep_files and own_files:
                 with contextlib.suppress(ConfigError):
                     new = create(own_files, rereads=False)
                     _log.warning("keeping the previous values of env_file and secrets_dir: %s", error)
@@ -242,7 +242,7 @@ class Config(Generic[T]):
     def _apply(self, documents: dict[int, dict[str, Any]], *, is_change: bool = False) -> Snapshot[T]:
         is_replacement = self._snapshot is None and bool(os.environ.get("RPCFW_WORKER_CRASHED"))
         new = self._validated(documents, may_keep_files=is_change or is_replacement)
-        if any(new.own_files.values()):
+        if new.own_files:
             self._own_files.save({}, new.own_files)
         old, self._snapshot, self._applied = self._snapshot, new, dict(documents)
         for index, copy in self._copies.items():

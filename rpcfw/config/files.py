@@ -128,13 +128,20 @@ class DiskSource:
     async def close(self) -> None:
         """Do nothing, because no file stays open."""
 
-    def _damage(self) -> str:
-        """Return "empty" or "truncated" if the file may be, and otherwise an empty string."""
-        if not self._path.is_file():
-            return ""
-        if not (data := _read_or_describe(self._path).data).strip():
-            return "empty"
-        return "" if _ends_line(data) or format_of(self.name) == "json" else "truncated"
+    def _is_blank(self) -> bool:
+        return self._path.is_file() and not _read_or_describe(self._path).data.strip()
+
+    def _size_of_lines(self) -> int:
+        """Return the size of a file that ends with a line break, and otherwise 0."""
+        data = _read_or_describe(self._path).data if self._path.is_file() else b""
+        return len(data) if _ends_line(data) and format_of(self.name) != "json" else 0
+
+    def _is_shorter(self, size: int) -> bool:
+        """Return whether a write in place has left less than `size` bytes, and no final line break."""
+        if not (size and self._path.is_file()):
+            return False
+        data, status, _ = _read_or_describe(self._path)
+        return len(data) < size and not _ends_line(data) and status.st_ctime_ns == status.st_mtime_ns
 
     def _checkpoint(self) -> dict[str, tuple[bytes, int]]:
         return {name: (content.data, content.status.st_ino) for name, content in self._accepted.items()}

@@ -7,8 +7,6 @@ import functools
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from os import PathLike
-from pathlib import Path
 from typing import Any, Generic, NamedTuple, TypeVar, get_args, get_origin
 
 import pydantic_settings as settings
@@ -29,6 +27,7 @@ from rpcfw.config.keys import (
     unwrapped,
     warn_once,
 )
+from rpcfw.config.own_files import Contents, last_good, substitutes
 from rpcfw.config.source import BinaryValue, ConfigError, FileValue, Folder, Variable, merged
 from rpcfw.config.values import parse_float
 
@@ -60,8 +59,8 @@ class Snapshot(Generic[T]):
 
     Attributes:
         value: The instance of the settings class.
-        own_files: The values from the class's `env_file` and `secrets_dir`. Pass them to the next version, so that an
-            emptied file does not remove them. With `rereads=False`, they replace those files.
+        own_files: The contents of the class's `env_file` and `secrets_dir`. Pass them to the next version, so that a
+            damaged file keeps them. With `rereads=False`, they replace those files.
     """
 
     def __init__(
@@ -70,7 +69,7 @@ class Snapshot(Generic[T]):
         section: str,
         documents: Sequence[Layer],
         overrides: dict[str, Any],
-        own_files: dict[str, Any] | None = None,
+        own_files: Contents | None = None,
         *,
         rereads: bool = True,
     ) -> None:
@@ -81,15 +80,20 @@ class Snapshot(Generic[T]):
         self._placeholders: list[tuple[str, Key]] = []
         self._variables: list[tuple[Layer, str, Variable]] = []
         self._typos: list[ConfigError] = []
-        self.own_files, self._earlier_files = dict[str, Any](), own_files or {}
-        below, above = self._sources_of_class(model, None if rereads else own_files)
+        self._hidden = {"secrets_dir"}  # the sources whose values are all secret
+        self.own_files = own_files or {}
+        if rereads:
+            self.own_files = last_good((each for _, each in _settings_classes(model)), self.own_files)
+        with substitutes(model, self.own_files) as files:
+            below, above = self._sources_of_class(model, files)
+        self._add_nested_files()
         for name, values in below:
-            self._add(name, self._with_emptied(name, values), is_strict=False)
+            self._add(name, values, is_strict=False)
         for name, document in documents:
             self._add_document(name, document)
         self._add_nested_environment()
         for name, values in above:
-            self._add(name, self._respelled(self._with_emptied(name, values)), is_strict=False)
+            self._add(name, self._respelled(values), is_strict=False)
         self._add("command line", overrides)
         if self._typos and not self._layers:
             raise self._typos[0]
@@ -106,9 +110,14 @@ class Snapshot(Generic[T]):
 
     def explain(self) -> list[Setting]:
         """Return every value with its source."""
+        found = [(key, value, self._source_of(key)) for key, value in leaves(self._masked(self.value))]
         return [
-            Setting(dotted((*self._section, *key)), value, self._source_of(key) or "default")
-            for key, value in leaves(self._masked(self.value))
+            Setting(
+                dotted((*self._section, *key)),
+                _MASK if source in self._hidden else value,
+                source or "default",
+            )
+            for key, value, source in found
         ]
 
     def _add(self, name: str, values: dict[str, Any], *, is_strict: bool = True) -> None:
@@ -116,26 +125,13 @@ class Snapshot(Generic[T]):
             matcher = KeyMatcher(name, self._secrets, self._types_at, is_strict)
             self._layers.append((name, matcher.match(values, self._model, tuple(self._section))))
 
-    def _with_emptied(self, name: str, values: dict[str, Any]) -> dict[str, Any]:
-        """Return the values of a class's own source, with the earlier values of its emptied files."""
-        earlier: dict[str, Any] = self._earlier_files.get(name, {})
-        if name == "secrets_dir":
-            kept = values | {key: earlier[key] for key in values if values[key] == "" and key in earlier}
-        elif name == "env_file":
-            given: Any = self._model.model_config.get("env_file") or ()
-            paths = [
-                Path(each).expanduser() for each in ([given] if isinstance(given, str | PathLike) else given)
-            ]
-            is_emptied = earlier and any(path.is_file() and not path.read_bytes().strip() for path in paths)
-            kept = merged(earlier, values) if is_emptied else values
-        else:
-            return values
-        for key in (key for key in kept if kept[key] != values.get(key)):
-            warn_once(
-                name, key, "its file is empty, so the previous value is kept; to remove it, delete the file"
-            )
-        self.own_files[name] = kept
-        return kept
+    def _add_nested_files(self) -> None:
+        """Add the values of nested settings classes that would otherwise read a damaged file."""
+        for place, model in _settings_classes(self._model):
+            with substitutes(model, self.own_files if place else {}) as files:
+                below, above = self._sources_of_class(model, files) if files else ([], [])
+            for name, values in below + above:
+                self._add(name, values and _below(place, values), is_strict=False)
 
     def _respelled(self, values: dict[str, Any], *place: str) -> dict[str, Any]:
         """Give the keys of variables the letter case of the dictionary keys that they override."""
@@ -174,6 +170,7 @@ class Snapshot(Generic[T]):
     def _add_variable(self, source: str, variable: str, value: Variable) -> bool:
         """Add a line of a .env file, or a file with one value. Returns whether it is meant for this class."""
         is_file, key = isinstance(value, FileValue), folded(variable)
+        self._hidden.update([source] if is_file else [])
         prefix = folded(self._model.model_config.get("env_prefix", ""))
         for name in (variable, variable.replace("-", "_")):
             if values := _as_variable(
@@ -223,7 +220,9 @@ class Snapshot(Generic[T]):
         prefixes = [folded(model.model_config.get("env_prefix", "")) for _, model in classes]
         for (place, model), prefix in zip(classes, prefixes, strict=True):
             table = self._value_at(place)
-            for name, values in self._sources_of_class(model)[1] if place and isinstance(table, dict) else ():
+            for name, values in (
+                self._sources_of_class(model, {})[1] if place and isinstance(table, dict) else ()
+            ):
                 links = {key for key, item in values.items() if _SERVICE_LINK.match(f"{folded(key)}={item}")}
                 own = _qualified(model, prefix) - links if prefix and prefixes.count(prefix) == 1 else ()
                 self._add(
@@ -233,14 +232,20 @@ class Snapshot(Generic[T]):
                     warn_once(name, dotted((*place, field)), "ignored; use an env_prefix for this table only")
 
     def _sources_of_class(
-        self, model: type[BaseModel], known: dict[str, Any] | None = None
+        self, model: type[BaseModel], files: dict[str, Any]
     ) -> tuple[list[Layer], list[Layer]]:
         """Read a class's own sources. Returns those below the documents, and the environment and those above."""
         if not issubclass(model, settings.BaseSettings):
             return [], []
         arguments = settings.InitSettingsSource(model, {})
         environment = _ExactEnvironment(model)
-        dotenv, secrets = settings.DotEnvSettingsSource(model), settings.SecretsSettingsSource(model)
+        secrets = settings.SecretsSettingsSource(model, files.get("secrets_dir"))
+        try:
+            dotenv = settings.DotEnvSettingsSource(
+                model, files.get("env_file", model.model_config.get("env_file"))
+            )
+        except UnicodeDecodeError:
+            raise ConfigError("env_file", "", "the file has the wrong encoding; save it as UTF-8") from None
         sources = model.settings_customise_sources(model, arguments, environment, dotenv, secrets)
         if arguments not in sources:
             if model is not self._model:
@@ -248,10 +253,7 @@ class Snapshot(Generic[T]):
             raise TypeError(f"{model.__name__}.settings_customise_sources must return init_settings")
         names: dict[object, str] = {environment: "environment", dotenv: "env_file", secrets: "secrets_dir"}
         named = [(names.get(source, type(source).__name__), source) for source in sources]
-        layers = [
-            (name, known[name] if known and name in known else _evaluate(name, source))
-            for name, source in named
-        ]
+        layers = [(name, _evaluate(name, source)) for name, source in named]
         split = sources.index(environment if environment in sources else arguments) + 1
         return layers[split:][::-1], layers[:split][::-1]
 
@@ -259,7 +261,8 @@ class Snapshot(Generic[T]):
         values: dict[str, Any] = functools.reduce(merged, (values for _, values in self._layers), {})
         key: Key = ()
         try:
-            return self._model(**values)
+            with substitutes(self._model, self.own_files) as files:
+                return self._model(**values, **{f"_{option}": paths for option, paths in files.items()})
         except ValidationError as error:
             first = error.errors()[0]
             key = tuple(part for part in first["loc"] if part != "[key]")

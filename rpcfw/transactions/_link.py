@@ -135,7 +135,8 @@ class Link:
                 reply = await reply_of(act, *arguments)
             except RpcError as error:
                 self._failing[address] = now_ms()
-                if error.code is Code.ABORTED:  # the follow-up itself has failed
+                # The follow-up itself has failed. A step may only exist in an excluded canary, so try that too.
+                if error.code is Code.ABORTED and (address in excluded or not excluded):
                     raise
                 errors.append(error)
                 continue
@@ -149,6 +150,9 @@ class Link:
             ):
                 return ""
             replies.add(reply)
+        for error in errors:
+            if error.code is Code.ABORTED:
+                raise error
         if FOUND in replies and not (errors and place.server == SEVERAL):
             return ""
         if place.server == UNSENT and replies & {"", ABSENT}:

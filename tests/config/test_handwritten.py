@@ -347,23 +347,74 @@ async def test_an_emptied_file_of_the_class_keeps_its_values_also_in_a_new_worke
         await config.reload()
     for each in (config, Config(Own)):
         assert each.current.model_dump() == {"password": "new", "host": "b"}
-    assert caplog.text.count("the previous value is kept") == 2
+    assert caplog.text.count("its previous values are kept") == 2
 
 
-async def test_an_invalid_env_file_blocks_neither_other_sources_nor_a_new_worker(tmp_path, monkeypatch):
+@pytest.mark.parametrize("good", ["SHOPOWN_SIZE=5", "# nothing"])
+@pytest.mark.parametrize("bad", [b"SHOPOWN_SIZE=five", b"# caf\xe9"])
+async def test_an_invalid_env_file_blocks_neither_other_sources_nor_a_new_worker(
+    tmp_path, monkeypatch, good, bad
+):
     class Own(BaseSettings, env_prefix="SHOPOWN_", env_file=tmp_path / ".env"):
-        size: int
+        size: int = 5
         host: str
 
     monkeypatch.setenv("RPCFW_WORKER_COPIES", str(tmp_path / "copies"))
-    (tmp_path / ".env").write_text("SHOPOWN_SIZE=5")
+    (tmp_path / ".env").write_text(good)
     (path := tmp_path / "a.json").write_text('{"host": "a"}')
     async with Config(Own, path) as config, asyncio.timeout(60):
         config.subscribe((changes := asyncio.Queue()).put_nowait)
-        (tmp_path / ".env").write_text("SHOPOWN_SIZE=five")
+        (tmp_path / ".env").write_bytes(bad)
         path.write_text('{"host": "b"}')
         assert (await changes.get()).model_dump() == {"size": 5, "host": "b"}
-    with pytest.raises(ConfigError, match="valid integer"):
+    with pytest.raises(ConfigError, match=r"valid integer|encoding"):
         Config(Own, path).explain()
     monkeypatch.setenv("RPCFW_WORKER_CRASHED", "1")
     assert Config(Own, path).current.size == 5
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize(
+    ("file", "text", "changes"),
+    [
+        (".env.prod", "", {}),
+        (".env.prod", "SHOPOWN_SIZE=50", {}),
+        (".env.prod", "SHOPOWN_SIZE=50\n", {"size": 50}),
+        (".env", "SHOPOWN_SIZE=1\n", {"host": "default"}),
+        ("shopown_keys", "", {}),
+        ("shopown_token", "", {}),
+        ("shopown_keys", "[2]", {"keys": [2]}),
+    ],
+)
+async def test_each_file_of_a_class_is_checked_on_its_own(tmp_path, is_nested, file, text, changes):
+    files = {".env": "SHOPOWN_SIZE=1\nSHOPOWN_HOST=a\n", ".env.prod": "SHOPOWN_SIZE=5000\n", ".env.local": ""}
+
+    class Own(
+        BaseSettings,
+        env_prefix="SHOPOWN_",
+        env_file=[tmp_path / each for each in files],
+        secrets_dir=tmp_path,
+    ):
+        size: int
+        keys: list[int]
+        token: str
+        host: str = "default"
+
+    class Outer(BaseSettings):
+        own: Own = Field(default_factory=Own)
+
+    for name, content in (files | {"shopown_keys": "[1]", "shopown_token": "t"}).items():
+        (tmp_path / name).write_text(content)
+    await (config := Config(Outer if is_nested else Own)).reload()
+    assert is_nested or ("keys", "***", "secrets_dir") in config.explain()
+    (tmp_path / file).write_text(text)
+    if is_nested and (file, text) == ("shopown_keys", ""):  # the nested class parses its own file
+        with pytest.raises(ConfigError, match="expected JSON"):
+            await config.reload()
+    else:
+        await config.reload()
+    found = config.latest
+    assert (
+        getattr(found, "own", found).model_dump()
+        == {"size": 5000, "keys": [1], "token": "t", "host": "a"} | changes
+    )

@@ -576,3 +576,26 @@ async def test_a_compensation_only_goes_to_a_disabled_server_if_no_other_has_its
                     raise KeyError
             await finished(app, id)
     assert [each.service.refunds.qsize() for each in (a, b, shard)] == [1, 0, 1]
+
+
+async def test_a_step_that_only_an_excluded_server_has_is_compensated(tmp_path):
+    @rpcfw.service("Cards")
+    class Older:
+        @tx.step(external=True)
+        async def verify(self) -> None:
+            pass
+
+        @tx.compensate(verify)
+        async def forget(self) -> None:
+            pass
+
+    old, new = participant(tmp_path, "a", service=Older()), participant(tmp_path, "b", "a", service=Cards())
+    await set_rule(open_source(path := tmp_path / "rules.json"), "Cards", "disabled", True, new.address)
+    app, stub = coordinator(tmp_path, [old, new], interface=Cards, rules=TrafficRules(path))
+    async with old, new, app, asyncio.timeout(60):
+        with contextlib.suppress(KeyError):
+            async with app.saga() as id:
+                await pinned(stub, new).charge()
+                raise KeyError
+        await finished(app, id)
+    assert new.service.refunds.qsize() == 1

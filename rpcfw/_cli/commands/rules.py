@@ -111,14 +111,12 @@ def set_(  # noqa: PLR0913  # one per option
 ) -> None:
     """Add or replace a rule. Running clients and servers follow the change."""
     from rpcfw._cli.rule_check import warn_of_unmatched
-    from rpcfw.config.copies import Copy
     from rpcfw.config.rules.editing import set_rule
     from rpcfw.config.rules.history import peek
     from rpcfw.config.rules.model import METHOD_RULES
 
     async def write(opened: Source) -> tuple[dict[str, Any], RuleKey]:
-        Copy(opened, "rules").restore(opened)  # if the store has lost the key, start from the cached document
-        document, was_empty = await peek(opened), getattr(opened, "_damage", str)() == "empty"
+        document, was_empty = await peek(opened), getattr(opened, "_is_blank", bool)()
         rule = await set_rule(opened, target, kind, value, key, author=author)
         if was_empty and not document:
             say(f"{opened.name} was empty; processes that kept its earlier contents now discard them")

@@ -29,7 +29,6 @@ MAX_CHANGES, MAX_BYTES = 200, 200_000
 _LEASE_S = 2.0
 """How long other writers wait for an announced change."""
 _TIMEOUT_S = 3.0
-_REPAIR = "restore it, or if it is complete, end it with a comment line or write {}"
 
 Edit = Callable[[dict[str, Any]], tuple[dict[str, Any], RuleKey]]
 """Returns a copy of a document with one rule changed, and that rule."""
@@ -59,6 +58,7 @@ class _History(msgspec.Struct):
     announced: Change | None = None
     changes: list[Change] = []
     rules: list[tuple[RuleKey, Any]] | None = None
+    size: int = 0  # of a file that ended with a line break after the last edit
 
     def notice(self, rules: dict[RuleKey, Any]) -> None:
         """Record the differences from the last known rules."""
@@ -103,8 +103,8 @@ async def read_history(source: Source) -> list[Change]:
     history = _parse(stored := await peek(place), place)
     if stored:
         with contextlib.suppress(ConfigError):  # the source may be broken, or this user may only read
-            if not await _damage(source, document := await source.read(), place):
-                history.notice(stored_rules(document, source))
+            if not await _damage(source, place):
+                history.notice(stored_rules(await source.read(), source))
             if history.last_id != stored.get("last_id") and not await _swap(place, stored, history):
                 history = _parse(await peek(place), place)
     return history.changes
@@ -126,13 +126,15 @@ async def update_recorded(source: Source, edit: Edit, author: str) -> None:
 
     def confirm(stored: dict[str, Any]) -> dict[str, Any]:
         (history := _parse(stored, place)).confirm(own)
+        history.size = source._size_of_lines() if isinstance(source, DiskSource) else 0
         return _dump(history)
 
     if change(document := await peek(source)) == document:
         return None
-    if damage := await _damage(source, document, place):
-        raise ConfigError(source.name, "", f"the file looks {damage}, so processes keep its rules; {_REPAIR}")
-    is_announced = False
+    if not (document and getattr(source, "_is_blank", bool)()) and (damage := await _damage(source, place)):
+        raise ConfigError(source.name, "", f"processes keep its rules, because the file {damage}")
+    is_announced, lost = False, list[str]()
+    is_missing = not document and isinstance(source, DiskSource) and not source._path.exists()
     async with _optional(place, source):
         while not is_announced:
             history = _parse(stored := await peek(place), place)
@@ -140,10 +142,14 @@ async def update_recorded(source: Source, edit: Edit, author: str) -> None:
                 await asyncio.sleep(0.02)
                 continue
             change(document := await peek(source))
+            lost = [" ".join(filter(None, rule)) for rule, _ in history.rules or ()] if is_missing else []
             history.notice(stored_rules(document, source))
             own.id, own.time, history.announced = history.last_id, time.time(), own
             is_announced = await _swap(place, stored, history)
     await source.update(change)
+    if lost:
+        message = "%s was missing, so processes now discard %s; see rpcfw rules history to undo that"
+        log.warning(message, source.name, ", ".join(lost))
     if is_announced:
         async with _optional(place, source):
             await place.update(confirm)
@@ -163,15 +169,15 @@ async def peek(source: Source) -> dict[str, Any]:
     return found
 
 
-async def _damage(source: Source, document: dict[str, Any], place: Source) -> str:
-    """Return "empty" or "truncated" if a file looks so and has lost rules. Its readers ignore such a version."""
-    if isinstance(source, DiskSource) and (damage := source._damage()):
+async def _damage(source: Source, place: Source) -> str:
+    """Describe the damage if a file was emptied or cut since its last edit. Its readers ignore such a version."""
+    if isinstance(source, DiskSource):
         with contextlib.suppress(ConfigError):
-            if (
-                dict(_parse(await peek(place), place).rules or ()).keys()
-                - stored_rules(document, source).keys()
-            ):
-                return damage
+            history = _parse(await peek(place), place)
+            if source._is_blank():
+                return "is empty; restore it, or clear it with a comment or {}" if history.rules else ""
+            if source._is_shorter(history.size):
+                return "looks truncated; restore it, or end it with a line break"
     return ""
 
 

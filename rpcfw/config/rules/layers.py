@@ -75,7 +75,13 @@ def combine(layers: Sequence[Layer], previous: Sequence[dict[str, Any]] = ()) ->
             written = split(name, document, unknown := list[str]())
             result.problems.extend(unknown)
             if unknown:  # a rule may have moved to a misspelled table
-                written = {rule: before[rule] for rule in before if owners.get(rule) not in files} | written
+                stray, is_folder = _stray_text(document), isinstance(document, Folder)
+                written = {
+                    rule: value
+                    for rule, value in before.items()
+                    if all(part in stray for part in rule[0].split("."))
+                    or (is_folder and owners.get(rule) not in files)
+                } | written
         except ConfigError as error:
             result.problems.append(str(error))
             written = before
@@ -160,13 +166,21 @@ def split(name: str, document: dict[str, Any], problems: list[str] | None = None
 
 
 def _valid_files(document: dict[str, Any]) -> dict[str, dict[RuleKey, Any]]:
-    """Return the rules of each file of a folder that has no misspelled table."""
+    """Return the rules of each file of a folder whose tables can be read."""
     found: dict[str, dict[RuleKey, Any]] = {}
     for file, part in document.files.items() if isinstance(document, Folder) else ():
         with contextlib.suppress(ConfigError):
-            rules = split(file, part, problems := list[str]())
-            found |= {} if problems else {file: rules}
+            found[file] = split(file, part, [])
     return found
+
+
+def _stray_text(document: dict[str, Any]) -> str:
+    """Return the text of the tables that may hold rules by mistake."""
+    with contextlib.suppress(ConfigError):
+        own, rules = (select(document, path, "") for path in (["rpcfw"], ["rpcfw", "rules"]))
+        misplaced = [item for item in own.items() if folded(item[0]).startswith("services")]
+        return str(misplaced + [item for item in rules.items() if folded(item[0]) != "services"])
+    return ""
 
 
 def _without_comments(table: dict[str, Any]) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from typing import Any
 from rpcfw._core.endpoint import without_password
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw.errors import Code, RpcError
-from rpcfw.registry.kubernetes.slices import EndpointSlice, KubernetesOptions, port_templates, registrations
+from rpcfw.registry.kubernetes.slices import EndpointSlice, KubernetesOptions, registrations
 from rpcfw.registry.refusal import RefusedRegistration
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.remote import Problems, end_all, seconds, split_options, store_backoff
@@ -94,7 +94,6 @@ class KubernetesRegistry:
         self._problems = Problems(lambda _: None)
         self._following: dict[str, asyncio.Task[None]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._templates: dict[str, list[EndpointSlice]] = {}
         self._known: dict[str, list[Registration]] = {}
 
     @classmethod
@@ -160,7 +159,6 @@ class KubernetesRegistry:
         if name not in map(self._name_for, self._hub.watched()):
             self._following.pop(name).cancel()
             self._known.pop(name, None)
-            self._templates.pop(name, None)
             self._problems.report(name, "")
             self._problems.report(f"watch {name}", "")
 
@@ -181,11 +179,7 @@ class KubernetesRegistry:
     def _changed(self, name: str, slices: list[EndpointSlice]) -> None:
         problem = "" if slices else "no EndpointSlices; check that it exists and has a selector"
         try:
-            templates = port_templates(slices, self._templates.get(name, []))
-            self._known[name] = registrations(
-                slices + templates, self._options, f"{name}.{self._namespace}.svc"
-            )
-            self._templates[name] = templates
+            self._known[name] = registrations(slices, self._options, f"{name}.{self._namespace}.svc")
         except LookupError as error:
             self._known[name], problem = [], str(error)
         self._problems.report(name, problem and f"the Service {self._namespace}/{name} has {problem}")

@@ -132,16 +132,6 @@ def registrations(
     return [*found.values()]
 
 
-def port_templates(slices: list[EndpointSlice], earlier: list[EndpointSlice]) -> list[EndpointSlice]:
-    """Return empty slices with the Service's ports. A port stays after its last pod, so that no other replaces it."""
-
-    def ports(parts: list[EndpointSlice]) -> set[tuple[object, ...]]:
-        return {(port.name, port.port, port.protocol) for part in parts for port in part.ports or ()}
-
-    is_known = ports(slices) <= ports(earlier)
-    return earlier if is_known else [msgspec.structs.replace(part, endpoints=None) for part in slices]
-
-
 def _priority(conditions: _Conditions) -> int | None:
     if conditions.ready is not False:
         return 0

@@ -192,3 +192,24 @@ async def test_an_edit_of_a_truncated_file_fails(tmp_path, has_history):
     path.write_text(text[: text.index("5")])
     with pytest.raises(ConfigError, match="looks truncated"):
         await set_rule(source, SERVICE, "force", True)
+
+
+async def test_cut_settings_block_an_edit_but_a_file_without_a_final_line_break_does_not(tmp_path):
+    (path := tmp_path / "rules.toml").touch()
+    await set_rule(open_source(path), SERVICE, "retries", 1)
+    path.write_text(path.read_text() + "[shop]\nlimit = 5000\n")
+    await set_rule(open_source(path), SERVICE, "retries", 2)
+    path.write_text(path.read_text()[:-3])
+    with pytest.raises(ConfigError, match="looks truncated"):
+        await set_rule(open_source(path), SERVICE, "retries", 3)
+    path = tmp_path / "other.toml"
+    for rules in ("retries = 1\ntimeout_s = 1", "retries = 1"):
+        path.write_text(f'[rpcfw.rules]\nformat = 1\n[rpcfw.rules.services."{SERVICE}"]\n{rules}')
+        await set_rule(open_source(path), SERVICE, "retries", 2)
+
+
+async def test_an_edit_of_a_deleted_file_names_the_rules_that_it_discards(tmp_path, caplog):
+    await set_rule(open_source(path := tmp_path / "rules.toml"), SERVICE, "retries", 1)
+    path.unlink()
+    await set_rule(open_source(path), SERVICE, "timeout_s", 1)
+    assert "now discard shop.Stock retries" in caplog.text

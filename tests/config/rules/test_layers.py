@@ -113,3 +113,12 @@ def test_a_typo_in_one_file_of_a_folder_does_not_affect_the_others(typo, tmp_pat
         assert "pay.json" in combined.problems[0]
     (tmp_path / "pay.json").write_text(json.dumps({"rpcfw": typo}))
     TrafficRules(tmp_path)
+
+
+@pytest.mark.parametrize("is_inside", [False, True])
+def test_a_stray_table_only_keeps_the_rules_that_it_names(is_inside):
+    before = combine([("file", document({"retries": 1}, **{"pay.Cards": {"retries": 2}}))])
+    own, stray = (after := document({"timeout_s": 1}))["rpcfw"], {"pay.Cards": {"retries": 2}}
+    own["rules"].update(service=stray) if is_inside else own.update(services=stray)
+    found = combine([("file", after)], before.documents).rules.model_dump(exclude_unset=True)["services"]
+    assert found == {SERVICE: {"timeout_s": 1}, **stray}

@@ -7,7 +7,6 @@ import ssl
 import subprocess
 import sys
 
-import msgspec
 import pytest
 import trustme
 from aiohttp import web
@@ -16,7 +15,6 @@ import rpcfw
 from rpcfw.grpc import Grpc
 from rpcfw.registry import open_registry
 from rpcfw.registry.kubernetes import KubernetesRegistry, api
-from rpcfw.registry.kubernetes.slices import EndpointSlice
 from rpcfw.router import PreferZone
 from tests.registry.kubernetes.cluster import endpoint_slice, pod, until
 
@@ -325,12 +323,3 @@ async def test_renaming_the_only_port_keeps_all_pods(kube, old):
         endpoint_slice("b", [pod("10.0.0.2")], [("api", 7000)]),
     ]
     assert await kube.watch("default/greeter") == ["10.0.0.1:7000", "10.0.0.2:7000"]
-
-
-@pytest.mark.parametrize("port", ["", ":7000"])
-async def test_another_port_is_not_called_after_the_last_pod_with_the_selected_one(kube, port):
-    other = endpoint_slice("b", [pod("10.0.0.2")], [("preview", 7001)])
-    kube.slices = [endpoint_slice("a", [pod("10.0.0.1")], [("rpc", 7000)]), other]
-    assert await kube.watch(f"default/greeter{port}") == ["10.0.0.1:7000"]
-    kube.registry._changed("greeter", [msgspec.convert(other, EndpointSlice)])
-    assert "no port named" in kube.registry.problem
