@@ -150,9 +150,8 @@ class Link:
             ):
                 return ""
             replies.add(reply)
-        for error in errors:
-            if error.code is Code.ABORTED:
-                raise error
+        if aborted := [each for each in errors if each.code is Code.ABORTED]:
+            raise aborted[0]
         if FOUND in replies and not (errors and place.server == SEVERAL):
             return ""
         if place.server == UNSENT and replies & {"", ABSENT}:
