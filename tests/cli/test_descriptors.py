@@ -49,8 +49,12 @@ def test_a_server_without_descriptors_refuses_clients_with_a_reason_until_others
     with contextlib.ExitStack() as open_links:
         for _ in range(60):
             open_links.enter_context(socket.create_connection((endpoint.host, endpoint.port)))
-        with pytest.raises(RpcError, match=r"running out of file descriptors \(limit: 40\)"):
-            hello()
+        for _ in range(5):  # the server closes at once, so a TCP reset can overtake the reason
+            with pytest.raises(RpcError, match="UNAVAILABLE") as refused:
+                hello()
+            if "was lost" not in refused.value.message:
+                break
+        refused.match(r"running out of file descriptors \(limit: 40\)")
     greeting = ""
     while not greeting:  # as soon as the server has noticed that they are gone
         with contextlib.suppress(RpcError):
