@@ -91,19 +91,31 @@ class _Poller:
             while inspect.isawaitable(result):
                 result = await result
             return "" if result is None or result else "it returned a false value"
+        except asyncio.CancelledError:
+            if self._thread.future is not None:
+                self._thread.future.add_done_callback(_close_unstarted)
+            raise
         except Exception as error:
             if isinstance(error, RuntimeError) and "event loop" in str(error):
                 return "it needs the event loop, but a lambda or `def` runs in a thread; use `async def`"
             return f"it raised {type(error).__name__}"  # the message may contain a password
 
 
+def _close_unstarted(done: Future[Any]) -> None:
+    """Close a coroutine that a thread has returned too late to be awaited."""
+    result = None if done.exception() else done.result()
+    if inspect.iscoroutine(result) and inspect.getcoroutinestate(result) == inspect.CORO_CREATED:
+        result.close()
+
+
 class _DaemonThread(Executor):
     """Runs a function in a thread that does not keep the process from exiting, unlike those of a pool."""
 
     last: threading.Thread | None = None
+    future: Future[Any] | None = None
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        future: Future[Any] = Future()
+        future = self.future = Future[Any]()
 
         def run() -> None:
             try:

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import functools
 import logging
+import queue
 import threading
 
 import psycopg
@@ -185,6 +186,22 @@ async def test_a_stuck_check_is_not_started_again(is_sync, monkeypatch):
         release.set()
         await until(server, Status.SERVING)
     assert seen == (1, Status.NOT_SERVING)
+
+
+async def test_the_coroutine_of_an_abandoned_check_is_closed(monkeypatch):
+    monkeypatch.setattr(readiness, "TIMEOUT_S", 0.01)
+    release, threads, coroutine = threading.Event(), queue.Queue(), asyncio.sleep(0)
+
+    def check():
+        threads.put(threading.current_thread())
+        release.wait()
+        return coroutine
+
+    async with rpcfw.serve(Stock(), readiness=[check]):
+        thread = await asyncio.to_thread(threads.get, timeout=60)
+    release.set()
+    await asyncio.to_thread(thread.join)
+    assert coroutine.cr_frame is None
 
 
 async def test_heartbeats_report_a_failed_check_except_for_a_raft_member(tmp_path):
