@@ -53,7 +53,9 @@ def _held_by(holder: Any) -> list[Any]:
             holder.__name__ == "__annotate__"
         ):  # Python 3.14 creates it, and it refers to all methods of its class
             return []
-        named = map(holder.__globals__.get, holder.__code__.co_names)
+        # rpcfw's own globals include the table of all guarded functions, which the holder does not wrap.
+        is_own = str(holder.__globals__.get("__name__")).startswith("rpcfw._core.interface.")
+        named = () if is_own else map(holder.__globals__.get, holder.__code__.co_names)
         return [*(holder.__closure__ or ()), vars(holder), holder.__defaults__, holder.__kwdefaults__, *named]
     held: list[Any] = []
     for cls in kind.__mro__:
