@@ -22,6 +22,7 @@ from benchmarks.orders import Item, Order
 from benchmarks.peers.contents import KEPT, ORDER_NUMBER, check_order, check_tick, order_fields, tick_fields
 from benchmarks.peers.links import HOST, AsyncioPeer, Link
 from benchmarks.peers.on_grpc_aio import OPTIONS, orders_pb2, orders_pb2_grpc
+from benchmarks.production import workload
 from benchmarks.subject import LARGE_BYTES, STREAM_ITEMS, Sample, Task, Workload
 
 ORDERS = [order_fields(number) for number in range(KEPT)]
@@ -52,6 +53,14 @@ class Orders:
     async def list_ticks(self, value: int) -> AsyncIterator[Tick]:
         for number in range(value):
             yield Tick(**TICKS[number % KEPT])
+
+
+@rpcfw.service("bench.Orders")
+class ModelOrders:
+    """The unary method with pydantic models."""
+
+    async def get_order(self, value: int) -> workload.Order:
+        return workload.Order(**ORDERS[value])
 
 
 class OrdersServicer(orders_pb2_grpc.OrdersServicer):

@@ -1,12 +1,9 @@
-"""Counting the processor instructions of a call on each side, with valgrind.
+"""Count the processor instructions of calls with valgrind, and compare them with their targets.
 
-Unlike times, they hardly depend on other programs. Unlike `steps`, they include C code. Work of the operating system is
-not included.
+    python -m benchmarks.instructions [--calls 3200] [--nodes 1] [--checkout FOLDER] [--profile FOLDER] [ROW ...]
 
-    python -m benchmarks.instructions [--nodes 1] [--calls 3200] [--metrics | --sampled SHARE | --production]
-                                      [--side client] [CHECKOUT ...]
-
-Each checkout needs a `.venv`. The number in brackets is the ratio of the first checkout to this one.
+Unlike times, counts hardly depend on other programs. Unlike `steps`, they include C code. Work of the operating system
+is not included. The exit status is 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -14,50 +11,94 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import dataclasses
+import functools
 import gc
 import importlib
 import os
 import re
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
-IN_FLIGHT = 64
-_PRODUCTION = "production"
+_IN_FLIGHT = 64
 _COLLECTED = re.compile(r"Collected : (\d+)")
-_VALGRIND = ("valgrind", "--tool=callgrind", "--instr-atstart=no", "--callgrind-out-file=/dev/null")
+_VALGRIND = ("valgrind", "--tool=callgrind", "--instr-atstart=no")
 _PATIENCE = (
     ("rpcfw._protocols.native.client.requests", "QUIET_S"),
+    ("rpcfw._protocols.grpc.client.connection", "QUIET_S"),
     ("rpcfw._client.cluster.silence", "_PUNCTUAL_S"),
-    ("rpcfw.balancer.power_of_two", "_SAME_S"),
-    # the same in releases 0.2.0 and 0.1.0
-    ("rpcfw.connection.client_requests", "QUIET_S"),
-    ("rpcfw.connection.client", "_QUIET_S"),
-    ("rpcfw.cluster.silence", "_PUNCTUAL_S"),
 )
 """If a turn of the loop lasts longer than this, calls take another path. Under valgrind it always would."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Row:
+    """A figure in thousands of instructions per call, or a ratio.
+
+    Attributes:
+        call: a key of `benchmarks.counted.CALLS`.
+        side: the process that is counted.
+        target: the highest acceptable figure.
+        compared: whether the figure is the difference from the production call, or the ratio to it.
+    """
+
+    call: str
+    side: Literal["server", "client"]
+    target: float | None = None
+    compared: Literal["added", "ratio"] | None = None
+
+
+ROWS = {
+    "native-server": Row("native", "server"),
+    "native-client": Row("native", "client"),
+    "metrics-server": Row("native-metrics", "server"),
+    "metrics-client": Row("native-metrics", "client"),
+    "grpc-server": Row("grpc", "server", 135),
+    "grpc-server-pydantic": Row("grpc-pydantic", "server", 155),
+    "grpc-client": Row("grpc-own", "client", 125),
+    "grpc-client-pydantic": Row("grpc-own-pydantic", "client", 140),
+    "http-get": Row("http-get", "server", 125),
+    "http-post": Row("http-post", "server", 125),
+    "production-server": Row("production", "server", 110),
+    "production-client": Row("production", "client"),
+    "production-http": Row("production-http", "server", 280),
+    "production-grpc": Row("production-grpc", "server", 240),
+    "tracing-server": Row("tracing", "server", 50, "added"),
+    "tracing-client": Row("tracing", "client", 50, "added"),
+    "tracing-sdk-server": Row("tracing-sdk", "server", None, "added"),
+    "tracing-sdk-client": Row("tracing-sdk", "client", None, "added"),
+    "access-log": Row("access-log", "server", 80, "added"),
+    "statistics-server": Row("statistics", "server", 15, "added"),
+    "statistics-client": Row("statistics", "client", 15, "added"),
+    "validator": Row("validator", "server", 1.3, "ratio"),
+    "dict-field": Row("dict-field", "server", 1.3, "ratio"),
+    "metadata": Row("metadata", "client", 1.3, "ratio"),
+}
 
 
 class Side:
     """A process that serves or calls.
 
     Args:
-        tree: the checkout.
+        tree: the checkout whose rpcfw it imports.
         role: what it does, with arguments.
-        counted: whether its instructions are counted, from `count` on.
+        profile: the file for callgrind's output, or None if the process is not counted.
     """
 
-    def __init__(self, tree: Path, *role: str, counted: bool) -> None:
-        self._counted = counted
+    def __init__(self, tree: Path, *role: str, profile: Path | None) -> None:
+        self._is_counted = profile is not None
+        valgrind = (*_VALGRIND, f"--callgrind-out-file={profile}") if self._is_counted else ()
+        python = tree / ".venv/bin/python"
         self.process = subprocess.Popen(
-            [*(_VALGRIND if counted else ()), str(tree / ".venv/bin/python"), __file__, "--process", *role],
+            [*valgrind, python if python.exists() else sys.executable, "-P", __file__, "--process", *role],
             cwd=tree,
             env={**os.environ, "PYTHONPATH": str(tree), "PYTHONHASHSEED": "0"},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE if counted else None,
+            stderr=subprocess.PIPE if self._is_counted else None,
             text=True,
         )
         self.said = self._hear()
@@ -66,7 +107,7 @@ class Side:
         assert self.process.stdout is not None
         line = self.process.stdout.readline().strip()
         if not line:
-            raise RuntimeError("a process has ended early; is valgrind installed?")
+            raise RuntimeError(f"a process has ended early: {self.process.communicate()[1] or 'see above'}")
         return line
 
     def tell(self, word: str = "") -> str:
@@ -78,7 +119,7 @@ class Side:
 
     def count(self, switch: str) -> None:
         """Start or stop counting, by ``on`` or ``off``."""
-        if self._counted:
+        if self._is_counted:
             control = ("callgrind_control", f"--instr={switch}", str(self.process.pid))
             subprocess.run(control, check=True, capture_output=True)
 
@@ -89,158 +130,100 @@ class Side:
         return int(found[1]) if found is not None else 0
 
 
-def measure(tree: Path, counted: str, nodes: int, calls: int, observed: str) -> float:
-    """Instructions per call on one side, ``server`` or ``client``."""
-    servers = [
-        Side(tree, "serve", observed, counted=counted == "server" and not number) for number in range(nodes)
-    ]
-    client = Side(
-        tree, "call", observed, str(calls), *(server.said for server in servers), counted=counted == "client"
-    )
-    for side in (servers[0], client):
-        side.count("on")
+def measure(call: str, side: str, chosen: argparse.Namespace) -> float:
+    """Return the thousands of instructions per call on one side, ``server`` or ``client``."""
+    tree, calls = chosen.checkout.resolve(), max(chosen.calls // _IN_FLIGHT, 1) * _IN_FLIGHT
+    profile = chosen.profile.resolve() / f"{call}.{side}" if chosen.profile else Path(os.devnull)
+    # With several servers, a counted one would be the slowest, and get hardly any calls.
+    nodes = chosen.nodes if side == "client" and call.startswith("native") else 1
+    servers = [Side(tree, "serve", call, profile=profile if side == "server" else None) for _ in range(nodes)]
+    addresses = [server.said for server in servers]
+    client = Side(tree, "call", call, str(calls), *addresses, profile=profile if side == "client" else None)
+    for each in (servers[0], client):
+        each.count("on")
     client.tell()
-    for side in (servers[0], client):
-        side.count("off")
-    return max([client.end(), *(server.end() for server in servers)]) / calls
+    for each in (servers[0], client):
+        each.count("off")
+    return max([client.end(), *(server.end() for server in servers)]) / calls / 1000
 
 
 # one side
 
 
-def _observers(observed: str) -> dict[str, Any]:
-    if not observed:
-        return {}
-    telemetry: Any = importlib.import_module("rpcfw.telemetry")
-    if observed == "metrics":
-        return {"observers": [telemetry.PrometheusMetrics()]}
-    trace: Any = importlib.import_module("opentelemetry.sdk.trace")
-    sampling: Any = importlib.import_module("opentelemetry.sdk.trace.sampling")
-    sampler = sampling.ParentBased(sampling.TraceIdRatioBased(float(observed)))
-    return {"observers": [telemetry.Tracing(trace.TracerProvider(sampler=sampler))]}
-
-
-def _production() -> Any:
-    """Import the production call from this checkout, so that every checkout runs the same one."""
+def _counted(name: str) -> Any:
+    """Import a call from this checkout, so that every checkout runs the same one."""
     importlib.import_module("benchmarks").__path__.insert(0, str(Path(__file__).parent))
-    return importlib.import_module("benchmarks.production.on_rpcfw")
+    return importlib.import_module("benchmarks.counted").CALLS[name]
 
 
-async def _serve(observed: str) -> None:
-    import rpcfw
-    from benchmarks.orders import OrderBook
-
-    async with contextlib.AsyncExitStack() as stack:
-        if observed == _PRODUCTION:
-            address = await stack.enter_async_context(_production().serving())
-            gc.freeze()  # otherwise the count depends on whether a full collection happens
-        else:
-            address = (
-                await stack.enter_async_context(rpcfw.serve(OrderBook(), **_observers(observed)))
-            ).endpoint
+async def _serve(name: str) -> None:
+    async with _counted(name).serving() as address:
+        gc.freeze()  # otherwise the count depends on whether a full collection happens
         print(address, flush=True)
         await asyncio.to_thread(sys.stdin.read)
 
 
-async def _call(observed: str, calls: str, *urls: str) -> None:
-    import rpcfw
-    from benchmarks.orders import Orders
-
+async def _call(name: str, count: str, *addresses: str) -> None:
     gc.disable()
-    left = 0
+    left = 20 * _IN_FLIGHT
 
-    async def repeat(caller: Callable[[], Awaitable[None]]) -> None:
+    async def repeat(call: Callable[[], Awaitable[object]]) -> None:
         nonlocal left
-        left = 20 * IN_FLIGHT
-        await asyncio.gather(*(caller() for _ in range(IN_FLIGHT)))
+        while left > 0:
+            left -= 1
+            await call()
+
+    async with _counted(name).calling(*addresses) as calls:
+        await asyncio.gather(*map(repeat, calls))
         print("ready", flush=True)
         # a client that is not always running tolerates slow nodes for a while
         await asyncio.to_thread(sys.stdin.readline)
-        left = int(calls)
-        await asyncio.gather(*(caller() for _ in range(IN_FLIGHT)))
+        left = int(count)
+        await asyncio.gather(*map(repeat, calls))
         print("done", flush=True)
         sys.stdin.read()
 
-    async def get_orders() -> None:
-        nonlocal left
-        while left > 0:
-            left -= 1
-            await orders.get_order(7)
 
-    async def place_orders() -> None:
-        nonlocal left
-        while left > 0:
-            left -= 1
-            await place_order()
+def _run_side(role: str, *arguments: str) -> None:
+    import uvloop
 
-    if observed == _PRODUCTION:
-        production = _production()
-        patient = {  # under valgrind, a server can be silent for many seconds
-            "timeout_s": 600,
-            "cluster": rpcfw.ClusterOptions(heartbeat_s=600),
-            "options": rpcfw.ConnectionOptions(keepalive_s=600),
-        }
-        async with production.calling(urls[0], production.workload.issue_token(), **patient) as place_order:
-            await repeat(place_orders)
-    else:
-        async with rpcfw.connect(*urls, **_observers(observed)) as client:
-            orders = client.stub(Orders)
-            await repeat(get_orders)
-
-
-def _be_patient() -> None:
     for module, name in _PATIENCE:
         with contextlib.suppress(ImportError):
-            found = importlib.import_module(module)
-            if hasattr(found, name):
-                setattr(found, name, 1e9)
+            setattr(importlib.import_module(module), name, 1e9)
+    uvloop.run((_serve if role == "serve" else _call)(*arguments))
 
 
-def main() -> None:
-    """The command line."""
-    if sys.argv[1:2] == ["--process"]:
-        import uvloop
-
-        _be_patient()
-        uvloop.run((_serve if sys.argv[2] == "serve" else _call)(*sys.argv[3:]))
-        return
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the command line and return the exit status."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("trees", nargs="*", type=Path, default=[Path.cwd()], metavar="CHECKOUT")
-    parser.add_argument("--nodes", type=int, default=1, help="servers; the client balances over several")
+    parser.add_argument("names", nargs="*", default=list(ROWS), metavar="ROW", help=", ".join(ROWS))
     parser.add_argument("--calls", type=int, default=3200)
-    observers = parser.add_mutually_exclusive_group()
-    observers.add_argument(
-        "--sampled",
-        dest="observed",
-        default="",
-        metavar="SHARE",
-        help="trace calls, and sample this share, 0 to 1",
-    )
-    observers.add_argument(
-        "--metrics", dest="observed", action="store_const", const="metrics", help="record Prometheus metrics"
-    )
-    observers.add_argument(
-        "--production",
-        dest="observed",
-        action="store_const",
-        const=_PRODUCTION,
-        help="make the production call",
-    )
-    parser.add_argument("--side", choices=("client", "server"), help="count only this side")
-    chosen = parser.parse_args()
-    calls = max(chosen.calls // IN_FLIGHT, 1) * IN_FLIGHT
-    # With several servers, the counted one is the slowest, and would get hardly any calls.
-    sides = ("client", "server") if chosen.nodes == 1 else ("client",)
-    sides = (chosen.side,) if chosen.side else sides
-    print(f"| checkout | {' | '.join(sides)} |\n| --- |{' --: |' * len(sides)}")
-    first: dict[str, float] = {}
-    for tree in chosen.trees:
-        cells = []
-        for side in sides:
-            found = measure(tree.resolve(), side, chosen.nodes, calls, chosen.observed)
-            cells.append(f"{found:,.0f} ({first.setdefault(side, found) / found:.3f})")
-        print(f"| {tree.resolve().name} | {' | '.join(cells)} |", flush=True)
+    parser.add_argument("--nodes", type=int, default=1, help="servers for the native and metrics clients")
+    parser.add_argument("--checkout", type=Path, default=Path.cwd(), help="count the rpcfw in this folder")
+    parser.add_argument("--profile", type=Path, help="keep callgrind's output in this folder")
+    chosen = parser.parse_args(arguments)
+    if unknown := [name for name in chosen.names if name not in ROWS]:
+        parser.error(f"unknown row {unknown[0]!r}; choose from {', '.join(ROWS)}")
+    count = functools.cache(lambda call, side: measure(call, side, chosen))
+    print("| Row | Thousands of instructions | Target |\n|---|--:|--:|")
+    is_met = True
+    for name in chosen.names:
+        row = ROWS[name]
+        found = count(row.call, row.side)
+        if row.compared == "added":
+            found -= count("production", row.side)
+        elif row.compared == "ratio":
+            found /= count("production", row.side)
+        text = {"added": "{:+.1f}", "ratio": "{:.2f}x", None: "{:.1f}"}[row.compared].format(found)
+        is_missed = row.target is not None and found > row.target
+        verdict = "" if row.target is None else f"{row.target:g}, {'missed' if is_missed else 'met'}"
+        print(f"| {name} | {text} | {verdict} |", flush=True)
+        is_met = is_met and not is_missed
+    return 0 if is_met else 1
 
 
 if __name__ == "__main__":
-    main()
+    if sys.argv[1:2] == ["--process"]:
+        _run_side(*sys.argv[2:])
+    else:
+        sys.exit(main())

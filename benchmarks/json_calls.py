@@ -25,11 +25,11 @@ from benchmarks.subject import Sample, Task, Workload
 
 ORDERS = [Order(**order_fields(number)) for number in range(KEPT)]
 
-_HEADERS = f"Host: {HOST}\r\nAccept: */*\r\nAccept-Encoding: gzip, deflate\r\nUser-Agent: benchmark\r\n"
+HEADERS = f"Host: {HOST}\r\nAccept: */*\r\nAccept-Encoding: gzip, deflate\r\nUser-Agent: benchmark\r\n"
 _BODY = f'{{"number":{ORDER_NUMBER}}}'
-GET = f"GET /orders/{ORDER_NUMBER} HTTP/1.1\r\n{_HEADERS}\r\n".encode()
+GET = f"GET /orders/{ORDER_NUMBER} HTTP/1.1\r\n{HEADERS}\r\n".encode()
 POST = (
-    f"POST /find HTTP/1.1\r\n{_HEADERS}Content-Type: application/json\r\nContent-Length: {len(_BODY)}\r\n\r\n{_BODY}"
+    f"POST /find HTTP/1.1\r\n{HEADERS}Content-Type: application/json\r\nContent-Length: {len(_BODY)}\r\n\r\n{_BODY}"
 ).encode()
 
 

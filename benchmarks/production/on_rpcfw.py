@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Sequence
 from typing import Any
 
 import rpcfw
@@ -46,40 +46,58 @@ class Shop:
         return Order(id=ORDER_NUMBER, user=user, items=cart.items, note=cart.note)
 
 
+def middleware() -> list[Any]:
+    """Return the middleware of a server."""
+    tokens = JwtTokens(
+        workload.PUBLIC_KEY,
+        algorithms=[workload.ALGORITHM],
+        issuer=workload.ISSUER,
+        audience=workload.AUDIENCE,
+    )
+    return [Login(tokens), count_usage]
+
+
 @contextlib.asynccontextmanager
-async def serving() -> AsyncIterator[str]:
-    """Run the registry and the servers, and yield the registry's URL."""
+async def serving(observers: Sequence[rpcfw.Observer] = (), service: type = Shop) -> AsyncIterator[str]:
+    """Run the registry and the servers, and yield the registry's URL. `observers` are added to the metrics."""
     metrics = PrometheusMetrics()
     async with contextlib.AsyncExitStack() as stack:
         registry = await stack.enter_async_context(naming.serve("tcp://127.0.0.1:0"))
         url = str(registry.endpoint).replace("tcp://", "rpcfw://")
         for _ in range(SERVERS):
-            tokens = JwtTokens(
-                workload.PUBLIC_KEY,
-                algorithms=[workload.ALGORITHM],
-                issuer=workload.ISSUER,
-                audience=workload.AUDIENCE,
-            )
-            server = rpcfw.serve(Shop(), middleware=[Login(tokens), count_usage], observers=[metrics])
+            server = rpcfw.serve(service(), middleware=middleware(), observers=[metrics, *observers])
             await stack.enter_async_context(server)
             await stack.enter_async_context(rpcfw.register(server, url))
         yield url
 
 
 @contextlib.asynccontextmanager
-async def calling(
-    address: str, token: str, timeout_s: float = TIMEOUT_S, **options: Any
-) -> AsyncIterator[PlaceOrder]:
-    """Connect to the servers, and yield a function that makes one call. `options` go to `rpcfw.connect`."""
+async def connected(
+    address: str,
+    token: str,
+    timeout_s: float = TIMEOUT_S,
+    observers: Sequence[rpcfw.Observer] = (),
+    *,
+    service: type = Shop,
+    nodes: int = SERVERS,
+    **options: Any,
+) -> AsyncIterator[Any]:
+    """Connect to the servers, and yield a stub. `options` go to `rpcfw.connect`."""
     async with rpcfw.connect(
         address,
         middleware=[BearerToken(token)],
-        observers=[PrometheusMetrics()],
+        observers=[PrometheusMetrics(), *observers],
         timeout_s=timeout_s,
         **options,
     ) as client:
-        await client.ready(Shop, nodes=SERVERS)
-        shop = client.stub(Shop)
+        await client.ready(service, nodes=nodes)
+        yield client.stub(service)
+
+
+@contextlib.asynccontextmanager
+async def calling(address: str, token: str, **options: Any) -> AsyncIterator[PlaceOrder]:
+    """Connect to the servers, and yield a function that makes one call. `options` go to `connected`."""
+    async with connected(address, token, **options) as shop:
 
         def place_order() -> Awaitable[Order]:
             return shop.place_order(Cart(items=ITEMS, note=NOTE))

@@ -1,4 +1,4 @@
-"""Instructions of a call: what valgrind says is divided by the number of calls, and checkouts are compared."""
+"""Instructions of a call: what valgrind says is divided by the number of calls, and compared with the targets."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[2]
 VALGRIND = """#!/usr/bin/env bash
 while [[ $1 == --* ]]; do shift; done
 "$@"
-echo "==1== Collected : 128000" >&2
+echo "==1== Collected : 12800000" >&2
 """
 
 
@@ -36,9 +36,14 @@ def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.slow
-def test_a_call_is_counted_on_both_sides(
-    tree: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+def test_rows_are_counted_and_compared_with_their_targets(
+    tree: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(sys, "argv", ["instructions", "--calls", "64", str(tree)])
-    instructions.main()
-    assert capsys.readouterr().out.splitlines()[-1] == f"| {tree.name} | 2,000 (1.000) | 2,000 (1.000) |"
+    rows = ["native-client", "production-server", "access-log", "metadata"]
+    assert instructions.main(["--calls", "64", "--checkout", str(tree), *rows]) == 1
+    assert capsys.readouterr().out.splitlines()[2:] == [
+        "| native-client | 200.0 |  |",
+        "| production-server | 200.0 | 110, missed |",
+        "| access-log | +0.0 | 80, met |",
+        "| metadata | 1.00x | 1.3, met |",
+    ]
