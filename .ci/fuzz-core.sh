@@ -1,14 +1,12 @@
 #!/usr/bin/env bash
-# Mutated frames through the compiled core: built with AddressSanitizer and UndefinedBehaviorSanitizer, which end the run
-# at the first wrong access, then built plainly, to find what is never freed.
+# Mutated frames or protobuf messages through the compiled core: built with AddressSanitizer and
+# UndefinedBehaviorSanitizer, which end the run at the first wrong access, then built plainly, to find what is never freed.
 #
-#   .ci/fuzz-core.sh FRAMES [ARGUMENTS OF tests/fuzz/core.py]
+#   .ci/fuzz-core.sh MODULE [ITS ARGUMENTS]
 #
 # It needs gcc with its sanitizers (Debian: apt-get install gcc) and the headers of the Python in .venv.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-frames=$1
-shift
 python=$PWD/.venv/bin/python
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
@@ -24,10 +22,10 @@ build() { # build FOLDER OPTIONS...: a copy of rpcfw with a core of its own
     done
 }
 
-fuzz() { # fuzz FOLDER FRAMES ARGUMENTS...
+fuzz() { # fuzz FOLDER MODULE ARGUMENTS...
     local from=$folder/$1
     shift
-    (cd "$from" && PYTHONPATH=$OLDPWD RPCFW_CORE=compiled exec "$python" -m tests.fuzz.core --frames "$@")
+    (cd "$from" && PYTHONPATH=$OLDPWD RPCFW_CORE=compiled exec "$python" -m "$@")
 }
 
 read -r include suffix < <("$python" -c 'import sysconfig as s; print(s.get_paths()["include"], s.get_config_var("EXT_SUFFIX"))')
@@ -35,6 +33,6 @@ build checked -O1 -fno-omit-frame-pointer -fsanitize=address,undefined -fno-sani
     -include tests/fuzz/guarded_bytes.h
 LD_PRELOAD="$(gcc -print-file-name=libasan.so) $(gcc -print-file-name=libubsan.so)" \
     PYTHONMALLOC=malloc ASAN_OPTIONS=detect_leaks=0:allocator_may_return_null=1 UBSAN_OPTIONS=print_stacktrace=1 \
-    fuzz checked "$frames" "$@"
+    fuzz checked "$@"
 build plain -O2
-fuzz plain "$frames" --leaks "$@"
+fuzz plain "$@" --leaks

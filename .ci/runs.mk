@@ -16,7 +16,9 @@ SCHEME_COUNT = $(if $(SCHEME),1,$$($(BIN)/python -c 'from examples.transactions.
 fuzz: env-test ## N=100000 mutated frames through the server's parser
 	@$(BIN)/python tests/fuzz/frames.py --frames $(N) $(ARGS)
 fuzz-core: env-test ## N=100000 mutated frames through the compiled core, with sanitizers and a leak check (needs gcc)
-	@.ci/fuzz-core.sh $(N) $(ARGS)
+	@.ci/fuzz-core.sh tests.fuzz.core --frames $(N) $(ARGS)
+fuzz-protobuf: env-test ## N=100000 generated and mutated messages through the compiled protobuf codec, in the same way
+	@.ci/fuzz-core.sh tests.fuzz.protobuf --messages $(N) $(ARGS)
 
 sim: env-test ## calls on a simulated network with faults (SEEDS=1000, JOBS=2)
 	@$(SIM) tests/sim/contract.py:scenario --seeds $(SEEDS)

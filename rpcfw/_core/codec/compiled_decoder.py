@@ -25,7 +25,7 @@ _SCALARS = {type(None): 1, bool: 2, int: 4, float: 8, str: 16, bytes: 32}
 """Bit flags for the scalar types. They must match `records.c`."""
 _TIMESTAMP = 64
 """The bit flag for a msgpack timestamp, which `Shape.validate` receives as encoded bytes."""
-_MAX_FIELDS = 64
+MAX_FIELDS = 64
 _MAX_PLACES = 1000
 """The maximum number of nodes in a `Shape` tree.
 
@@ -60,7 +60,7 @@ def quick_decoder(
 
     If `declared` is the class for a call's arguments, `arguments` has the name and type of each positional parameter.
     """
-    if choice.records is None or len(arguments) > _MAX_FIELDS:
+    if choice.records is None or len(arguments) > MAX_FIELDS:
         return decode
     places = iter(range(_MAX_PLACES))
     try:
@@ -76,6 +76,14 @@ def quick_decoder(
     has_record = any(part.cls or (part.item and part.item.cls) for part in parts)
     quick: Callable[[Any], Any] = choice.records.Decoder(shape, decode) if has_record else decode
     return quick
+
+
+def model_shape(model: type) -> Shape | None:
+    """Return the shape of a pydantic model, or None if the C extension cannot validate it."""
+    try:
+        return _ModelReader(iter(range(_MAX_PLACES))).shape_of(model)
+    except (_UnsupportedError, TypeError):
+        return None
 
 
 class _UnsupportedError(Exception):
@@ -97,7 +105,7 @@ def _shape_of(declared: Any, within: tuple[Any, ...], places: Iterator[int]) -> 
         return Shape(item=_shape_of(get_args(declared)[0], within, places))
     if is_union(declared):
         return _union_of([_shape_of(part, within, places) for part in get_args(declared)])
-    if sort_of(declared) == "dataclass" and declared not in within and _is_simple(declared):
+    if sort_of(declared) == "dataclass" and declared not in within and is_simple(declared):
         fields = tuple(
             (field.name, _shape_of(field.type, (*within, declared), places)) for field in fields_of(declared)
         )
@@ -118,11 +126,11 @@ def _union_of(parts: list[Shape]) -> Shape:
     return record._replace(scalars=scalars, item=item)
 
 
-def _is_simple(cls: Any) -> bool:
+def is_simple(cls: Any) -> bool:
     """Return whether a class's constructor only assigns the fields and runs no other code."""
     fields = dataclasses.fields(cls)
     return (
-        0 < len(fields) <= _MAX_FIELDS
+        0 < len(fields) <= MAX_FIELDS
         and all(field.init for field in fields)
         and cls.__new__ is object.__new__
         and not hasattr(cls, "__post_init__")
@@ -258,7 +266,7 @@ class _ModelReader:
             or hasattr(cls, "__del__")
             or not isinstance(cls.__pydantic_validator__, SchemaValidator)  # a plugin observes validation
             or _serializes_defaults(cls)
-            or not 0 < len(fields) <= _MAX_FIELDS
+            or not 0 < len(fields) <= MAX_FIELDS
             or not attributes.isdisjoint(fields)  # they may be descriptors
             or not all(inspect.ismemberdescriptor(getattr(cls, name, None)) for name in _empty_state())
         ):

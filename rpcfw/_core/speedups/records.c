@@ -394,6 +394,7 @@ static PyTypeObject Decoder_Type = {
 /* Encoders */
 
 #include "models.h"
+#include "protobuf.h"
 #include "snapshots.h"
 
 /* Encode a tuple of arguments as a record. Takes (record class, encode, arguments). */
@@ -479,6 +480,8 @@ static PyObject *fields_of_model(PyObject *module, PyObject *const *given, Py_ss
 }
 
 static PyMethodDef functions[] = {
+    {"decode_message", (PyCFunction)decode_message, METH_FASTCALL, "Decode a protobuf message."},
+    {"encode_message", (PyCFunction)encode_message, METH_FASTCALL, "Encode a protobuf message."},
     {"encode_arguments", (PyCFunction)encode_arguments, METH_FASTCALL, "Encode a tuple of arguments."},
     {"encode_rows", (PyCFunction)encode_rows, METH_FASTCALL, "Encode a message with a list of rows."},
     {"fields_of_model", (PyCFunction)fields_of_model, METH_FASTCALL, "Return the fields of a pydantic model as a dict."},
@@ -498,6 +501,7 @@ PyMODINIT_FUNC PyInit_records(void) {
     if ((no_arguments = PyTuple_New(0)) == NULL) return NULL;
     if ((fields_set_name = PyUnicode_InternFromString("__pydantic_fields_set__")) == NULL) return NULL;
     PyObject *module = PyModule_Create(&definition);
-    if (module != NULL && PyModule_AddType(module, &Decoder_Type) < 0) Py_CLEAR(module);
+    if (module != NULL && (PyModule_AddType(module, &Decoder_Type) < 0 || PyModule_AddType(module, &Layout_Type) < 0))
+        Py_CLEAR(module);
     return module;
 }

@@ -1,13 +1,15 @@
 """Builds the functions that encode and decode one protobuf message.
 
-Simple types are converted directly. Other types, and values such as a dict in place of a dataclass, are converted
-through built-in data, with the same validation and field filtering as in the other formats.
+The compiled core converts the most common types and values. In Python, simple types are converted directly. Other
+types, and values such as a dict in place of a dataclass, are converted through built-in data, with the same validation
+and field filtering as in the other formats.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import datetime
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -16,7 +18,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec import MessageError, Plan
 from rpcfw._core.codec.choices import types_at
-from rpcfw._core.codec.limits.expansion import parser_of
+from rpcfw._core.codec.limits.expansion import parser_of, size_guard
 from rpcfw._core.codec.models import data_converter
 from rpcfw._core.codec.problems import explain_conversion
 from rpcfw._core.codec.pydantic_types import holds_secrets
@@ -24,6 +26,8 @@ from rpcfw._core.codec.structure import bare
 from rpcfw._core.codec.unset import with_prefixes, without_marks
 from rpcfw._core.codec.validators import BUILT_IN, MARKED
 from rpcfw._core.custom_types import MessageType
+from rpcfw._core.speedups import choice
+from rpcfw._protocols.protobuf.compiled import layout_of
 from rpcfw._protocols.protobuf.converter import Converter, located
 from rpcfw._protocols.protobuf.forms import Form
 from rpcfw._protocols.protobuf.records import ABSENT, Convert
@@ -63,6 +67,31 @@ def message_codec(
         build: Returns the writer and the reader. The reader can return `ABSENT`, which is passed on.
         direction: The side that sends the message.
     """
+    encode, decode = _python_codec(descriptor, form, plan, build, direction)
+    layout = layout_of(descriptor, plan.type, build, **dataclasses.asdict(direction))
+    if layout is None:
+        return encode, decode
+    unchecked, check_size = size_guard(descriptor, plan.type)
+
+    def check(data: bytes) -> None:
+        try:
+            check_size(data)
+        except Exception as error:
+            raise _decoding_error(descriptor, error) from None
+
+    return (
+        functools.partial(choice.records.encode_message, layout, encode),
+        functools.partial(choice.records.decode_message, layout, decode, unchecked, check),
+    )
+
+
+def _python_codec(
+    descriptor: Any,
+    form: Form,
+    plan: Plan,
+    build: Callable[[Converter], tuple[Convert, Convert]],
+    direction: Direction,
+) -> Codec:
     cls, parse = GetMessageClass(descriptor), parser_of(descriptor, plan.type)
     converter = Converter(plain=True, **dataclasses.asdict(direction))
     write_plain, read_plain = build(converter)

@@ -12,6 +12,7 @@ import contextvars
 import copy
 import dataclasses
 import functools
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from types import GenericAlias
 from typing import Any
@@ -54,20 +55,29 @@ def parser_of(descriptor: Any, declared: Any = Any) -> Callable[[bytes], Any]:
     from google.protobuf.message_factory import GetMessageClass
 
     parse: Callable[[bytes], Any] = GetMessageClass(descriptor).FromString
-    guard = _Guard(descriptor, declared)
-    if not (guard.has_lists or guard.model.has_models or guard.model.per_value or guard.model.enums):
-        return parse
-    unchecked = unchecked_bytes(guard.model)
+    unchecked, check = size_guard(descriptor, declared)
 
     def parse_guarded(data: bytes) -> Any:
-        if len(data) > unchecked and guard.is_suspect(len(data)):
-            try:
-                guard.check(data, _Totals())
-            except ContainersError as error:
-                raise MessageTooLarge(str(error)) from None
+        if len(data) > unchecked:
+            check(data)
         return parse(data)
 
-    return parse_guarded
+    return parse if unchecked == sys.maxsize else parse_guarded
+
+
+def size_guard(descriptor: Any, declared: Any = Any) -> tuple[int, Callable[[bytes], None]]:
+    """Return the size up to which a message is within the limits, and the check of `parser_of` for a larger one."""
+    guard = _Guard(descriptor, declared)
+
+    def check(data: bytes) -> None:
+        try:
+            if guard.is_suspect(len(data)):
+                guard.check(data, _Totals())
+        except ContainersError as error:
+            raise MessageTooLarge(str(error)) from None
+
+    can_expand = guard.has_lists or guard.model.has_models or guard.model.per_value or guard.model.enums
+    return unchecked_bytes(guard.model) if can_expand else sys.maxsize, check
 
 
 @dataclasses.dataclass(slots=True)
