@@ -30,8 +30,9 @@ _PATIENCE = (
     ("rpcfw._protocols.native.client.requests", "QUIET_S"),
     ("rpcfw._protocols.grpc.client.connection", "QUIET_S"),
     ("rpcfw._client.cluster.silence", "_PUNCTUAL_S"),
+    ("rpcfw._protocols.dispatcher.connection_set", "_CHECK_INTERVAL_S"),
 )
-"""If a turn of the loop lasts longer than this, calls take another path. Under valgrind it always would."""
+"""Durations after which calls take another path, or a periodic check runs. Under valgrind they would pass constantly."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

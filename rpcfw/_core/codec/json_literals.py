@@ -95,10 +95,10 @@ class Literals:
         self.after: Callable[[bytes], bytes] = same if has_code else self._if_small
 
     def _if_suspect(self, data: bytes, coarse: bytes, has_digits: bool) -> bytes:
-        if not (
+        if not (  # `find` is faster than `in`
             (has_digits and self._has_times)
-            or (self._may_be_nan and (b'"nnn' in coarse or b"\\" in data))
-            or (self._has_numbers and (b"0e" in coarse or _FRACTION(data)))
+            or (self._may_be_nan and (coarse.find(b'"nnn') >= 0 or data.find(b"\\") >= 0))
+            or (self._has_numbers and (coarse.find(b"0e") >= 0 or _FRACTION(data)))
         ):
             return data
         folded = data.translate(_FINE, b"_") + b","

@@ -63,6 +63,7 @@ from rpcfw._core.custom_types import ArrayType, Conversion, MessageType, custom_
 from rpcfw._core.custom_types.arrays import to_lists
 from rpcfw._core.hints import MAPS
 from rpcfw._core.hints.shape import REQUIRED, sort_of
+from rpcfw._core.speedups.choice import records
 
 _NOT_FINITE = "JSON cannot represent NaN or infinity; return None instead, or request msgpack"
 
@@ -123,7 +124,7 @@ def json_encoder(declared: Any) -> Callable[[Any], bytes]:
             data = encode_json(value := with_floats()(given))
         if find_object and find_object(data, 1):
             reject_objects(_parsed(msgspec.Raw(data)))
-        if has_floats and b"null" in data:  # msgspec writes NaN and infinity as null
+        if has_floats and data.find(b"null") >= 0:  # msgspec writes NaN and infinity as null; `in` is slower
             _check_finite(value)
         return data
 
@@ -203,7 +204,14 @@ def _model_writer(model: Any) -> Callable[[Any], bytes]:
     is_open = is_open or any(sort_of(part) and shape_of(part).allows_extra for part in nested_types(model))
     options = {"fallback": _in_model} if is_open or holds_unknown(model) else {}
     write = functools.partial(model.__pydantic_serializer__.to_json, by_alias=True, **options)
-    return lambda value: write(value if passes(value) else writable_maker(model)(value))
+
+    def write_any(value: Any) -> bytes:
+        data: bytes = write(value if passes(value) else writable_maker(model)(value))
+        return data
+
+    if records is None or is_converted or (rows := projection_of(model).rows) is None:
+        return write_any
+    return functools.partial(records.encode_rows, model, *rows, write, write_any)
 
 
 class _Writer(Walker):

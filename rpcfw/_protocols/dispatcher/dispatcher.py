@@ -136,24 +136,26 @@ class Dispatcher(Counts):
                 method.spec.service != HEALTH or self.running >= self.max_running + MAX_WATCHES
             ):
                 raise self.overload()
-            arguments = tuple(variables.run(self._read, method, read))
+            try:
+                arguments = tuple(variables.run(read, method))
+            except RpcError:
+                raise
+            except Exception as error:
+                problem = error if isinstance(error, MessageError) else f"{type(error).__name__}: {error}"
+                raise RpcError(Code.INVALID_ARGUMENT, f"{method.spec.path}: {problem}") from error
         except RpcError as error:
-            error.executed = False
-
-            def reject(error: RpcError) -> None:
-                context.fail(method, error, refused=True)
-                context.finish()
-
-            self.explain(context, path if method is None else method, packed, error, reject)
+            self._reject(context, method, path, packed, error)
             return None
         loop = asyncio.get_running_loop()
         self._calls[id(context)] = context
         context.served_by = self
         if timeout_s is not None:
-            context.deadline = loop.time() + timeout_s
-            self._timers().watch(context.deadline)
+            context.deadline = deadline = loop.time() + timeout_s
+            if self._deadlines is None or deadline < self._deadlines.next_look:
+                self._timers().watch(deadline)
         call = Call(method.spec, arguments, context.deadline, packed, None, context)
-        self.observe(context, call)
+        if self.observers.each:
+            self.observe(context, call)
         self.running += 1
         if loop.get_task_factory() is None:
             task = task_starter(loop)(
@@ -161,7 +163,7 @@ class Dispatcher(Counts):
             )
         else:
             task = variables.run(self._start_by_factory, context, method, call)
-        if not context.ended:
+        if context.task is not None:  # an eager task may have ended already
             context.task = task
         return task
 
@@ -284,7 +286,7 @@ class Dispatcher(Counts):
     def observe(self, context: ServerContext, call: Call) -> None:
         """Start recording a call for the server's observers, such as metrics or access logs, if there are any."""
         observers = self.observers
-        if observers:
+        if observers.each:
             context.observation = Observation(
                 call,
                 Side.SERVER,
@@ -390,14 +392,15 @@ class Dispatcher(Counts):
         task.add_done_callback(end_if_not_run)
         return task
 
-    def _read(self, method: ServedMethod, read: Read) -> Sequence[Any]:
-        try:
-            return read(method)
-        except RpcError:
-            raise
-        except Exception as error:
-            problem = error if isinstance(error, MessageError) else f"{type(error).__name__}: {error}"
-            raise RpcError(Code.INVALID_ARGUMENT, f"{method.spec.path}: {problem}") from error
+    def _reject(
+        self, context: ServerContext, method: ServedMethod | None, path: str, metadata: bytes, error: RpcError
+    ) -> None:
+        def send(error: RpcError) -> None:
+            context.fail(method, error, refused=True)
+            context.finish()
+
+        error.executed = False
+        self.explain(context, path if method is None else method, metadata, error, send)
 
     def _pack(self, method: ServedMethod | None, metadata: Metadata | bytes) -> bytes:
         packed = bytes(metadata) if isinstance(metadata, bytes) else pack_metadata(metadata)

@@ -58,7 +58,7 @@ def may_nest() -> bool:
 
     If such a handler were started eagerly during a read, it would block further reads on its connection.
     """
-    return getattr(asyncio, "_nest_patched", False)
+    return bool(asyncio.__dict__.get("_nest_patched"))  # `getattr` formats an error message for a module
 
 
 def task_starter(loop: asyncio.AbstractEventLoop, *, late: bool = False) -> Callable[..., asyncio.Task[Any]]:
@@ -70,5 +70,5 @@ def task_starter(loop: asyncio.AbstractEventLoop, *, late: bool = False) -> Call
     """
     own: Callable[..., asyncio.Task[Any]] | None = getattr(loop, "start_task", None)
     if own is None:
-        return HandlerTask if late or may_nest() else start_task
+        return HandlerTask if late or (STARTS_AT_ONCE and may_nest()) else start_task
     return functools.partial(own, late=True) if late else own

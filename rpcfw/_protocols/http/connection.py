@@ -82,14 +82,20 @@ class Http1Exchange(Exchange):
     early_body: bytes | bytearray = b""
     error: HttpError | None = None
     number = 0
-    keep_alive = is_chunked = True
-    received = finished = paused = is_streaming = expects_continue = False
+    received = paused = is_streaming = expects_continue = False
 
     def __init__(
-        self, connection: Http1Connection, method: str, target: str, headers: dict[str, str]
+        self,
+        connection: Http1Connection,
+        method: str,
+        target: str,
+        headers: dict[str, str],
+        memo: dict[Any, Any],
     ) -> None:
         self._connection, self.method, self.headers = connection, method, headers
         self.path, _, self.query = target.partition("?")
+        self.memo, self.finished = memo, False
+        self.keep_alive = self.is_chunked = True
 
     @property
     def scheme(self) -> str:
@@ -116,9 +122,11 @@ class Http1Exchange(Exchange):
                 self.keep_alive = (
                     self.keep_alive and length is None and "transfer-encoding" not in self.headers
                 )
-        is_empty = status in (204, 304)
-        head = self._head(status, headers, "" if is_empty else f"content-length: {len(body)}\r\n")
-        self._connection.write(head, b"" if self.method == "HEAD" or is_empty else body)
+        if status in (204, 304):
+            self._connection.write(self._head(status, headers, b""))
+        else:
+            head = self._head(status, headers, b"content-length: %d\r\n" % len(body))
+            self._connection.write(head, b"" if self.method == "HEAD" else body)
         self._connection.finish(self)
 
     def start(self, status: int, headers: Headers) -> None:
@@ -129,7 +137,7 @@ class Http1Exchange(Exchange):
                 self.is_chunked = False
             elif not self.is_chunked:
                 self.keep_alive = False
-            framing = "transfer-encoding: chunked\r\n" if self.is_chunked else ""
+            framing = b"transfer-encoding: chunked\r\n" if self.is_chunked else b""
             self._connection.write(self._head(status, headers, framing))
 
     def write(self, data: bytes) -> None:
@@ -169,19 +177,16 @@ class Http1Exchange(Exchange):
             self._connection.extend_body_timeout()
             self._connection.update_reading()
 
-    def _head(self, status: int, headers: Headers, framing: str) -> bytes:
-        self.started = True
-        if not self.keep_alive or self._connection.is_ending:
+    def _head(self, status: int, headers: Headers, framing: bytes) -> bytes:
+        self.started, connection = True, self._connection
+        if not self.keep_alive or connection.is_ending:
             self.keep_alive = False
-            framing += "connection: close\r\n"
+            framing += b"connection: close\r\n"
         elif not self.is_chunked:
-            framing += "connection: keep-alive\r\n"
-        unix_time = None if self._connection.is_simulated else int(time.time())
-        return (
-            _head_lines(status, self.with_extra(headers) if self.extra_headers else tuple(headers), unix_time)
-            + framing.encode()
-            + b"\r\n"
-        )
+            framing += b"connection: keep-alive\r\n"
+        every = self.with_extra(headers) if self.extra_headers else tuple(headers)
+        lines = _head_lines(status, every, None if connection.is_simulated else time.time() // 1)
+        return lines + framing + b"\r\n"
 
 
 def _lines(headers: Headers) -> str:
@@ -189,13 +194,13 @@ def _lines(headers: Headers) -> str:
 
 
 @functools.lru_cache(maxsize=32)
-def _head_lines(status: int, headers: Headers, unix_time: int | None) -> bytes:
+def _head_lines(status: int, headers: Headers, unix_time: float | None) -> bytes:
     line = _STATUS_LINES.get(status) or f"HTTP/1.1 {status} \r\n"
     return f"{line}{_date_line(unix_time)}x-content-type-options: nosniff\r\n{_lines(headers)}".encode()
 
 
 @functools.lru_cache(maxsize=1)
-def _date_line(unix_time: int | None) -> str:
+def _date_line(unix_time: float | None) -> str:
     return "" if unix_time is None else f"date: {formatdate(unix_time, usegmt=True)}\r\n"
 
 
@@ -287,9 +292,15 @@ class Http1Connection(asyncio.BufferedProtocol):
     # Events from the request reader
 
     def on_request(
-        self, method: str, target: str, headers: dict[str, str], is_http11: bool, keep_alive: bool
+        self,
+        method: str,
+        target: str,
+        headers: dict[str, str],
+        memo: dict[Any, Any],
+        is_http11: bool,
+        keep_alive: bool,
     ) -> Http1Exchange:
-        exchange = Http1Exchange(self, method, target, headers)
+        exchange = Http1Exchange(self, method, target, headers, memo)
         self._read_by = self._first_request_by = math.inf
         if not (keep_alive and is_http11):
             exchange.keep_alive, exchange.is_chunked = keep_alive, is_http11
@@ -462,7 +473,7 @@ class Http1Connection(asyncio.BufferedProtocol):
         reader, self._reader = self._reader, None
         if reader is None:
             return
-        exchange = reader.exchange or Http1Exchange(self, "GET", "/", {})
+        exchange = reader.exchange or Http1Exchange(self, "GET", "/", {}, {})
         exchange.keep_alive, exchange.error = False, error
         if exchange.finished:
             self._close_after(exchange)

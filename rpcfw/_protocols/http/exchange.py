@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import abc
+import itertools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 from rpcfw._core.interface import MethodSpec
+from rpcfw._core.metadata import grouped
 from rpcfw.errors import RpcError
 
-_CACHED_HEADERS: Final = 48
-_CACHED_HEADER_BYTES: Final = 256
+_KEPT_HEADERS: Final = 32
+_KEPT_HEADER_BYTES: Final = 2048
+_NOT_IN_MEMO: Final = frozenset([":path", "content-length", "grpc-timeout"])
 
 Headers = Sequence[tuple[str, str]]
 """Response headers. Names are lowercase, and values contain no control characters."""
@@ -43,6 +46,8 @@ class Exchange(abc.ABC):
         path: The percent-encoded path, relative to `root_path`.
         query: The percent-encoded query string.
         headers: The request headers by lowercase name. Repeated headers are joined with commas.
+        memo: A cache that consecutive requests on a connection share if they have the same headers. An entry must not
+            depend on the method, the URL, Content-Length or grpc-timeout. If you change `headers`, replace the cache.
         listener: Set this to receive the request body. Otherwise the body is discarded.
         extra_headers: Headers to add to any response, such as those for CORS.
         started: Whether the response headers have been sent.
@@ -71,6 +76,7 @@ class Exchange(abc.ABC):
         self.path = path
         self.query = query
         self.headers = headers
+        self.memo: dict[Any, Any] = {}
 
     @property
     @abc.abstractmethod
@@ -154,24 +160,51 @@ def header_text(value: bytes) -> str:
         return value.decode("latin-1")
 
 
-class HeaderDecoder(dict[tuple[bytes, bytes], tuple[str, str]]):
-    """Decodes the headers of the requests on one connection. Most of them repeat, so recent ones are cached."""
+def decode_header(name: bytes, value: bytes) -> tuple[str, str]:
+    """Return the lowercase name and the text of a header."""
+    return name.lower().decode("latin-1"), header_text(value).rstrip(" \t")
+
+
+class HeaderDecoder:
+    """Decodes the headers on one connection. Most repeat, so only those that differ from the last list are decoded.
+
+    Attributes:
+        memo: The `Exchange.memo` for the headers that were decoded last.
+    """
+
+    def __init__(self) -> None:
+        self.memo: dict[Any, Any] = {}
+        self._raw: Sequence[tuple[bytes, bytes]] | None = None
+        self._headers: dict[str, str] = {}
 
     def decode(self, raw: Sequence[tuple[bytes, bytes]]) -> dict[str, str]:
-        """Return the headers by lowercase name. The values of a repeated header are joined."""
-        headers = dict(map(self.__getitem__, raw))
-        if len(headers) == len(raw):
-            return headers
-        repeated: dict[str, list[str]] = {}
-        for name, value in map(self.__getitem__, raw):
-            repeated.setdefault(name, []).append(value)
-        return {name: ("; " if name == "cookie" else ", ").join(values) for name, values in repeated.items()}
-
-    def __missing__(self, raw: tuple[bytes, bytes]) -> tuple[str, str]:
-        name, value = raw
-        header = name.lower().decode("latin-1"), header_text(value).rstrip(" \t")
-        if len(name) + len(value) <= _CACHED_HEADER_BYTES:
-            if len(self) >= _CACHED_HEADERS:
-                self.clear()
-            self[raw] = header
-        return header
+        """Return the headers by lowercase name. The values of a repeated header are joined. `raw` must not change."""
+        last, headers = self._raw, self._headers
+        if raw == last:
+            return headers.copy()
+        if last is not None and len(raw) == len(last):
+            for new, old, name in zip(raw, last, headers):  # noqa: B905  # `strict` is slow
+                if new != old:
+                    if new[0] != old[0] or len(new[1]) > _KEPT_HEADER_BYTES:
+                        break
+                    headers[name] = header_text(new[1]).rstrip(" \t")
+                    if name not in _NOT_IN_MEMO:
+                        self.memo = {}
+            else:
+                self._raw = raw
+                return headers.copy()
+        headers, self._raw, self._headers, self.memo = (
+            dict(itertools.starmap(decode_header, raw)),
+            None,
+            {},
+            {},
+        )
+        if len(headers) < len(raw):
+            repeated = grouped(itertools.starmap(decode_header, raw)).items()
+            return {name: ("; " if name == "cookie" else ", ").join(values) for name, values in repeated}
+        if (
+            len(raw) <= _KEPT_HEADERS
+            and max(map(len, itertools.chain(*raw)), default=0) <= _KEPT_HEADER_BYTES
+        ):
+            self._raw, self._headers = raw, headers.copy()
+        return headers

@@ -28,7 +28,7 @@ from rpcfw._protocols.http.encodings import (
 from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.forms import FormCall, multipart_module
-from rpcfw._protocols.http.headers import TIMEOUT, metadata_of, timeout_of
+from rpcfw._protocols.http.headers import METADATA, TIMEOUT, exchange_metadata, timeout_of
 from rpcfw._protocols.http.operations import Operation, is_bytes
 from rpcfw._protocols.http.router import Router
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
@@ -94,7 +94,9 @@ class Gateway:
         try:
             if "access_token=" in exchange.query:
                 _use_query_token(exchange)
-            metadata = metadata_of(exchange.headers, self._limits.max_metadata_bytes)
+            metadata = exchange.memo.get(METADATA) or exchange_metadata(
+                exchange, self._limits.max_metadata_bytes
+            )
             operation, values = self._router.find(exchange.method, exchange.path)
             if exchange.raw_path:
                 operation, values = self._with_encoded_slashes(exchange, operation, values)
@@ -146,6 +148,24 @@ class Gateway:
         """Check the headers of a request and return its call. Raises RpcError."""
         headers = exchange.headers
         length = int(headers["content-length"]) if "content-length" in headers else 0
+        key = operation, length > 0
+        if (plan := exchange.memo.get(key)) is None:
+            plan = exchange.memo[key] = self._plan(headers, operation, length)
+        cls, codec, content_type, media_type, is_gzip = plan
+        if length > self._limits.max_message_bytes and not operation.method.kind.streams_in:
+            raise body_too_large(self._limits.max_message_bytes)
+        if self._proto_calls and not operation.is_proto and operation.method.service in self._proto_services:
+            metadata = self._proto_calls.with_forwarded(
+                dict(headers), exchange, self._limits.max_metadata_bytes
+            )
+        timeout_s = timeout_of(headers[TIMEOUT]) if TIMEOUT in headers else operation.method.timeout_s
+        call: HttpCall = cls(
+            exchange, self._dispatcher, metadata, codec, values, content_type, media_type, is_gzip, timeout_s
+        )
+        return call
+
+    def _plan(self, headers: dict[str, str], operation: Operation, length: int) -> tuple[Any, ...]:
+        """Return the class of a request's call, followed by its formats."""
         has_body, may_be_empty = length > 0, False
         if "transfer-encoding" in headers:
             may_be_empty = "content-type" not in headers and operation.stream is None
@@ -157,24 +177,8 @@ class Gateway:
             headers.get("accept", ""),
             has_body,
         )
-        if length > self._limits.max_message_bytes and not operation.method.kind.streams_in:
-            raise body_too_large(self._limits.max_message_bytes)
-        if self._proto_calls and not operation.is_proto and operation.method.service in self._proto_services:
-            metadata = self._proto_calls.with_forwarded(
-                dict(headers), exchange, self._limits.max_metadata_bytes
-            )
-        cls: type[HttpCall] = self._proto_calls.ProtoCall if operation.is_proto else HttpCall
-        return (cls if operation.form is None else FormCall)(
-            exchange,
-            self._dispatcher,
-            metadata,
-            codec,
-            values,
-            ("", "") if may_be_empty else content_type,
-            media_type,
-            is_gzip,
-            timeout_of(headers[TIMEOUT]) if TIMEOUT in headers else operation.method.timeout_s,
-        )
+        cls = FormCall if operation.form else self._proto_calls.ProtoCall if operation.is_proto else HttpCall
+        return cls, codec, ("", "") if may_be_empty else content_type, media_type, is_gzip
 
     def _select_formats(
         self, operation: Operation, content_type: str, coding: str, accept: str, has_body: bool
@@ -256,3 +260,4 @@ def _use_query_token(exchange: Exchange) -> None:
     tokens = parse_qs(exchange.query).get("access_token")
     if tokens and exchange.method == "GET" and exchange.headers.get("accept", "").lower() == EVENT_STREAM:
         exchange.headers.setdefault("authorization", f"Bearer {tokens[0]}")
+        exchange.memo = {}

@@ -15,14 +15,16 @@ from rpcfw._core.call import MAX_TIMEOUT_S
 from rpcfw._core.idempotency_keys import KEY, KeyedMetadata
 from rpcfw._core.metadata import Metadata, merge_headers, pack_metadata, parts_of, repeated
 from rpcfw._protocols.http.errors import HttpError
-from rpcfw._protocols.http.exchange import Headers
+from rpcfw._protocols.http.exchange import Exchange, Headers
 from rpcfw.errors import Code, RpcError
 from rpcfw.limiter import PRIORITY
 
 TIMEOUT: Final = "rpcfw-timeout"
+METADATA: Final = "metadata"
 RESERVED_METADATA: Final = {"idempotency-key": KEY, "rpcfw-priority": PRIORITY}
 """The headers that stand for reserved metadata keys, which are not valid header names."""
 
+_RESERVED: Final = frozenset(RESERVED_METADATA)
 _FRAMING: Final = frozenset(
     [
         "connection",
@@ -58,20 +60,26 @@ _MAX_VALUES: Final = 1000
 _pack = msgspec.msgpack.Encoder().encode
 
 
+def exchange_metadata(exchange: Exchange, max_bytes: int) -> bytes:
+    """Return `metadata_of` a request, and store it in the request's memo under `METADATA`."""
+    metadata = exchange.memo[METADATA] = metadata_of(exchange.headers, max_bytes)
+    return metadata
+
+
 def metadata_of(headers: Mapping[str, str], max_bytes: int) -> bytes:
     """Return the encoded call metadata for request headers. Raises HttpError if they are invalid or too large."""
-    metadata: dict[str, str | bytes] = {}
-    repeats = 0  # the size of the names that the encoding repeats
-    for name in headers:
-        if name not in _SPECIAL:
-            if "-bin" in name and name.endswith("-bin"):  # `in` is faster
-                if (repeats := repeats + len(name) * headers[name].count(",")) <= max_bytes:
-                    metadata[name] = decode_binary(name, headers[name])
-            else:
-                metadata[name] = headers[name]
-        elif name in RESERVED_METADATA:
-            metadata[RESERVED_METADATA[name]] = headers[name]
-    packed = pack_metadata(metadata) if repeats else _pack(metadata) if metadata else b""
+    metadata: dict[str, str | bytes] = {**headers}
+    special = _SPECIAL.intersection(headers)
+    for name in special:
+        del metadata[name]
+    if not special.isdisjoint(_RESERVED):
+        metadata |= {key: headers[name] for name, key in RESERVED_METADATA.items() if name in headers}
+    packed, repeats = _pack(metadata) if metadata else b"", 0
+    if packed.find(b"-bin") >= 0:  # `in` is slower
+        for name in [name for name in metadata if name.endswith("-bin")]:
+            repeats += len(name) * headers[name].count(",")  # the size of the names that the encoding repeats
+            metadata[name] = decode_binary(name, headers[name]) if repeats <= max_bytes else b""
+        packed = pack_metadata(metadata) if repeats else _pack(metadata)
     if len(packed) > max_bytes or repeats > max_bytes:
         raise HttpError(431, f"the request headers exceed the limit of {max_bytes:,} bytes")
     return KeyedMetadata(packed) if KEY in metadata else packed

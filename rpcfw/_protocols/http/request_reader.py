@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Final, Generic, Protocol, TypeVar
+import itertools
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 import httptools
 
@@ -20,7 +21,14 @@ class RequestEvents(Protocol[T]):
     """The callbacks of a `RequestReader`. `T` is the object that represents one request."""
 
     def on_request(
-        self, method: str, target: str, headers: dict[str, str], is_http11: bool, keep_alive: bool, /
+        self,
+        method: str,
+        target: str,
+        headers: dict[str, str],
+        memo: dict[Any, Any],
+        is_http11: bool,
+        keep_alive: bool,
+        /,
     ) -> T:
         """Handle the request line and headers, and return the object to pass to the other callbacks."""
         ...
@@ -43,10 +51,11 @@ class RequestReader(Generic[T]):
         self.exchange: T | None = None
         self._events = events
         self._max_header_bytes = max_header_bytes
+        self._unchecked_bytes = min(max_header_bytes, MAX_TARGET_BYTES)
         self._target: list[bytes] = []
         self.on_url = self._target.append
         self._raw_headers: list[tuple[bytes, bytes]] = []
-        self._decode_headers = HeaderDecoder().decode
+        self._decoder = HeaderDecoder()
         self._headers: dict[str, str] = {}
         self._pending_bytes = 0
         self._head_bytes = 0  # an upper bound for the size of the request line and headers
@@ -96,24 +105,21 @@ class RequestReader(Generic[T]):
         if self.exchange is not None:  # this is the head from `_decline_upgrade`
             self._target.clear()
             return
-        if self._head_bytes > MAX_TARGET_BYTES:
+        if self._head_bytes > self._unchecked_bytes or len(raw) > MAX_HEADERS:
             self._check_target()
-        if len(raw) > MAX_HEADERS or (
-            self._head_bytes > self._max_header_bytes
-            and sum(len(name) + len(value) for name, value in raw) > self._max_header_bytes
-        ):
-            raise self._headers_too_large()
+            if len(raw) > MAX_HEADERS or sum(map(len, itertools.chain(*raw))) > self._max_header_bytes:
+                raise self._headers_too_large()
         parser = self._parser
-        self._headers = headers = self._decode_headers(raw)
-        version, encoding = parser.get_http_version(), headers.get("transfer-encoding")
-        if version not in ("1.1", "1.0"):
-            raise HttpError(505, f"HTTP/{version} is not supported here; use HTTP/1.1")
-        if encoding is not None and (encoding.lower() != "chunked" or version == "1.0"):
-            raise HttpError(400, "Transfer-Encoding must be 'chunked', and requires HTTP/1.1")
-        if len(headers.get("content-length", "")) > _MAX_LENGTH_DIGITS:
-            raise HttpError(400, f"Content-Length has more than {_MAX_LENGTH_DIGITS} digits")
-        if "," in headers.get("host", "," if version == "1.1" else ""):
-            raise HttpError(400, "the request must have exactly one Host header")
+        self._headers = headers = self._decoder.decode(raw)
+        memo, version = self._decoder.memo, parser.get_http_version()
+        if (
+            version != "1.1"
+            or "transfer-encoding" in headers
+            or ("content-length" in headers and len(headers["content-length"]) > _MAX_LENGTH_DIGITS)
+            or "host" not in headers
+            or "," in headers["host"]
+        ):
+            _check_framing(version, headers)
         try:
             target = b"".join(self._target).decode()
         except UnicodeDecodeError:
@@ -122,10 +128,10 @@ class RequestReader(Generic[T]):
         if target[0] != "/" and "://" in target:  # the absolute form, which proxies use
             address, mark, query = target.partition("://")[2].partition("?")
             headers["host"], _, path = address.partition("/")
-            target = f"/{path}{mark}{query}"
+            target, memo = f"/{path}{mark}{query}", {}
         self._is_upgrade = parser.should_upgrade()
         self.exchange = self._events.on_request(
-            parser.get_method().decode(), target, headers, version == "1.1", parser.should_keep_alive()
+            parser.get_method().decode(), target, headers, memo, version == "1.1", parser.should_keep_alive()
         )
 
     def on_body(self, data: bytes) -> None:
@@ -149,3 +155,16 @@ class RequestReader(Generic[T]):
     def _headers_too_large(self) -> HttpError:
         limits = f"{MAX_HEADERS} headers or {self._max_header_bytes:,} bytes"
         return HttpError(431, f"the request headers exceed the limit of {limits}")
+
+
+def _check_framing(version: str, headers: dict[str, str]) -> None:
+    """Raise HttpError if a proxy could read the length or the host of a request differently."""
+    encoding = headers.get("transfer-encoding")
+    if version not in ("1.1", "1.0"):
+        raise HttpError(505, f"HTTP/{version} is not supported here; use HTTP/1.1")
+    if encoding is not None and (encoding.lower() != "chunked" or version == "1.0"):
+        raise HttpError(400, "Transfer-Encoding must be 'chunked', and requires HTTP/1.1")
+    if len(headers.get("content-length", "")) > _MAX_LENGTH_DIGITS:
+        raise HttpError(400, f"Content-Length has more than {_MAX_LENGTH_DIGITS} digits")
+    if "," in headers.get("host", "," if version == "1.1" else ""):
+        raise HttpError(400, "the request must have exactly one Host header")

@@ -23,7 +23,7 @@ from rpcfw._protocols.grpc.client.session import ClientSession
 from rpcfw._protocols.grpc.http2.link import RawHeaders, ResetCode
 from rpcfw._protocols.grpc.messages import MessageReader, send_items
 from rpcfw._protocols.grpc.status import error_from
-from rpcfw._protocols.http.exchange import HeaderDecoder
+from rpcfw._protocols.http.exchange import HeaderDecoder, decode_header
 from rpcfw._protocols.protobuf.method import ProtoMethod
 from rpcfw.errors import Code, Origin, RpcError
 
@@ -102,7 +102,7 @@ class ClientCall:
                     return
             headers = owner.decoder.decode(raw)
             if self.call.reply_metadata is not None:
-                self._pairs += tuple(owner.decoder[pair] for pair in raw)
+                self._pairs += tuple(decode_header(*pair) for pair in raw)
                 self.call.reply_metadata.update(reply_metadata(headers, self._pairs))
             if is_last and "grpc-status" in headers:
                 if headers["grpc-status"] == "0":

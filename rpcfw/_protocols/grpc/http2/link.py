@@ -36,6 +36,9 @@ _RESET_RATE: Final = (50_000, 5_000)
 """The number of stream resets that a client may send at once, and per second after that."""
 _STRAY_FRAME_RATE: Final = (200_000, 20_000)
 """The same limits for frames on closed streams. Each response that crosses a cancellation has several of them."""
+_CONTROL_EVENTS: Final = frozenset(
+    [ngh2.SettingsReceived, ngh2.PingAcknowledged, ngh2.GoAwayReceived, ngh2.ConnectionClosed]
+)
 
 
 class ResetCode(enum.IntEnum):
@@ -312,20 +315,24 @@ class Http2Link(asyncio.BufferedProtocol):
                 return
             elif kind is RequestReceived:
                 self.on_request(event.stream_id, event.headers, event.end_stream)
-            elif kind is ngh2.SettingsReceived:
-                settings = self._engine.remote_settings
-                self.allows_pings = event.settings.get(ALLOWS_PINGS, self.allows_pings) == 1
-                self.on_settings(
-                    settings.get(ngh2.Setting.MAX_CONCURRENT_STREAMS, _MAX_WINDOW),
-                    settings.get(ngh2.Setting.MAX_HEADER_LIST_SIZE, _MAX_WINDOW),
-                )
-            elif kind is ngh2.PingAcknowledged:
-                self.on_ping_ack(event.opaque_data)
-            elif kind is ngh2.GoAwayReceived:
-                self.on_goaway(event.error_code, event.debug_data[:200].decode(errors="replace"))
-            elif kind is ngh2.ConnectionClosed:
-                self._stop(
-                    f"HTTP/2 error {event.error_code}" if event.error_code else "the connection was drained"
-                )
-                if not self._is_lost:
-                    self.on_finished()
+            elif kind in _CONTROL_EVENTS:
+                self._on_control(event)
+
+    def _on_control(self, event: Any) -> None:
+        if isinstance(event, ngh2.SettingsReceived):
+            settings = self._engine.remote_settings
+            self.allows_pings = event.settings.get(ALLOWS_PINGS, self.allows_pings) == 1
+            self.on_settings(
+                settings.get(ngh2.Setting.MAX_CONCURRENT_STREAMS, _MAX_WINDOW),
+                settings.get(ngh2.Setting.MAX_HEADER_LIST_SIZE, _MAX_WINDOW),
+            )
+        elif isinstance(event, ngh2.PingAcknowledged):
+            self.on_ping_ack(event.opaque_data)
+        elif isinstance(event, ngh2.GoAwayReceived):
+            self.on_goaway(event.error_code, event.debug_data[:200].decode(errors="replace"))
+        else:
+            self._stop(
+                f"HTTP/2 error {event.error_code}" if event.error_code else "the connection was drained"
+            )
+            if not self._is_lost:
+                self.on_finished()

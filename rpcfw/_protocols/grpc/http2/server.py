@@ -50,16 +50,17 @@ class Http2Exchange(Exchange):
         is_streaming: Whether the response may wait indefinitely for the client to read it.
     """
 
-    received = finished = is_streaming = _has_continued = False
-    _withheld = -1  # the bytes received since the body was paused, or -1 if it is not paused
-    _arrived = 0
+    received = is_streaming = _has_continued = False
+    _withheld: int  # the bytes received since the body was paused, or -1 if it is not paused
     _progress = (0, math.inf)
     _read_by = _reset_at = math.inf
 
-    def __init__(
-        self, connection: Http2Connection, stream: int, raw: RawHeaders, headers: dict[str, str]
-    ) -> None:
-        self._connection, self._stream, self.raw_headers, self.headers = connection, stream, raw, headers
+    def __init__(self, connection: Http2Connection, stream: int, raw: RawHeaders) -> None:
+        self._connection, self._stream, self.raw_headers = connection, stream, raw
+        self.headers = headers = connection.decoder.decode(raw)
+        self.memo = connection.decoder.memo
+        self.finished = self.started = False  # the attributes that each call reads are faster on the instance
+        self._withheld, self._arrived = -1, 0
         self.method = headers.pop(":method")
         self.path, _, self.query = headers.pop(":path", "").partition("?")
         headers.pop(":scheme", None)
@@ -203,7 +204,7 @@ class Http2Connection(Http2Link):
         self.settings, self.fail_request = settings, fail_request
         self.peer, self.is_tls = "", False
         self.certificate: Mapping[str, Any] = {}
-        self._decode_headers = HeaderDecoder().decode
+        self.decoder = HeaderDecoder()
         self._opened_at = self._active_at = self.loop.time()
         self._handshake_by = self._opened_at + settings.limits.handshake_timeout_s
         self._pinged_at = -math.inf
@@ -244,11 +245,11 @@ class Http2Connection(Http2Link):
         # Header compression can repeat a large header in one byte, so do not keep such headers in memory.
         if len(headers) > _FEW_HEADERS and sum(len(value) for _, value in headers) > self.max_header_bytes:
             kept = list({name: value for name, value in headers if name in _KEPT_HEADERS}.items())
-            self.streams[stream] = exchange = Http2Exchange(self, stream, kept, self._decode_headers(kept))
+            self.streams[stream] = exchange = Http2Exchange(self, stream, kept)
             message = f"the request headers exceed the limit of {self.limits.max_metadata_bytes:,} bytes"
             self.fail_request(exchange, HttpError(431, message))
             return
-        self.streams[stream] = exchange = Http2Exchange(self, stream, headers, self._decode_headers(headers))
+        self.streams[stream] = exchange = Http2Exchange(self, stream, headers)
         self._active_at = self.read_at
         try:
             self.settings.application(exchange)

@@ -21,7 +21,7 @@ from rpcfw._protocols.http.calls import HttpCall
 from rpcfw._protocols.http.encodings import JSON, accepts_gzip
 from rpcfw._protocols.http.errors import EXECUTED, HttpError, fail_request, send_error
 from rpcfw._protocols.http.exchange import Exchange
-from rpcfw._protocols.http.headers import metadata_of
+from rpcfw._protocols.http.headers import METADATA, exchange_metadata
 from rpcfw._protocols.http.listening import HttpProtocol
 from rpcfw._protocols.http.operations import Operation
 from rpcfw._protocols.http.policies.browsers import BrowserPolicy
@@ -184,7 +184,9 @@ class Grpc(HttpProtocol):
         if self._proxies is not None:
             self._proxies.apply(exchange)
         try:
-            metadata = metadata_of(headers, dispatcher.settings.max_metadata_bytes)
+            metadata = exchange.memo.get(METADATA) or exchange_metadata(
+                exchange, dispatcher.settings.max_metadata_bytes
+            )
             if route is None and not (
                 "tri-consumer-appname" in headers and (route := self._java_routes.get(exchange.path))
             ):

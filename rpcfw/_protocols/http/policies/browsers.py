@@ -50,10 +50,16 @@ class BrowserPolicy:
     def allows(self, exchange: Exchange) -> bool:
         """Return whether the application should handle a request. If not, a response has already been sent."""
         headers = exchange.headers
-        if (exchange.is_loopback or self._hosts) and not self._allows_host(headers.get("host", "localhost")):
-            fix = "add it to Http(allowed_hosts=[...]) or pass --allowed-host"
-            send_error(exchange, HttpError(403, f"the host {headers['host']!r:.100} is not allowed; {fix}"))
-            return False
+        if self not in exchange.memo:
+            if (exchange.is_loopback or self._hosts) and not self._allows_host(
+                headers.get("host", "localhost")
+            ):
+                fix = "add it to Http(allowed_hosts=[...]) or pass --allowed-host"
+                send_error(
+                    exchange, HttpError(403, f"the host {headers['host']!r:.100} is not allowed; {fix}")
+                )
+                return False
+            exchange.memo[self] = True
         if self._origins:
             exchange.extra_headers = [("vary", "Origin")]
         if "origin" not in headers and "sec-fetch-site" not in headers:
