@@ -28,6 +28,7 @@ if TYPE_CHECKING:
         Splitter,
         Stub,
         WriteBatcher,
+        append_pair,
         better_of,
         load_of,
         pair_of,
@@ -84,6 +85,7 @@ if not TYPE_CHECKING:
     Pool, Stub, PendingDeposits = _of_calls.Pool, _of_calls.Stub, _of_calls.PendingDeposits
     NodeLoad, better_of, record_success = _of_calls.NodeLoad, _of_calls.better_of, _of_calls.record_success
     load_of, pair_of = _of_calls.load_of, _of_calls.pair_of
+    append_pair = (records or plain).append_pair
 
 __all__ = [
     "FORM",
@@ -98,6 +100,7 @@ __all__ = [
     "Splitter",
     "Stub",
     "WriteBatcher",
+    "append_pair",
     "better_of",
     "calls",
     "compiled",

@@ -437,3 +437,8 @@ def state_of(thing: Any, plain: type) -> tuple[dict[str, Any] | None, dict[str, 
 def _slots(cls: type, plain: type) -> tuple[str, ...]:
     classes = [vars(each) for each in (*cls.__mro__, plain) if "__slots__" in vars(each)]
     return tuple({name: None for own in classes for name in own if type(own[name]) is MemberDescriptorType})
+
+
+def append_pair(pairs: list[Any], *pair: object) -> None:
+    """Append the two other arguments to a list, as a tuple."""
+    pairs.append(pair)

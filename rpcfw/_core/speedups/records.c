@@ -479,7 +479,15 @@ static PyObject *fields_of_model(PyObject *module, PyObject *const *given, Py_ss
     return PyErr_Occurred() ? NULL : PyObject_CallOneArg(given[1], given[3]);
 }
 
+static PyObject *append_pair(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+    PyObject *pair = count == 3 ? PyTuple_Pack(2, given[1], given[2]) : PyErr_Format(PyExc_TypeError, "a pair has two values");
+    int status = pair == NULL ? -1 : PyList_Append(given[0], pair);
+    Py_XDECREF(pair);
+    return status < 0 ? NULL : Py_NewRef(Py_None);
+}
+
 static PyMethodDef functions[] = {
+    {"append_pair", (PyCFunction)append_pair, METH_FASTCALL, "See `plain.append_pair`."},
     {"decode_message", (PyCFunction)decode_message, METH_FASTCALL, "Decode a protobuf message."},
     {"encode_message", (PyCFunction)encode_message, METH_FASTCALL, "Encode a protobuf message."},
     {"encode_arguments", (PyCFunction)encode_arguments, METH_FASTCALL, "Encode a tuple of arguments."},

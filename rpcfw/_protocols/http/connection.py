@@ -80,7 +80,7 @@ class Http1Exchange(Exchange):
     """
 
     early_body: bytes | bytearray = b""
-    error: HttpError | None = None
+    error: HttpError | None
     number = 0
     received = paused = is_streaming = expects_continue = False
 
@@ -95,6 +95,11 @@ class Http1Exchange(Exchange):
         self._connection, self.method, self.headers = connection, method, headers
         self.path, _, self.query = target.partition("?")
         self.memo, self.finished = memo, False
+        self.extra_headers, self.raw_path, self.error = (
+            (),
+            "",
+            None,
+        )  # each call reads them, which is faster here
         self.keep_alive = self.is_chunked = True
 
     @property
@@ -123,9 +128,9 @@ class Http1Exchange(Exchange):
                     self.keep_alive and length is None and "transfer-encoding" not in self.headers
                 )
         if status in (204, 304):
-            self._connection.write(self._head(status, headers, b""))
+            self._connection.write(self._head(status, headers, b"\r\n"))
         else:
-            head = self._head(status, headers, b"content-length: %d\r\n" % len(body))
+            head = self._head(status, headers, b"content-length: %d\r\n\r\n" % len(body))
             self._connection.write(head, b"" if self.method == "HEAD" else body)
         self._connection.finish(self)
 
@@ -137,8 +142,8 @@ class Http1Exchange(Exchange):
                 self.is_chunked = False
             elif not self.is_chunked:
                 self.keep_alive = False
-            framing = b"transfer-encoding: chunked\r\n" if self.is_chunked else b""
-            self._connection.write(self._head(status, headers, framing))
+            end = b"transfer-encoding: chunked\r\n\r\n" if self.is_chunked else b"\r\n"
+            self._connection.write(self._head(status, headers, end))
 
     def write(self, data: bytes) -> None:
         if data and not self.finished and self.method != "HEAD":
@@ -177,16 +182,16 @@ class Http1Exchange(Exchange):
             self._connection.extend_body_timeout()
             self._connection.update_reading()
 
-    def _head(self, status: int, headers: Headers, framing: bytes) -> bytes:
+    def _head(self, status: int, headers: Headers, end: bytes) -> bytes:
+        """Return the status line and the headers. `end` has the framing header, if any, and the empty line."""
         self.started, connection = True, self._connection
         if not self.keep_alive or connection.is_ending:
             self.keep_alive = False
-            framing += b"connection: close\r\n"
+            end = b"connection: close\r\n" + end
         elif not self.is_chunked:
-            framing += b"connection: keep-alive\r\n"
+            end = b"connection: keep-alive\r\n" + end
         every = self.with_extra(headers) if self.extra_headers else tuple(headers)
-        lines = _head_lines(status, every, None if connection.is_simulated else time.time() // 1)
-        return lines + framing + b"\r\n"
+        return _head_lines(status, every, None if connection.is_simulated else time.time() // 1) + end
 
 
 def _lines(headers: Headers) -> str:

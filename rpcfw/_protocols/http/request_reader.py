@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 import httptools
 
+from rpcfw._core.speedups.choice import append_pair
 from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.exchange import HeaderDecoder
 
@@ -55,6 +57,7 @@ class RequestReader(Generic[T]):
         self._target: list[bytes] = []
         self.on_url = self._target.append
         self._raw_headers: list[tuple[bytes, bytes]] = []
+        self.on_header = functools.partial(append_pair, self._raw_headers)
         self._decoder = HeaderDecoder()
         self._headers: dict[str, str] = {}
         self._pending_bytes = 0
@@ -96,12 +99,10 @@ class RequestReader(Generic[T]):
         framing = "".join(f"{name}: {self._headers[name]}\r\n" for name in names)
         return f"POST / HTTP/1.1\r\n{framing}\r\n".encode()
 
-    def on_header(self, *header: bytes) -> None:
-        self._raw_headers.append(header)  # type: ignore[arg-type]  # httptools passes a name and a value
-
     def on_headers_complete(self) -> None:
         self._pending_bytes = 0
-        raw, self._raw_headers = self._raw_headers, []
+        raw = self._raw_headers.copy()
+        self._raw_headers.clear()
         if self.exchange is not None:  # this is the head from `_decline_upgrade`
             self._target.clear()
             return
@@ -111,7 +112,10 @@ class RequestReader(Generic[T]):
                 raise self._headers_too_large()
         parser = self._parser
         self._headers = headers = self._decoder.decode(raw)
-        memo, version = self._decoder.memo, parser.get_http_version()
+        memo, keep_alive = self._decoder.memo, parser.should_keep_alive()
+        # Only HTTP/1.1 keeps a connection alive by default. This avoids a slow call.
+        is_default = keep_alive and "connection" not in headers and "proxy-connection" not in headers
+        version = "1.1" if is_default else parser.get_http_version()
         if (
             version != "1.1"
             or "transfer-encoding" in headers
@@ -131,7 +135,7 @@ class RequestReader(Generic[T]):
             target, memo = f"/{path}{mark}{query}", {}
         self._is_upgrade = parser.should_upgrade()
         self.exchange = self._events.on_request(
-            parser.get_method().decode(), target, headers, memo, version == "1.1", parser.should_keep_alive()
+            parser.get_method().decode(), target, headers, memo, version == "1.1", keep_alive
         )
 
     def on_body(self, data: bytes) -> None:

@@ -14,7 +14,15 @@ from collections.abc import Sequence
 from typing import Any, Final, Protocol
 
 import ngh2
-from ngh2 import DataReceived, NGH2Error, RequestReceived, ResponseReceived, StreamClosed, TrailersReceived
+from ngh2 import (
+    DataReceived,
+    NGH2Error,
+    RequestReceived,
+    ResponseReceived,
+    StreamClosed,
+    TrailersReceived,
+    WindowUpdated,
+)
 
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.runtime.notifier import Notifier
@@ -299,7 +307,8 @@ class Http2Link(asyncio.BufferedProtocol):
         streams = self.streams
         event: Any
         for event in self._engine.events():
-            kind = type(event)
+            if (kind := type(event)) is WindowUpdated:  # grpcio sends two for each call
+                continue
             if kind is DataReceived:
                 if (stream := streams.get(event.stream_id)) is not None:
                     stream.on_data(event.data, event.end_stream)
