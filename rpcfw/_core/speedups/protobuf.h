@@ -111,7 +111,7 @@ static inline int bits_of(PyObject *value, unsigned type, uint64_t *bits) {
 static int put_message(Output *out, const Layout *layout, PyObject *value);
 
 /* Write a value, unless it is zero and the field has no presence. Returns 2 if it is zero or empty. */
-static inline int put_converted(Output *out, const Field *field, PyObject *value) {
+static inline Py_ALWAYS_INLINE int put_converted(Output *out, const Field *field, PyObject *value) {
     int is_kept = field->flags & (PRESENCE | REPEATED);
     if (field->message != NULL) {
         size_t content = open_delimited(out, field->number);
@@ -156,7 +156,7 @@ static int put_single(Output *out, const Field *field, PyObject *value) {
 
 static inline int put_field(Output *out, const Field *field, PyObject *value) {
     if (value == Py_None) return (field->flags & NULLABLE) != 0;
-    if (!(field->flags & REPEATED)) return put_single(out, field, value);
+    if (!(field->flags & REPEATED)) return field->write == NULL ? put_converted(out, field, value) : put_single(out, field, value);
     if (!PyList_CheckExact(value)) return 0;
     size_t content = 0;
     if (field->flags & PACKED && PyList_GET_SIZE(value) && !(content = open_delimited(out, field->number))) return 0;

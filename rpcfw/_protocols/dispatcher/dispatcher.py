@@ -29,7 +29,7 @@ from rpcfw._protocols.dispatcher.context import ServerContext
 from rpcfw._protocols.dispatcher.gate import Gate
 from rpcfw._protocols.dispatcher.methods import ServedMethod
 from rpcfw._protocols.dispatcher.outcomes import caller_error, is_redirect, is_refusal, outward
-from rpcfw._protocols.dispatcher.tasks import HandlerTask, drop, has_begun, task_starter
+from rpcfw._protocols.dispatcher.tasks import STARTS_AT_ONCE, HandlerTask, drop, has_begun, task_starter
 from rpcfw.errors import Code, RpcError
 from rpcfw.health import HEALTH, MAX_WATCHES
 
@@ -66,7 +66,7 @@ class Dispatcher(Counts):
         refused: the number of calls rejected before their handler ran.
     """
 
-    __slots__ = ("_calls", "_deadlines", "_loop", "background", "budget", "dev", "draining", "executors", "gate",
+    __slots__ = ("_calls", "_deadlines", "_loop", "_start_task", "background", "budget", "dev", "draining", "executors", "gate",
                  "has_cache", "methods", "objects", "observers", "refused", "settings", "stopped")  # fmt: skip
 
     def __init__(
@@ -90,6 +90,7 @@ class Dispatcher(Counts):
         self._calls: dict[int, ServerContext] = {}  # calls started by `dispatch`
         self._deadlines: Deadlines | None = None
         self._loop = asyncio._get_running_loop()
+        self._start_task = HandlerTask if self._loop is None else task_starter(self._loop)
         self.background: object = None
         self.executors: object = None
         self.objects: object = None
@@ -158,9 +159,8 @@ class Dispatcher(Counts):
             self.observe(context, call)
         self.running += 1
         if loop.get_task_factory() is None:
-            task = task_starter(loop)(
-                self.run(context, method, call), loop=loop, name=path, context=variables
-            )
+            start = self._start_task if loop is self._loop and not STARTS_AT_ONCE else task_starter(loop)
+            task = start(self.run(context, method, call), loop=loop, name=path, context=variables)
         else:
             task = variables.run(self._start_by_factory, context, method, call)
         if context.task is not None:  # an eager task may have ended already
@@ -202,6 +202,7 @@ class Dispatcher(Counts):
         Creating the timer here prevents it from inheriting the context variables of the first call.
         """
         self._loop = asyncio.get_running_loop()
+        self._start_task = task_starter(self._loop)
         self._timers()
 
     def run_on_loop(self, function: Callable[[], None]) -> None:

@@ -464,7 +464,8 @@ class HttpCall(ExchangeContext, eq=False):
             ExchangeContext.finish(self)
         if self.cancelled and self.exchange.listener is self:  # the task was cancelled before it started
             self.fail_unstarted(self.codec.method)
-        self.body = b""
+        if self.body:
+            self.body = b""
         if self.keepalive is not None:
             self.keepalive.cancel()
         if self.upload is not None:

@@ -203,7 +203,7 @@ class OperationCodec:
         if self._is_in_order:
             return values
         bind = self.operation.bind
-        return (bind(values),) if bind else tuple(values[index] for index in self._order)
+        return (bind(values),) if bind else tuple(map(values.__getitem__, self._order))
 
     def check_chunk(self, chunk: bytes) -> Any:
         """Validate a part of an uploaded body as an item of the stream. Raises RpcError INVALID_ARGUMENT."""

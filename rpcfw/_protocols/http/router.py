@@ -53,10 +53,10 @@ class Router:
                 if verb in by_verb and (found := pattern.fullmatch(path)):
                     return by_verb[verb], found.groups()
             return None, ()
-        return next(
-            ((by_verb[verb], values) for by_verb, values in self._matches(path) if verb in by_verb),
-            (None, ()),
-        )
+        for by_verb, values in self._matches(path):
+            if verb in by_verb:
+                return by_verb[verb], values
+        return None, ()
 
     def at(self, path: str) -> list[Operation]:
         """Return the operations for all verbs at a path."""

@@ -18,7 +18,14 @@ from rpcfw._core.metadata import Metadata, SuccessOnly, merge_headers
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.result_error import no_stream_error, result_error
 from rpcfw._protocols.grpc.http2.server import Http2Exchange
-from rpcfw._protocols.grpc.messages import MessageReader, append_part, decompress, send_items, too_large
+from rpcfw._protocols.grpc.messages import (
+    MessageReader,
+    append_part,
+    decompress,
+    pack_prefix,
+    send_items,
+    too_large,
+)
 from rpcfw._protocols.grpc.server.dialects import Dialect, send_connect_error
 from rpcfw._protocols.grpc.status import status_of
 from rpcfw._protocols.http.calls import LARGE_BYTES, ExchangeContext
@@ -73,7 +80,7 @@ class GrpcCall(ExchangeContext, eq=False):
         if self.codec.descriptor.client_streaming:
             self.streams_in = self.exchange.is_upload = True
             if not self.codec.has_header:
-                self._dispatch()
+                self._start_upload()
         elif "expect" in self.exchange.headers:
             self.exchange.resume_body()
 
@@ -106,12 +113,18 @@ class GrpcCall(ExchangeContext, eq=False):
             self.reject(self.method, error)
             return
         if self.streams_in and is_plain and size >= 5 + length:
-            self._dispatch()
+            self._start_upload()
 
     def on_body_end(self) -> None:
         """Start the handler, or end the client stream."""
+        if not self.streams_in:
+            self.request_bytes = self.size
+            self.dispatcher.dispatch(
+                self, self.method.path, self._read, timeout_s=self.timeout_s, metadata=self.metadata
+            )
+            return
         if self.upload is None:
-            self._dispatch()
+            self._start_upload()
         if self.upload is not None:
             self.upload.feed_end()
 
@@ -131,27 +144,30 @@ class GrpcCall(ExchangeContext, eq=False):
         if size >= LARGE_BYTES and size > self.held:
             self.dispatcher.hold(self, size - self.held)
 
-    def _dispatch(self) -> None:
-        if self.streams_in:
-            self.upload, self.exchange.is_upload = MessageUpload(self), True
-            if self.body:
-                self.upload.feed(b"".join([self.body, *(self.rest or ())]))
-        else:
-            self.request_bytes = self.size
+    def _start_upload(self) -> None:
+        self.upload, self.exchange.is_upload = MessageUpload(self), True
+        if self.body:
+            self.upload.feed(b"".join([self.body, *(self.rest or ())]))
         self.dispatcher.dispatch(
             self, self.method.path, self._read, timeout_s=self.timeout_s, metadata=self.metadata
         )
 
     def _read(self, method: ServedMethod) -> tuple[Any, ...]:
         body, rest, dialect = self.body, self.rest, self.dialect
-        self.body, self.rest = b"", None
-        if self.upload is not None and not body:  # no other arguments, or the stream ended without a message
-            message = b"{}" if dialect.is_json else b""
-        elif (
-            rest is None and body[:5] == (len(body) - 5).to_bytes(5, "big", signed=True) and dialect.is_framed
+        self.body = b""
+        if (
+            rest is None
+            and len(body) >= 5
+            and body.startswith(pack_prefix(0, len(body) - 5))
+            and dialect.is_framed
         ):
             message = body[5:]  # one uncompressed message
+        elif (
+            self.upload is not None and not body
+        ):  # no other arguments, or the stream ended without a message
+            message = b"{}" if dialect.is_json else b""
         else:
+            self.rest = None
             message = self._first_message([body, *(rest or ())])
             del body, rest  # release the parts before decoding needs more memory
         if self.upload is None:
@@ -236,7 +252,8 @@ class GrpcCall(ExchangeContext, eq=False):
         """Send the response headers. Raises RpcError if they have already been sent."""
         if self.has_headers:
             raise RpcError(Code.INTERNAL, f"{self.method.path}: the response headers have already been sent")
-        headers = [*self._within_limit(self._checked(pairs)), *self._encoding_headers()]
+        encoding = [(self.dialect.encoding_header, "gzip")] if self.use_gzip else []
+        headers = [*self._within_limit(self._checked(pairs)), *encoding]
         self.has_headers = True
         self.dialect.start(self.exchange, headers)
 
@@ -244,9 +261,6 @@ class GrpcCall(ExchangeContext, eq=False):
         """Send the response headers, unless they have already been sent."""
         if not self.has_headers:
             self.send_headers()
-
-    def _encoding_headers(self) -> Headers:
-        return ((self.dialect.encoding_header, "gzip"),) if self.use_gzip else ()
 
     @staticmethod
     def _checked(pairs: Pairs) -> Headers:
@@ -288,8 +302,7 @@ class GrpcCall(ExchangeContext, eq=False):
             self.dispatcher.hold(self, len(message))
         if self.observation is not None:
             self.sent(len(message))
-        headers = self._encoding_headers() if self.use_gzip else ()
-        self.dialect.reply(self.exchange, headers, message, self.trailers, self.use_gzip)
+        self.dialect.reply(self.exchange, message, self.trailers, self.use_gzip)
         return None
 
     async def send_stream(self, items: Any) -> None:
@@ -346,7 +359,8 @@ class GrpcCall(ExchangeContext, eq=False):
             ExchangeContext.finish(self)
         if self.cancelled and self.exchange.listener is self:
             self.fail_unstarted(self.method)
-        self.body, self.rest = b"", None
+        if self.body:
+            self.body, self.rest = b"", None
         if self.upload is not None:
             self.upload.discard()
             self.upload = self.exchange.listener = None

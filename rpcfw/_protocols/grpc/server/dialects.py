@@ -39,12 +39,12 @@ class Dialect:
         is_supported: Whether rpcfw has the codec.
     """
 
-    encoding_header = "grpc-encoding"
-    accept_header = "grpc-accept-encoding"
-    timeout_header = "grpc-timeout"
-    is_framed, is_base64, is_for_browsers, is_supported = True, False, False, True
+    _HEADERS = ("grpc-encoding", "grpc-accept-encoding", "grpc-timeout")
 
     def __init__(self, content_type: str) -> None:
+        self.encoding_header, self.accept_header, self.timeout_header = self._HEADERS
+        self.is_framed, self.is_for_browsers = not isinstance(self, ConnectUnary), type(self) is not Dialect
+        self.is_base64, self.is_supported = False, True
         self.is_json = content_type.endswith("json")
         self.headers = (("content-type", content_type), (self.accept_header, ",".join(ENCODINGS)))
         self._writes_base64 = "-text" in content_type
@@ -68,21 +68,18 @@ class Dialect:
         """Send messages that already have their length prefixes."""
         exchange.write(base64.b64encode(data) if self._writes_base64 else data)
 
-    def reply(
-        self, exchange: Exchange, headers: Headers, message: bytes, trailers: Headers, use_gzip: bool
-    ) -> None:
+    def reply(self, exchange: Exchange, message: bytes, trailers: Headers, use_gzip: bool) -> None:
         """Send the only message of a successful call, and end the response."""
-        if headers or trailers or exchange.started or self.is_for_browsers:
+        stream: Any = exchange
+        if use_gzip or trailers or stream.started or self.is_for_browsers:
             if not exchange.started:
-                self.start(exchange, headers)
+                self.start(exchange, [(self.encoding_header, "gzip")] if use_gzip else ())
             self.write(exchange, frame(message, use_gzip))
             self.end(exchange, None, trailers)
-            return
-        stream: Any = exchange
-        if len(message) < QUEUED_BYTES:
-            stream.send(self._head, pack_prefix(0, len(message)) + message, _ENCODED_OK)
+        elif (size := len(message)) < QUEUED_BYTES:
+            stream.send(self._head, pack_prefix(0, size) + message, _ENCODED_OK)
         else:  # do not copy a large message
-            stream.send(self._head, pack_prefix(0, len(message)), None)
+            stream.send(self._head, pack_prefix(0, size), None)
             stream.send(None, message, _ENCODED_OK)
             stream.is_streaming = False
 
@@ -98,8 +95,6 @@ class Dialect:
 
 class Web(Dialect):
     """gRPC-Web, which sends the trailers as the last message."""
-
-    is_for_browsers = True
 
     def start(self, exchange: Exchange, headers: Headers) -> None:
         exchange.start(200, [*self.headers, ("x-accel-buffering", "no"), *headers])
@@ -119,9 +114,7 @@ class Web(Dialect):
 class ConnectStream(Web):
     """Connect for streaming methods, which sends the outcome as JSON in the last message."""
 
-    encoding_header = "connect-content-encoding"
-    accept_header = "connect-accept-encoding"
-    timeout_header = "connect-timeout-ms"
+    _HEADERS = ("connect-content-encoding", "connect-accept-encoding", "connect-timeout-ms")
 
     def _last_message(self, status: Status | None, trailers: Headers) -> bytes:
         outcome: dict[str, Any] = {} if status is None else {"error": _connect_error(status)}
@@ -134,10 +127,7 @@ class ConnectStream(Web):
 class ConnectUnary(Dialect):
     """Connect for unary methods, where the body is the message and errors have an HTTP status."""
 
-    encoding_header = "content-encoding"
-    accept_header = "accept-encoding"
-    timeout_header = "connect-timeout-ms"
-    is_framed, is_for_browsers = False, True
+    _HEADERS = ("content-encoding", "accept-encoding", "connect-timeout-ms")
 
     def start(self, exchange: Exchange, headers: Headers) -> None:
         exchange.extra_headers = [
@@ -145,9 +135,7 @@ class ConnectUnary(Dialect):
             *(h for h in headers if h[0] != self.encoding_header),
         ]
 
-    def reply(
-        self, exchange: Exchange, headers: Headers, message: bytes, trailers: Headers, use_gzip: bool
-    ) -> None:
+    def reply(self, exchange: Exchange, message: bytes, trailers: Headers, use_gzip: bool) -> None:
         own = [*self.headers, *((f"trailer-{name}", value) for name, value in trailers)]
         if use_gzip and len(message) >= MIN_GZIP_BYTES:
             message, own = compress(message), [*own, (self.encoding_header, "gzip")]

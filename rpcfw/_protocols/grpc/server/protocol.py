@@ -130,12 +130,15 @@ class Grpc(HttpProtocol):
 
     def handle(self, exchange: Exchange) -> None:
         """Start the call for a request, pass the request to `Http`, or reject it."""
-        headers = exchange.headers
-        dialect, route = dialect_of(headers.get("content-type", "")), self._routes.get(exchange.path)
+        dialect, route = dialect_of(exchange.headers.get("content-type", "")), self._routes.get(exchange.path)
         if dialect is not None and not dialect.is_for_browsers and isinstance(exchange, Http2Exchange):
             self._call(exchange, dialect, route)
-            return
-        http = self._http()
+        else:
+            self._handle_other(exchange, dialect, route)
+
+    def _handle_other(self, exchange: Exchange, dialect: Dialect | None, route: Route | None) -> None:
+        """Handle a request that is not gRPC over HTTP/2."""
+        http, headers = self._http(), exchange.headers
         if route is not None and ("encoding" in (query := query_of(exchange)) or "connect" in query):
             dialect = None
             if http is None or query.get("connect") == "v1" or not _operation(http, exchange):
