@@ -158,7 +158,7 @@ def _production(observers: Observers = list, *, has_metadata: bool = False) -> C
         token, workload = production.workload.issue_token(), production.workload
         async with production.connected(address, token, 600, observers(), **_patient()) as shop:
 
-            def place_order() -> Awaitable[object]:
+            def place_order() -> Any:
                 stub = shop.with_options(metadata={"request-id": "r-1234"}) if has_metadata else shop
                 return stub.place_order(workload.Cart(items=workload.ITEMS, note=workload.NOTE))
 

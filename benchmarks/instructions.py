@@ -32,7 +32,7 @@ _PATIENCE = (
     ("rpcfw._client.cluster.silence", "_PUNCTUAL_S"),
     ("rpcfw._protocols.dispatcher.connection_set", "_CHECK_INTERVAL_S"),
 )
-"""Durations after which calls take another path, or a periodic check runs. Under valgrind they would pass constantly."""
+"""Durations after which calls take another path, or a periodic check runs. Under valgrind they would always pass."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

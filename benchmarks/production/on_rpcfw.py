@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 import rpcfw
@@ -99,7 +99,7 @@ async def calling(address: str, token: str, **options: Any) -> AsyncIterator[Pla
     """Connect to the servers, and yield a function that makes one call. `options` go to `connected`."""
     async with connected(address, token, **options) as shop:
 
-        def place_order() -> Awaitable[Order]:
+        def place_order() -> Any:
             return shop.place_order(Cart(items=ITEMS, note=NOTE))
 
         check_order(await place_order(), Order, ORDER_NUMBER)

@@ -66,8 +66,9 @@ class Dispatcher(Counts):
         refused: the number of calls rejected before their handler ran.
     """
 
-    __slots__ = ("_calls", "_deadlines", "_loop", "_start_task", "background", "budget", "dev", "draining", "executors", "gate",
-                 "has_cache", "methods", "objects", "observers", "refused", "settings", "stopped")  # fmt: skip
+    __slots__ = ("_calls", "_deadlines", "_loop", "_start_task", "background", "budget", "dev", "draining",
+                 "executors", "gate", "has_cache", "methods", "objects", "observers", "refused", "settings",
+                 "stopped")  # fmt: skip
 
     def __init__(
         self,

@@ -69,7 +69,7 @@ def message_codec(
     """
     encode, decode = _python_codec(descriptor, form, plan, build, direction)
     layout = layout_of(descriptor, plan.type, build, **dataclasses.asdict(direction))
-    if layout is None:
+    if layout is None or choice.records is None:
         return encode, decode
     unchecked, check_size = size_guard(descriptor, plan.type)
 

@@ -6,6 +6,7 @@ datetimes, lists or other such classes. Any other type, and any unusual value, i
 
 from __future__ import annotations
 
+import abc
 import dataclasses
 import datetime
 import enum
@@ -123,7 +124,8 @@ def _check_type(declared: Any, *, in_model: bool = False) -> None:
 def _check_dataclass(cls: Any) -> None:
     """Reject a class unless assigning its fields has the same effect as calling it."""
     attributes = [inspect.getattr_static(cls, field.name, None) for field in dataclasses.fields(cls)]
-    _require(is_simple(cls) and type(cls) is type and cls.__getattribute__ is object.__getattribute__)
+    _require(cls.__getattribute__ is object.__getattribute__)
+    _require(is_simple(cls) and type(cls) in (type, abc.ABCMeta))
     _require(cls.__setattr__ is object.__setattr__ or cls.__dataclass_params__.frozen)
     _require(all(inspect.ismemberdescriptor(each) or not hasattr(each, "__get__") for each in attributes))
 
@@ -217,6 +219,7 @@ class _Layouts:
         )
         fields.sort(key=lambda field: field.number)
         is_described = self._is_described and kind == _MODEL
+        assert choice.records is not None
         return choice.records.Layout(kind, names, tuple(fields), self._lists, is_described)
 
     def _field(self, member: Member, field: Any, shape: Shape) -> _Field:

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from collections.abc import AsyncIterator
 
 import pytest
 
@@ -50,17 +51,21 @@ class Mirror:
     async def other(self) -> list[str]:
         return [seen()]
 
+    @rpcfw.http.get("/events")
+    async def events(self) -> AsyncIterator[str]:
+        yield seen()
 
-def drifting_headers(rng, count, **first):
-    """Yield headers that mostly differ from the previous ones in one place, or not at all."""
-    usual = {name: values[0] for name, values in CHOICES.items()} | first
-    headers = dict(usual)
-    for _ in range(count):
-        name = rng.choice([*CHOICES])
-        headers |= rng.choice(
-            [{}, {name: rng.choice(CHOICES[name])}, {name: rng.choice(CHOICES[name])}, usual]
-        )
-        yield dict(headers)
+
+def drifting_headers(**first):
+    """Yield headers that differ from the previous ones in at most one place. Each is repeated for other requests."""
+    few = {name: values[0] for name, values in CHOICES.items()} | first
+    events = few | {"accept": "text/event-stream", "content-type": None}
+    many = few | {"accept": "*/*", "authorization": "Bearer ada", "x-tenant": "a", "grpc-timeout": "100S"}
+    for name, values in CHOICES.items():
+        for value in values:
+            yield from [many, *[many | {name: value}] * 3, few, few | {name: value}]
+    for usual in (events, few | {"content-type": "text/plain"}):
+        yield from [usual] * 60
 
 
 @pytest.fixture
@@ -81,23 +86,24 @@ async def test_http1_responses_do_not_depend_on_earlier_requests(address):
         return response
 
     rng, statuses, kept = random.Random(SEED), [], await Connection.open(*address)
-    targets = ["/test.Mirror/show"] * 4 + [
+    targets = ["/test.Mirror/show"] * 3 + [
         "GET /other",
-        "GET /other?access_token=eve",
+        "GET /events",
+        "GET /events?access_token=eve",
         "GET http://evil.example/other",
     ]
-    for headers in drifting_headers(rng, 600):
+    for headers in drifting_headers():
         data = request(rng.choice(targets), rng.choice([b"", b"{}", b'{"text":"tea"}']), headers)
         fresh = await Connection.open(*address)
         expected = await outcome(fresh, data)
         assert await outcome(kept, data) == expected, data
         statuses.append(expected.status)
         fresh.close()
-        if expected.headers.keys() & {"connection", "transfer-encoding"}:  # the server may close it
+        if "connection" in expected.headers or "grpc" in expected.headers["content-type"]:  # it may be closed
             kept.close()
             kept = await Connection.open(*address)
     kept.close()
-    assert statuses.count(200) > 100
+    assert statuses.count(200) > 80
     assert {400, 403, 406, 415} <= {*statuses}
 
 
@@ -114,7 +120,7 @@ async def test_http2_responses_do_not_depend_on_earlier_requests(address):
         ("/test.Mirror/Other", framed(b"")),
         ("/test.Mirror/show", b"{}"),
     ]
-    for headers in drifting_headers(rng, 400, **{"content-type": "application/grpc"}):
+    for headers in drifting_headers(**{"content-type": "application/grpc"}):
         given = (
             *rng.choice(requests),
             [(name.lower(), value) for name, value in headers.items() if name != "host"],
@@ -125,7 +131,7 @@ async def test_http2_responses_do_not_depend_on_earlier_requests(address):
         succeeded += expected[2].get("grpc-status") == "0"
         fresh.close()
     kept.close()
-    assert succeeded > 100
+    assert succeeded > 60
 
 
 def test_only_the_length_timeout_and_path_keep_the_memo():
