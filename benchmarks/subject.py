@@ -16,7 +16,6 @@ import contextlib
 import dataclasses
 import enum
 import gc
-import glob
 import importlib
 import importlib.metadata
 import json
@@ -24,6 +23,7 @@ import os
 import resource
 import sys
 import threading
+import time
 from collections.abc import Callable
 from typing import Any, ClassVar
 
@@ -70,7 +70,7 @@ class Workload(enum.StrEnum):
     ONEWAY = "oneway"
     """Send a number without a reply. The calls that arrived are counted."""
     WORKERS = "workers"
-    """GET_ORDER by two client processes with many connections. No process is bound to a core."""
+    """Calls that compute, over many connections. No process is bound to a core."""
     COLD_START = "cold_start"
     """Start fresh interpreters, and measure the import, the first reply, and the memory of a server."""
     OFFERED_LOAD = "offered_load"
@@ -110,7 +110,7 @@ class Sample:
         client_cpu_s: processor time of the client's process.
         server_bytes: for IDLE, growth of the server's memory; None if the subject cannot measure it.
         figures: further results of a workload, by name with the unit.
-        server_cpu_s: processor time of the server's process; 0 if it was not measured.
+        server_cpu_s: processor time of the server's processes; 0 if it was not measured.
     """
 
     count: int
@@ -138,7 +138,7 @@ class Subject(abc.ABC):
     packages: ClassVar[tuple[str, ...]] = ()
     workloads: ClassVar[frozenset[Workload]]
     setting: ClassVar[str] = ""
-    depths: ClassVar[tuple[int, ...]] = (1, 8, 64, 256)
+    depths: ClassVar[tuple[int, ...]] = (1, 64, 256)
     pinned: ClassVar[bool] = True
 
     @abc.abstractmethod
@@ -180,12 +180,18 @@ def resident_bytes(pid: int | None = None) -> int:
 
 
 def server_cpu_s() -> float:
-    """Processor time of all threads of the server's process in seconds; 0 if Linux does not report it."""
-    total = 0
-    for thread in glob.iglob(f"/proc/{os.environ.get(SERVER_PID, '')}/task/*/schedstat"):
-        with contextlib.suppress(OSError), open(thread) as file:  # a thread that has just ended
-            total += int(file.read().split()[0])
-    return total / 1e9
+    """Return the CPU time of the server and the processes that it started; 0 if Linux does not report it.
+
+    The server leads a session. A process's clock includes its threads that have ended.
+    """
+    if SERVER_PID not in os.environ or sys.platform != "linux":
+        return 0.0
+    server, total = int(os.environ[SERVER_PID]), 0.0
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        with contextlib.suppress(OSError):  # a process that has just ended
+            if server in (pid, os.getsid(pid)):
+                total += time.clock_gettime(~pid << 3 | 2)  # the ID that clock_getcpuclockid(3) returns
+    return total
 
 
 def say(said: dict[str, Any]) -> None:
@@ -201,7 +207,8 @@ def say(said: dict[str, Any]) -> None:
 
 def _end_with_input() -> None:
     """End this process when its standard input is closed, so that it does not outlive the benchmark."""
-    sys.stdin.buffer.read()
+    while os.read(0, 4096):  # a buffered read would abort a failing server, and hide its error
+        pass
     os._exit(0)
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.catalog import Entry, Kind
 from benchmarks.processes import Process, RunningSubject, SubjectFailed
-from benchmarks.subject import WARM_UP, Task, Workload
+from benchmarks.subject import SERVER_PID, WARM_UP, Task, Workload, server_cpu_s
 
 
 def test_subject_that_cannot_be_imported_fails_with_the_reason(tmp_path: Path) -> None:
@@ -58,6 +58,24 @@ def test_task_that_fails_tells_the_subjects_own_words(tmp_path: Path) -> None:
 
 def _process(program: str, folder: Path) -> Process:
     return Process([sys.executable, "-c", f"{program}; sys.stdin.read()"], dict(os.environ), folder / "log")
+
+
+def test_the_cpu_time_of_a_server_includes_its_children_and_their_ended_threads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    child = (
+        "import json, sys, threading, time; "
+        "thread = threading.Thread(target=sum, args=[range(10_000_000)]); thread.start(); thread.join(); "
+        "print(json.dumps({'cpu_s': time.process_time()}), flush=True); sys.stdin.read()"
+    )
+    program = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {child!r}], process_group=0)"
+    process = _process(program, tmp_path)
+    try:
+        reported = process.answer(30.0)["cpu_s"]
+        monkeypatch.setenv(SERVER_PID, str(process.id))
+        assert server_cpu_s() >= reported
+    finally:
+        process.close()
 
 
 def test_an_answer_comes_whole_though_the_system_cuts_writes_short(tmp_path: Path) -> None:
