@@ -17,7 +17,6 @@ _SLOW = {
     Workload.CLIENT_STREAM: 0.6,
     Workload.ORDER_STREAM: 0.3,
     Workload.COLD_START: 2.0,
-    Workload.WORKERS: 1.5,
 }
 """Further seconds of slow workloads. Used for the estimate of the remaining time only."""
 LOADS = (10, 20, 30, 40, 50, 60, 70, 80, 90, 100)
@@ -76,9 +75,9 @@ class Stage:
 def stages(*, quick: bool, only: Collection[Workload] = ()) -> Sequence[Stage]:
     """All stages, or those of these workloads."""
     seconds = 0.1 if quick else 0.3
-    depths = (1, 64) if quick else (1, 8, 64, 256)
+    depths = (1, 64) if quick else (1, 64, 256)
     found = [Stage(Workload.GET_ORDER, depth, seconds) for depth in depths]
-    found += [Stage(Workload.ECHO, depth, seconds) for depth in (1, 64)]
+    found.append(Stage(Workload.ECHO, 1, seconds))
     found += [
         Stage(workload, 1, seconds)
         for workload in (
@@ -90,10 +89,10 @@ def stages(*, quick: bool, only: Collection[Workload] = ()) -> Sequence[Stage]:
             Workload.ORDER_STREAM,
             Workload.MANY_CLIENTS,
             Workload.ONEWAY,
-            Workload.WORKERS,
             Workload.COLD_START,
         )
     ]
+    found.append(Stage(Workload.WORKERS, 1, 0.3 if quick else 2.0))
     found.append(Stage(Workload.IDLE, 1_000, 0.0, peers=not quick, peer_rounds=1))
     if not quick:
         found.append(Stage(Workload.IDLE, 10_000, 0.0, peers=False))

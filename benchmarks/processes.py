@@ -5,6 +5,7 @@ children.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import dataclasses
 import json
 import os
@@ -27,6 +28,7 @@ _PATIENCE_S = 60.0
 """Seconds added to the duration of a task. Slow frameworks finish a stream that they have begun."""
 _PARTING_S = 2.0
 _POLL_S = 0.1
+_PR_SET_PDEATHSIG = 1
 
 
 class SubjectFailed(Exception):
@@ -140,6 +142,11 @@ class RunningSubject:
         )
         self._processes.append(process)
         return process
+
+
+def end_with_parent() -> None:
+    """Have Linux end this process with its parent, even if that is killed. Pass this as `preexec_fn`."""
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
 
 
 class Process:

@@ -59,11 +59,11 @@ def test_names_of_peers_are_read_from_their_files_without_importing_them() -> No
 
 def test_variant_takes_part_at_its_own_depths_and_a_peer_not_where_peers_do_not() -> None:
     every = frozenset(Workload)
-    variant, peer = Description("a", every, (1, 64), "", {}), Description("b", every, (1, 8, 64, 256), "", {})
+    variant, peer = Description("a", every, (1, 64), "", {}), Description("b", every, (1, 64, 256), "", {})
     plan = stages(quick=False)
     calls = [stage for stage in plan if stage.workload is Workload.GET_ORDER]
     assert [stage.depth for stage in calls if stage.takes(Kind.OURS, variant)] == [1, 64]
-    assert [stage.depth for stage in calls if stage.takes(Kind.PEER, peer)] == [1, 8, 64, 256]
+    assert [stage.depth for stage in calls if stage.takes(Kind.PEER, peer)] == [1, 64, 256]
     idle = [stage.depth for stage in plan if stage.workload is Workload.IDLE and stage.takes(Kind.PEER, peer)]
     assert idle == [1_000]
 
