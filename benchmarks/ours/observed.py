@@ -22,7 +22,8 @@ class _Nowhere(SpanExporter):
         return SpanExportResult.SUCCESS
 
 
-def _provider(ratio: float = 1.0) -> TracerProvider:
+def tracer_provider(ratio: float = 1.0) -> TracerProvider:
+    """Return a provider that samples this share of new traces, and discards their spans in batches."""
     provider = TracerProvider(sampler=ParentBased(TraceIdRatioBased(ratio)))
     provider.add_span_processor(BatchSpanProcessor(_Nowhere()))
     return provider
@@ -58,13 +59,13 @@ SUBJECTS: dict[str, Subject] = {
     "off": Observed("off", "no observers"),
     "metrics": Observed("metrics", "PrometheusMetrics()", lambda: [PrometheusMetrics()]),
     "traces": Observed(
-        "traces, 1 %", "Tracing(), TraceIdRatioBased(0.01)", lambda: [Tracing(_provider(0.01))]
+        "traces, 1 %", "Tracing(), TraceIdRatioBased(0.01)", lambda: [Tracing(tracer_provider(0.01))]
     ),
-    "all": Observed("traces, all", "Tracing()", lambda: [Tracing(_provider())]),
+    "all": Observed("traces, all", "Tracing()", lambda: [Tracing(tracer_provider())]),
     "log": Observed("access log, 1 %", "AccessLog(sample_ratio=0.01)", _sampled_log),
     "both": Observed(
         "metrics and traces, 1 %",
         "PrometheusMetrics(), Tracing(), TraceIdRatioBased(0.01)",
-        lambda: [PrometheusMetrics(), Tracing(_provider(0.01))],
+        lambda: [PrometheusMetrics(), Tracing(tracer_provider(0.01))],
     ),
 }
