@@ -3,7 +3,7 @@ ratios.
 
     python -m benchmarks [--quick] [--only get_order,echo] [--subjects rpcfw,grpc.aio] [--json FILE] [--compare OLD]
 
-`make bench` installs what it needs and runs it. It takes about 17 minutes on two cores, and much less with --quick.
+`make bench` installs what it needs and runs it. It takes about 15 minutes on two cores, and much less with --quick.
 """
 
 from __future__ import annotations
@@ -16,27 +16,27 @@ import sys
 from pathlib import Path
 from typing import NoReturn
 
-from benchmarks import compare, cpu_time, machine, model_serving, report
+from benchmarks import compare, cpu_time, figures, machine, model_serving, page, report
 from benchmarks.acceptance import criteria
 from benchmarks.catalog import Kind, chosen, entries
 from benchmarks.plan import QUICK_WARM_UP_S, stages
+from benchmarks.processes import ROOT, SubjectFailed
 from benchmarks.production import __main__ as production
 from benchmarks.progress import Bar
 from benchmarks.references import __main__ as references
-from benchmarks.results import Results, load, save
+from benchmarks.results import Failure, Results, load, save
 from benchmarks.runner import Runner
 from benchmarks.subject import WARM_UP, Workload
 
 _ROUNDS, _QUICK_ROUNDS = 3, 1
+_QUICK_S = 0.3
 
 
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks", description="rpcfw, its peers and the limits in one run, as ratios."
     )
-    parser.add_argument(
-        "--quick", action="store_true", help="a look, under 2 minutes: short samples, one round"
-    )
+    parser.add_argument("--quick", action="store_true", help="a rough result: short samples, one round")
     parser.add_argument("--only", metavar="WORKLOAD,...", default="", help=f"of {', '.join(Workload)}")
     parser.add_argument(
         "--subjects",
@@ -52,6 +52,7 @@ def _arguments() -> argparse.Namespace:
         "--compare", type=Path, metavar="OLD.json", help="name what got slower; exit code 1 if any did"
     )
     parser.add_argument("--results", type=Path, metavar="NEW.json", help="measure nothing; compare this file")
+    parser.add_argument("--publish", action="store_true", help="write the manual's tables and charts")
     parser.add_argument("--list", action="store_true", help="the subjects and workloads")
     arguments = parser.parse_args()
     arguments.only = _workloads(parser, arguments.only)
@@ -66,6 +67,8 @@ def _arguments() -> argparse.Namespace:
         parser.error(f"--rounds {arguments.rounds}: at least 1")
     if arguments.results and not arguments.compare:
         parser.error("--results NEW.json goes with --compare OLD.json")
+    if arguments.publish and not arguments.json:
+        parser.error("--publish requires --json FILE")
     return arguments
 
 
@@ -96,12 +99,29 @@ def _measure(arguments: argparse.Namespace) -> Results:
     return results
 
 
+def _add_series(results: Results, arguments: argparse.Namespace) -> None:
+    """Measure the production call and the CPU times, unless the run is limited to a selection."""
+    if arguments.only or arguments.subjects:
+        return
+    quick = (_QUICK_ROUNDS, _QUICK_S) if arguments.quick else None
+    print("measuring the production call and the CPU time per call", file=sys.stderr)
+    try:
+        results.series.append(production.measure(*quick or (production.ROUNDS, production.SECONDS)))
+    except SubjectFailed as error:
+        results.failures.append(Failure("production call", Kind.OURS, "calls per second", str(error)))
+    try:
+        comparisons = list(cpu_time.COMPARISONS.values())
+        cpu_time.measure(results, comparisons, *quick or (cpu_time.ROUNDS, cpu_time.SECONDS))
+    except SubjectFailed as error:
+        results.failures.append(Failure("rpcfw", Kind.OURS, "CPU time", str(error)))
+
+
 def _run_further_comparisons(arguments: argparse.Namespace) -> bool:
     """Run the separate comparisons, unless the run is limited to a selection. Return False if a subject fails."""
     if arguments.only or arguments.subjects:
         return True
     statuses = []
-    for comparison in (production, cpu_time, references, model_serving):
+    for comparison in (references, model_serving):
         print()
         statuses.append(comparison.main(["--rounds", "1", "--seconds", "0.5"] if arguments.quick else []))
     return 2 not in statuses
@@ -141,6 +161,7 @@ def main() -> int:
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell may have set it to be ignored
     try:
         results = _measure(arguments)
+        _add_series(results, arguments)
     except KeyboardInterrupt:
         print("interrupted; all processes are ended", file=sys.stderr)
         return 130
@@ -151,6 +172,9 @@ def main() -> int:
         found = [{**dataclasses.asdict(criterion), "met": criterion.met} for criterion in judged]
         save(results, arguments.json, {"acceptance": found})
         print(f"results: {arguments.json}")
+    if arguments.publish:
+        page.write(arguments.json, ROOT / "docs/internals/benchmarks.md")
+        figures.draw(results, ROOT / "docs/images")
     slower = _compare(old, results) if old is not None else 0
     try:
         is_measured = _run_further_comparisons(arguments)

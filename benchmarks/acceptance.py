@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Iterable
+from statistics import median
 
 from benchmarks.results import AWAITED, RPCFW, Cell, Results, Round, median_of, metric
 from benchmarks.subject import Workload
@@ -46,7 +47,16 @@ def criteria(results: Results) -> list[Criterion]:
         *_features(results),
         *_process(results),
         *_overload(results),
+        *_cpu_times(results),
     ]
+
+
+def _cpu_times(results: Results) -> Iterable[Criterion]:
+    for each in results.series:
+        if each.at_most is not None:
+            what = f"{each.table}: {each.title}, CPU time of the fastest other ({each.fastest})"
+            ratio = None if each.met is None else median(each.ratios)
+            yield Criterion("CPU time", what, each.at_most, ratio, at_most=True)
 
 
 def _calls(results: Results) -> Iterable[Criterion]:

@@ -1,9 +1,9 @@
-"""Compare the CPU time per call of rpcfw and another library that speaks the same protocol.
+"""Compare the CPU time per call of rpcfw and other subjects that make the same call.
 
-    python -m benchmarks.cpu_time [--rounds 7] [--seconds 1.0] [NAME ...]
+    python -m benchmarks.cpu_time [--rounds 7] [--seconds 0.5] [NAME ...]
 
-The two subjects of a comparison alternate, and ratios are computed within a round. To add a row to the table, add its
-subjects to `COMPARISONS`. The exit status is 1 if a target is missed, and 2 if a subject fails.
+The subjects of a table take turns, and ratios are computed within a round. To add a row or a table, add an entry to
+`COMPARISONS`. The exit status is 1 if a target is missed, and 2 if a subject fails.
 """
 
 from __future__ import annotations
@@ -11,103 +11,157 @@ from __future__ import annotations
 import argparse
 import contextlib
 import dataclasses
-import statistics
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Literal
 
-from benchmarks import machine
+from benchmarks import machine, report
 from benchmarks.catalog import Entry, Kind
 from benchmarks.processes import RunningSubject, SubjectFailed
+from benchmarks.results import RPCFW, Failure, Results, Round, Series, Side, SubjectInfo
 from benchmarks.subject import Sample, Task, Workload
-from benchmarks.tables import Table, number, times
+
+ROUNDS, SECONDS = 7, 0.5
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Comparison:
-    """Two subjects that make the same call.
+    """Subjects that make the same call, as a row of a table.
 
     Attributes:
+        table: the table's name, which is also its marker in the manual.
+        title: the row's first cell.
         ours: rpcfw's subject, as a name for `benchmarks.subject.load`.
-        theirs: the other library's subject.
-        target: the minimum ratio of the other library's CPU time to rpcfw's, or None if there is no target.
+        others: the subjects to compare with, by column heading. They can be rpcfw in another configuration.
+        at_most: the target for rpcfw's CPU time divided by that of the fastest other subject.
         side: the process whose CPU time is compared.
     """
 
+    table: str
+    title: str
     ours: str
-    theirs: str
-    target: float | None = None
-    side: Literal["server", "client"] = "server"
+    others: Mapping[str, str]
+    at_most: float | None = None
+    side: Side = "server"
     workload: Workload = Workload.GET_ORDER
     in_flight: int = 64
 
+    @property
+    def subjects(self) -> dict[str, str]:
+        """All subjects by column heading, beginning with rpcfw's."""
+        return {RPCFW: self.ours, **self.others}
 
-_GRPC_AIO = ("grpc_calls:rpcfw_server", "grpc_calls:grpc_aio_server")
-_PYGRPC_NATIVE = ("grpc_calls:rpcfw_server", "grpc_calls:pygrpc_native_server")
+
+def _http(verb: str, *, is_pydantic: bool) -> Comparison:
+    variant = f"pydantic_{verb}" if is_pydantic else verb
+    others = {"Django-Bolt": f"json_calls:bolt_{verb}", "BlackSheep": f"json_calls:blacksheep_{variant}"}
+    if is_pydantic:
+        others["FastAPI"] = f"json_calls:fastapi_{verb}"
+    title = f"{verb.upper()}, {'pydantic' if is_pydantic else 'dataclasses'}"
+    return Comparison("HTTP", title, f"json_calls:rpcfw_{variant}", others, at_most=0.7)
+
+
+_BURSTS = {"pygrpc-native": "grpc_calls:pygrpc_native_bursts", "grpc.aio": "grpc_calls:grpc_aio_bursts"}
+_STOCK = (
+    "grpc_calls:rpcfw_server",
+    {"pygrpc-native": "grpc_calls:pygrpc_native_server", "grpc.aio": "grpc_calls:grpc_aio_server"},
+)
+_CLIENTS = ("grpc_calls:rpcfw_client", {"grpc.aio": "grpc_calls:grpc_aio_client"})
 
 COMPARISONS = {
-    "json-get": Comparison("json_calls:rpcfw_get", "json_calls:fastapi_get", target=3),
-    "json-post": Comparison("json_calls:rpcfw_post", "json_calls:fastapi_post", target=3),
-    "grpc-64": Comparison(*_GRPC_AIO, target=5),
-    "grpc-lone": Comparison(*_GRPC_AIO, target=2.5, in_flight=1),
-    "grpc-item": Comparison(*_GRPC_AIO, target=15, workload=Workload.SERVER_STREAM, in_flight=1),
-    "grpc-1mib": Comparison(*_GRPC_AIO, target=1, workload=Workload.ECHO, in_flight=1),
-    "grpc-client": Comparison("grpc_calls:rpcfw_client", "grpc_calls:grpc_aio_client", 4, side="client"),
-    "pygrpc-64": Comparison(*_PYGRPC_NATIVE),
-    "pygrpc-lone": Comparison(*_PYGRPC_NATIVE, in_flight=1),
-    "pygrpc-item": Comparison(*_PYGRPC_NATIVE, workload=Workload.SERVER_STREAM, in_flight=1),
-    "pygrpc-1mib": Comparison(*_PYGRPC_NATIVE, workload=Workload.ECHO, in_flight=1),
+    "json-get": _http("get", is_pydantic=False),
+    "json-get-pydantic": _http("get", is_pydantic=True),
+    "json-post": _http("post", is_pydantic=False),
+    "json-post-pydantic": _http("post", is_pydantic=True),
+    "grpc-bursts": Comparison("gRPC", "Bursts of 64, dataclasses", "grpc_calls:rpcfw_bursts", _BURSTS, 0.75),
+    "grpc-bursts-pydantic": Comparison(
+        "gRPC", "Bursts of 64, pydantic", "grpc_calls:rpcfw_pydantic_bursts", _BURSTS, 0.75
+    ),
+    "grpc-64": Comparison("gRPC", "Stock client, 64 calls in flight", *_STOCK),
+    "grpc-lone": Comparison("gRPC", "Stock client, one call in flight", *_STOCK, in_flight=1),
+    "grpc-item": Comparison(
+        "gRPC", "Stock client, per stream item", *_STOCK, workload=Workload.SERVER_STREAM
+    ),
+    "grpc-1mib": Comparison(
+        "gRPC", "Stock client, echo of 1 MiB", *_STOCK, workload=Workload.ECHO, in_flight=1
+    ),
+    "grpc-client": Comparison("gRPC", "The client's CPU time, 64 calls in flight", *_CLIENTS, 0.25, "client"),
 }
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Result:
-    """The microseconds of CPU time per call of both subjects, with one value for each round."""
+def measure(results: Results, comparisons: Sequence[Comparison], rounds: int, seconds: float) -> None:
+    """Add the comparisons to `results`. Raises SubjectFailed if one of rpcfw's subjects fails.
 
-    comparison: Comparison
-    library: str
-    ours_us: Sequence[float]
-    theirs_us: Sequence[float]
-
-    @property
-    def ratios(self) -> list[float]:
-        """The other library's CPU time divided by rpcfw's, for each round."""
-        return [theirs / ours for ours, theirs in zip(self.ours_us, self.theirs_us, strict=True)]
-
-    @property
-    def meets_target(self) -> bool:
-        """Whether the median ratio reaches the target, if there is one."""
-        return self.comparison.target is None or statistics.median(self.ratios) >= self.comparison.target
-
-    @property
-    def verdict(self) -> str:
-        """The target and whether it is met, as shown in the table."""
-        if self.comparison.target is None:
-            return "none"
-        return f"{self.comparison.target:g}x, {'met' if self.meets_target else 'missed'}"
+    If another subject fails, it is left out, and `results.failures` has the reason.
+    """
+    for table in dict.fromkeys(each.table for each in comparisons):
+        with contextlib.ExitStack() as stack:
+            rows = [each for each in comparisons if each.table == table]
+            _measure_table(results, rows, _start(results, rows, stack), rounds, seconds)
 
 
-def measure(comparison: Comparison, rounds: int, seconds: float) -> Result:
-    """Run both subjects of a comparison, swapping their order in each round. Raises SubjectFailed."""
-    task = Task(comparison.workload, comparison.in_flight, seconds)
-    with contextlib.ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        ours, theirs = (
-            stack.enter_context(RunningSubject(Entry(module, kind, module), folder))
-            for module, kind in ((comparison.ours, Kind.OURS), (comparison.theirs, Kind.PEER))
+def _start(
+    results: Results, rows: Sequence[Comparison], stack: contextlib.ExitStack
+) -> dict[str, RunningSubject]:
+    """Start each subject once, and return those that are ready."""
+    folder, running = Path(stack.enter_context(tempfile.TemporaryDirectory())), {}
+    for module, name in {module: name for row in rows for name, module in row.subjects.items()}.items():
+        kind = Kind.OURS if name == RPCFW else Kind.PEER
+        subject = stack.enter_context(
+            RunningSubject(Entry(module, kind, f"{name} ({rows[0].table})"), folder)
         )
-        ours.described()
-        library = theirs.described().name
-        found: dict[RunningSubject, list[float]] = {ours: [], theirs: []}
-        for index in range(rounds):
-            for subject in (theirs, ours) if index % 2 else (ours, theirs):
-                found[subject].append(cpu_us(subject.measure(task), comparison.side))
-    return Result(comparison, library, found[ours], found[theirs])
+        try:
+            found = subject.described()
+        except SubjectFailed as error:
+            _leave_out(results, subject.entry, error)
+        else:
+            running[module] = subject
+            results.subjects.setdefault(
+                subject.entry.name, SubjectInfo(kind, module, found.setting, found.versions)
+            )
+    return running
 
 
-def cpu_us(sample: Sample, side: Literal["server", "client"]) -> float:
+def _measure_table(
+    results: Results,
+    rows: Sequence[Comparison],
+    running: dict[str, RunningSubject],
+    rounds: int,
+    seconds: float,
+) -> None:
+    """Measure all subjects in each round, in alternating order. Rows share the samples of a common subject."""
+
+    def turn(row: Comparison, module: str) -> tuple[str, Task, Side]:
+        return module, Task(row.workload, row.in_flight, seconds), row.side
+
+    found: dict[tuple[str, Task, Side], list[Round]]
+    found = {turn(row, module): [] for row in rows for module in row.subjects.values()}
+    for index in range(rounds):
+        for module, task, side in reversed(found) if index % 2 else found:
+            if module not in running:
+                continue
+            try:
+                sample = running[module].measure(task)
+                cpu_us(sample, side)
+            except SubjectFailed as error:
+                _leave_out(results, running.pop(module).entry, error)
+            else:
+                found[module, task, side].append(Round.of(dataclasses.replace(sample, latencies_us=[])))
+    for row in rows:
+        kept = {
+            name: found[turn(row, each)] if each in running else [] for name, each in row.subjects.items()
+        }
+        results.series.append(Series(row.table, row.title, kept, row.side, row.at_most))
+
+
+def _leave_out(results: Results, entry: Entry, error: SubjectFailed) -> None:
+    if entry.kind is Kind.OURS:
+        raise SubjectFailed(f"{entry.module}: {error}") from error
+    results.failures.append(Failure(entry.name, entry.kind, entry.module, str(error)))
+
+
+def cpu_us(sample: Sample, side: Side) -> float:
     """Return one side's CPU time per call in microseconds. Raises SubjectFailed if it was not measured."""
     cpu_s = sample.server_cpu_s if side == "server" else sample.client_cpu_s
     if not (cpu_s and sample.count):
@@ -115,46 +169,30 @@ def cpu_us(sample: Sample, side: Literal["server", "client"]) -> float:
     return cpu_s / sample.count * 1e6
 
 
-def table(results: dict[str, Result]) -> Table:
-    """Return a table with the medians of each comparison."""
-    rows = [
-        [
-            name,
-            result.comparison.side,
-            result.library,
-            number(statistics.median(result.ours_us)),
-            number(statistics.median(result.theirs_us)),
-            times(statistics.median(result.ratios)),
-            f"{times(min(result.ratios))} to {times(max(result.ratios))}",
-            result.verdict,
-        ]
-        for name, result in results.items()
-    ]
-    header = ["call", "side", "other library", "rpcfw", "other", "ratio", "range", "target"]
-    return Table("CPU time per call or stream item, in microseconds", header, rows)
-
-
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line and return the exit status."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("names", nargs="*", default=list(COMPARISONS), help=", ".join(COMPARISONS))
-    parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--seconds", type=float, default=1.0, help="the duration of each sample")
+    parser.add_argument("--rounds", type=int, default=ROUNDS)
+    parser.add_argument("--seconds", type=float, default=SECONDS, help="the duration of each sample")
     chosen = parser.parse_args(arguments)
     if unknown := [name for name in chosen.names if name not in COMPARISONS]:
         parser.error(f"unknown comparison {unknown[0]!r}; choose from {', '.join(COMPARISONS)}")
     if chosen.rounds < 1 or chosen.seconds <= 0:
         parser.error("--rounds and --seconds must be positive")
-    results = {}
-    for name in chosen.names:
-        try:
-            results[name] = measure(COMPARISONS[name], chosen.rounds, chosen.seconds)
-        except SubjectFailed as error:
-            print(f"error: {name}: {error}", file=sys.stderr)
-            return 2
-    note = "{cpu}, {cores} cores, {python}".format_map(machine.described())
-    print(dataclasses.replace(table(results), note=note).text())
-    return 0 if all(result.meets_target for result in results.values()) else 1
+    results = Results("", machine.described(), {}, {})
+    try:
+        measure(results, [COMPARISONS[name] for name in chosen.names], chosen.rounds, chosen.seconds)
+    except SubjectFailed as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 2
+    for table in report.series_tables(results.series).values():
+        print(table.text())
+    print("  {cpu}, {cores} cores, {python}".format_map(results.machine))
+    if results.failures:
+        print(report.failures(results.failures).text())
+        return 2
+    return int(any(each.met is False for each in results.series))
 
 
 if __name__ == "__main__":

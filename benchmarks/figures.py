@@ -1,4 +1,4 @@
-"""Draw the SVG charts of docs/internals/benchmarks.md from a results file.
+"""Draw the SVG charts of README.md and docs/internals/benchmarks.md from a results file.
 
 The background is transparent, and all colours are readable on white and on black.
 
@@ -12,13 +12,15 @@ import dataclasses
 import importlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 from benchmarks.catalog import Kind
+from benchmarks.cpu_time import COMPARISONS
 from benchmarks.plan import LOADS
 from benchmarks.results import AWAITED, RPCFW, Cell, Results, Round, load, median_of, metric
 from benchmarks.subject import Workload
-from benchmarks.tables import times
+from benchmarks.tables import number, times
 
 OURS, PEERS, GREY = "#3f7fd0", "#d9730d", "#768390"
 _COLOURS = {Kind.OURS: OURS, Kind.PEER: PEERS, Kind.LIMIT: GREY}
@@ -80,6 +82,7 @@ def draw(results: Results, folder: Path) -> list[Path]:
     folder.mkdir(parents=True, exist_ok=True)
     with pyplot.rc_context(_STYLE):
         drawings: dict[str, Callable[[], Any]] = {
+            "protocols": lambda: _protocols(pyplot, results),
             "throughput": lambda: _bars(pyplot, results, THROUGHPUT),
             "latency": lambda: _bars(pyplot, results, LATENCY),
             "streams": lambda: _bars(pyplot, results, STREAMS),
@@ -116,6 +119,52 @@ def shown(results: Results, panel: Panel) -> tuple[list[Cell], list[Cell]]:
         and judge.median(cell) > _BEYOND * max(others)
     ]
     return [cell for cell in cells if cell not in beyond], beyond
+
+
+def protocols(results: Results) -> dict[str, dict[str, float]]:
+    """Return the server's CPU time per call for each protocol: rpcfw's, and then that of the fastest peer."""
+    names = ("rpcfw, dataclasses", "rpcfw, pydantic")
+    native = {
+        cell.subject: cpu_us
+        for cell in results.cells_of(Workload.GET_ORDER, 64)
+        if (cpu_us := median_of(cell, lambda found: found.server_cpu_us))
+    }
+    peers = [cell.subject for cell in results.peers(Workload.GET_ORDER, 64) if cell.subject in native]
+    found = {}
+    if peers and {RPCFW, names[1]} <= native.keys():
+        peer = min(peers, key=native.__getitem__)
+        found["Native protocol"] = {names[0]: native[RPCFW], names[1]: native[names[1]], peer: native[peer]}
+    series = {(each.table, each.title): each for each in results.series}
+    for title, key in (("HTTP and JSON", "json-get"), ("gRPC", "grpc-bursts")):
+        plain, models = (
+            series.get((row.table, row.title)) for row in (COMPARISONS[key], COMPARISONS[f"{key}-pydantic"])
+        )
+        if plain and models and plain.fastest:
+            found[title] = {
+                names[0]: median(plain.cpu_us(RPCFW)),
+                names[1]: median(models.cpu_us(RPCFW)),
+                plain.fastest: median(plain.cpu_us(plain.fastest)),
+            }
+    return found
+
+
+def _protocols(pyplot: Any, results: Results) -> Any:
+    if not (found := protocols(results)):
+        return None
+    size = (_WIDTH, 1.25 * len(found) + 0.5)
+    figure, grid = pyplot.subplots(len(found), figsize=size, sharex=True, squeeze=False, layout="constrained")
+    figure.suptitle(
+        "Server CPU per call: rpcfw and the fastest measured peer (less is better)", weight="bold"
+    )
+    for axes, (title, cpu_us) in zip(grid[:, 0], found.items(), strict=True):
+        bars = axes.barh(list(cpu_us), list(cpu_us.values()), height=0.7, color=[OURS, OURS, PEERS])
+        axes.bar_label(bars, [f"{number(value)} µs" for value in cpu_us.values()], padding=5, color=GREY)
+        axes.invert_yaxis()
+        axes.margins(x=0.12)
+        axes.set_title(title, loc="left", fontsize=11)
+        axes.tick_params(length=0, labelbottom=False)
+        axes.spines[["top", "right", "bottom"]].set_visible(False)
+    return figure
 
 
 def _bars(pyplot: Any, results: Results, panels: Sequence[Panel]) -> Any:

@@ -4,17 +4,22 @@ Every server builds each reply from the same plain values, and every client read
 protobuf messages would skip the conversion to and from Python objects that rpcfw's dataclasses require.
 """
 
+# grpcio and the generated modules have no type hints.
+# mypy: disable-error-code="import-untyped, misc"
+
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import functools
 import importlib
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Any
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
+from typing import Any, ClassVar
 
 import grpc
+import ngh2
 
 import rpcfw
 from benchmarks import drive
@@ -27,6 +32,20 @@ from benchmarks.subject import LARGE_BYTES, STREAM_ITEMS, Sample, Task, Workload
 
 ORDERS = [order_fields(number) for number in range(KEPT)]
 TICKS = [tick_fields(number) for number in range(KEPT)]
+Client = Callable[[int], AbstractAsyncContextManager[Any]]
+
+_HEADERS = [  # like those of grpcio
+    (b":method", b"POST"),
+    (b":scheme", b"http"),
+    (b":path", b"/bench.Orders/GetOrder"),
+    (b":authority", HOST.encode()),
+    (b"content-type", b"application/grpc"),
+    (b"te", b"trailers"),
+    (b"grpc-accept-encoding", b"identity, deflate, gzip"),
+    (b"user-agent", b"benchmark"),
+]
+_NUMBER = orders_pb2.Number(value=ORDER_NUMBER).SerializeToString()
+_REQUEST = b"\0" + len(_NUMBER).to_bytes(4) + _NUMBER
 
 
 @dataclasses.dataclass
@@ -111,18 +130,82 @@ async def read_order(stub: Any) -> object:
     return order.id, order.user, [(item.sku, item.qty, item.price) for item in order.items], order.note
 
 
+class BurstConnection(asyncio.Protocol):
+    """A minimal client that sends a burst of calls in one write. A stock client cannot keep a server busy."""
+
+    def __init__(self) -> None:
+        self._http2 = ngh2.Connection(ngh2.Role.CLIENT)
+        self._bodies: dict[int, bytes] = {}
+        self._succeeded = self._closed = 0
+        self._replies: asyncio.Future[list[bytes]] = asyncio.Future()
+
+    def send(self, calls: int) -> asyncio.Future[list[bytes]]:
+        """Make the calls, and return their length-prefixed replies."""
+        self._bodies, self._succeeded, self._closed, self._replies = {}, 0, 0, asyncio.Future()
+        for _ in range(calls):
+            stream = self._http2.send_request(_HEADERS)
+            self._http2.send_data(stream, _REQUEST, end_stream=True)
+            self._bodies[stream] = b""
+        self._transport.write(self._http2.data_to_send())
+        return self._replies
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+        self._http2.initiate_connection()
+        self._http2.set_local_window_size(1 << 30)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if not self._replies.done():
+            self._replies.set_exception(exc or ConnectionError("the server closed the connection"))
+
+    def data_received(self, data: bytes) -> None:
+        self._http2.receive_data(data)
+        for event in self._http2.events():
+            if isinstance(event, ngh2.DataReceived):
+                self._bodies[event.stream_id] += event.data
+            elif isinstance(event, ngh2.TrailersReceived) and (b"grpc-status", b"0") in event.headers:
+                self._succeeded += 1
+            elif isinstance(event, ngh2.StreamClosed):
+                self._closed += 1
+        if self._closed > self._succeeded:
+            raise RuntimeError("a call ended without the status OK")  # asyncio passes it to connection_lost
+        if self._closed == len(self._bodies) and not self._replies.done():
+            self._replies.set_result(list(self._bodies.values()))
+        self._transport.write(self._http2.data_to_send())
+
+
+async def send_bursts(port: int, task: Task) -> Sample:
+    """Measure bursts of calls. Raises RuntimeError if a call fails or has a wrong reply."""
+    transport, connection = await asyncio.get_running_loop().create_connection(BurstConnection, HOST, port)
+    with closing(transport):
+        (reply,) = await connection.send(1)
+        check_order(orders_pb2.Order.FromString(reply[5:]), object, ORDER_NUMBER)
+
+        async def burst() -> None:
+            if await connection.send(task.in_flight) != [reply] * task.in_flight:
+                raise RuntimeError("the replies to the same request differ")
+
+        sample = await drive.keep_in_flight(burst, 1, task.seconds)
+    return dataclasses.replace(sample, count=sample.count * task.in_flight)
+
+
 class GrpcSubject(AsyncioPeer):
-    """A server that is called by `client` over one connection. Here, `Workload.ECHO` sends `LARGE_BYTES`."""
+    """A server that is called over one connection, by `client` or, if that is None, in bursts.
+
+    Here, `Workload.ECHO` sends `LARGE_BYTES`.
+    """
 
     workloads = frozenset({Workload.GET_ORDER, Workload.ECHO, Workload.SERVER_STREAM})
 
-    def __init__(self, client: Callable[[int], AbstractAsyncContextManager[Any]] = grpc_aio_client) -> None:
+    def __init__(self, client: Client | None = grpc_aio_client) -> None:
         self.client = client
 
     async def connect(self, port: int) -> Link:
         raise NotImplementedError("this subject has its own load generator")
 
     async def _work(self, port: int, task: Task) -> Sample:
+        if self.client is None:
+            return await send_bursts(port, task)
         body = os.urandom(LARGE_BYTES)
         async with self.client(port) as stub:
             await check_replies(stub, body)
@@ -147,10 +230,15 @@ class RpcfwServer(GrpcSubject):
     """rpcfw with its default settings, serving gRPC on the port of the native protocol."""
 
     name = "rpcfw"
-    packages = ("rpcfw", "ngh2", "protobuf", "uvloop")
+    packages: ClassVar[tuple[str, ...]] = ("rpcfw", "ngh2", "protobuf", "uvloop")
+    setting = "all defaults"
+
+    def __init__(self, client: Client | None = grpc_aio_client, service: type = Orders) -> None:
+        super().__init__(client)
+        self._service = service
 
     async def start(self) -> tuple[int, int]:
-        self._server = rpcfw.serve(Orders(), listen=f"tcp://{HOST}:0", protocols=[rpcfw.grpc.Grpc()])
+        self._server = rpcfw.serve(self._service(), listen=f"tcp://{HOST}:0", protocols=[rpcfw.grpc.Grpc()])
         await self._server.start()
         return self._server.endpoint.port, os.getpid()
 
@@ -167,10 +255,13 @@ class GrpcAioServer(GrpcSubject):
 
     name = "grpc.aio"
     packages = ("grpcio", "protobuf", "uvloop")
-    module = "grpc.aio"
+    setting = "asyncio API on uvloop, protobuf messages"
+
+    def server(self) -> Any:
+        return grpc.aio.server(options=OPTIONS)
 
     async def start(self) -> tuple[int, int]:
-        self._server = importlib.import_module(self.module).server(options=OPTIONS)
+        self._server = self.server()
         orders_pb2_grpc.add_OrdersServicer_to_server(OrdersServicer(), self._server)
         port = self._server.add_insecure_port(f"{HOST}:0")
         await self._server.start()
@@ -182,10 +273,17 @@ class PygrpcNativeServer(GrpcAioServer):
 
     name = "pygrpc-native"
     packages = ("pygrpc-native", "protobuf", "uvloop")
-    module = "pygrpc_native.aio"
+    setting = "asyncio API on uvloop, protobuf messages, one I/O thread for its one core"
+
+    def server(self) -> Any:
+        return importlib.import_module("pygrpc_native.aio").Server(options=OPTIONS, io_threads=1)
 
 
 SUBJECTS = {
+    "rpcfw_bursts": RpcfwServer(None),
+    "rpcfw_pydantic_bursts": RpcfwServer(None, ModelOrders),
+    "grpc_aio_bursts": GrpcAioServer(None),
+    "pygrpc_native_bursts": PygrpcNativeServer(None),
     "rpcfw_server": RpcfwServer(),
     "grpc_aio_server": GrpcAioServer(),
     "pygrpc_native_server": PygrpcNativeServer(),

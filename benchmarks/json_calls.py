@@ -1,15 +1,20 @@
-"""Subjects that serve the same JSON calls over HTTP: rpcfw and FastAPI.
+"""Subjects that serve the same JSON calls over HTTP: rpcfw, FastAPI, Django-Bolt and BlackSheep.
 
-Both use the same pydantic models and receive the same requests. The load generator is minimal, because a full HTTP
-client is too slow to keep rpcfw busy, and a server that sleeps between requests also pays for waking up.
+All servers receive the same requests, and return an order that they keep in memory. The load generator is minimal,
+because a full HTTP client is too slow to keep them busy, and a server that sleeps between requests also pays for waking
+up.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import functools
 import os
+import socket
+import subprocess
+import sys
 from typing import Any
 
 import fastapi
@@ -17,13 +22,18 @@ import httptools
 import pydantic
 
 import rpcfw
-from benchmarks import drive
+from benchmarks import drive, orders
 from benchmarks.peers.contents import KEPT, ORDER_NUMBER, check_order, order_fields
 from benchmarks.peers.links import HOST, AsyncioPeer, Link
 from benchmarks.peers.on_fastapi import FastApi, Order
+from benchmarks.processes import end_with_parent
 from benchmarks.subject import Sample, Task, Workload
 
 ORDERS = [Order(**order_fields(number)) for number in range(KEPT)]
+DATACLASS_ORDERS = [
+    orders.Order(**{**row, "items": [orders.Item(**item) for item in row["items"]]})
+    for row in map(order_fields, range(KEPT))
+]
 
 HEADERS = f"Host: {HOST}\r\nAccept: */*\r\nAccept-Encoding: gzip, deflate\r\nUser-Agent: benchmark\r\n"
 _BODY = f'{{"number":{ORDER_NUMBER}}}'
@@ -50,6 +60,26 @@ class Orders:
     @rpcfw.http.post("/find")
     async def find_order(self, query: Query) -> Order:
         return ORDERS[query.number]
+
+
+@dataclasses.dataclass
+class DataclassQuery:
+    """The body of the POST request, as a dataclass."""
+
+    number: int
+
+
+@rpcfw.service
+class DataclassOrders:
+    """The routes in rpcfw, with dataclasses."""
+
+    @rpcfw.http.get("/orders/{number}")
+    async def get_order(self, number: int) -> orders.Order:
+        return DATACLASS_ORDERS[number]
+
+    @rpcfw.http.post("/find")
+    async def find_order(self, query: DataclassQuery) -> orders.Order:
+        return DATACLASS_ORDERS[query.number]
 
 
 class Connection(asyncio.Protocol):
@@ -112,15 +142,22 @@ class RpcfwJson(JsonSubject):
 
     name = "rpcfw"
     packages = ("rpcfw", "pydantic", "uvloop", "httptools")
+    setting = "all defaults"
+
+    def __init__(self, request: bytes, service: type) -> None:
+        super().__init__(request)
+        self._service = service
 
     async def start(self) -> tuple[int, int]:
-        self._server = rpcfw.serve(Orders(), listen=f"tcp://{HOST}:0", protocols=[rpcfw.http.Http()])
+        self._server = rpcfw.serve(self._service(), listen=f"tcp://{HOST}:0", protocols=[rpcfw.http.Http()])
         await self._server.start()
         return self._server.endpoint.port, os.getpid()
 
 
 class FastApiJson(JsonSubject, FastApi):
     """FastAPI on uvicorn, with async endpoints and no access log."""
+
+    setting = "uvicorn with uvloop and httptools, pydantic models, no access log"
 
     def application(self) -> fastapi.FastAPI:
         app = fastapi.FastAPI(openapi_url=None)
@@ -136,9 +173,67 @@ class FastApiJson(JsonSubject, FastApi):
         return app
 
 
+class JsonProgram(JsonSubject):
+    """A server that runs as a program of its own. `arguments` follow ``python -m``, and get a ``--port``."""
+
+    def __init__(self, request: bytes, arguments: str) -> None:
+        super().__init__(request)
+        self._arguments = arguments.split()
+
+    async def start(self) -> tuple[int, int]:
+        self.versions()  # raises an error that names a missing package
+        with socket.create_server(
+            (HOST, 0)
+        ) as probe:  # these servers do not report a port that the system chose
+            port = probe.getsockname()[1]
+        server = self._server = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", *self._arguments, "--host", HOST, "--port", str(port)),
+            stdin=subprocess.DEVNULL,
+            stdout=sys.stderr,
+            preexec_fn=end_with_parent,
+        )
+        while server.returncode is None:
+            await asyncio.sleep(0.05)
+            with contextlib.suppress(ConnectionRefusedError), socket.create_connection((HOST, port)):
+                return port, server.pid
+        raise SystemExit(1)  # without a message, so that the server's error is the last line of the log
+
+
+class DjangoBolt(JsonProgram):
+    """Django-Bolt, which serves from Rust. It does not support pydantic models."""
+
+    name = "Django-Bolt"
+    packages = ("django-bolt", "django", "msgspec", "uvloop")
+    setting = "runbolt with one process, msgspec Structs, no logging, compression, middleware or response validation"
+
+    async def start(self) -> tuple[int, int]:
+        if sys.version_info < (3, 12):
+            raise SystemExit("requires Python 3.12 or later; run `make bench PYTHON=python3.13`")
+        return await super().start()
+
+
+class BlackSheep(JsonProgram):
+    """BlackSheep on granian, which serves from Rust."""
+
+    name = "BlackSheep"
+    packages = ("blacksheep", "granian", "msgspec", "pydantic", "uvloop")
+    setting = "granian with one worker and uvloop, JSON by msgspec or pydantic, no access log or WebSocket"
+
+
+_BOLT = "benchmarks.peers.bolt_app --processes 1 --no-admin"
+_GRANIAN = (
+    "granian --interface asgi --workers 1 --loop uvloop --http 1 --no-ws benchmarks.peers.blacksheep_app"
+)
+
 SUBJECTS = {
-    "rpcfw_get": RpcfwJson(GET),
-    "rpcfw_post": RpcfwJson(POST),
-    "fastapi_get": FastApiJson(GET),
-    "fastapi_post": FastApiJson(POST),
+    f"{name}_{verb}": subject
+    for verb, request in (("get", GET), ("post", POST))
+    for name, subject in {
+        "rpcfw": RpcfwJson(request, DataclassOrders),
+        "rpcfw_pydantic": RpcfwJson(request, Orders),
+        "fastapi": FastApiJson(request),
+        "bolt": DjangoBolt(request, _BOLT),
+        "blacksheep": BlackSheep(request, f"{_GRANIAN}:with_structs --factory"),
+        "blacksheep_pydantic": BlackSheep(request, f"{_GRANIAN}:with_pydantic --factory"),
+    }.items()
 }

@@ -176,6 +176,7 @@ class Comparison:
         """Return the cells of the table. The last one is "met" or "missed"."""
         ours, theirs = samples[self.subject], samples[self.baseline]
         pairs = list(zip(ours, theirs, strict=True))
+        show: Callable[[float], str]
         if self.is_cost:
             values = [_server_us(one) - _server_us(other) for one, other in pairs]
             show, is_met = "{:.1f} µs".format, median(values) <= self.target

@@ -6,18 +6,19 @@ python -m benchmarks.page benchmarks/results/latest.json docs/internals/benchmar
 from __future__ import annotations
 
 import argparse
+import re
 from pathlib import Path
 
-from benchmarks.report import heading, whole
-from benchmarks.results import RPCFW, Cell, Results, load, metric
+from benchmarks.report import heading, series_tables, whole
+from benchmarks.results import RPCFW, Cell, Results, load, median_of, metric
 from benchmarks.subject import Workload
-from benchmarks.tables import Table
+from benchmarks.tables import Table, number, times
 
-_BEGIN, _END = "<!-- summary -->", "<!-- end of summary -->"
+_MARKED = re.compile(r"<!-- ([\w -]+) -->\n.*?<!-- end of \1 -->", re.DOTALL)
 
 
-def summary(results: Results) -> str:
-    """Return a Markdown table that compares rpcfw with the other libraries."""
+def summary(results: Results) -> Table:
+    """Return a table that compares rpcfw with the other libraries."""
     ours = results.cell(Workload.GET_ORDER, 64, RPCFW)
     rows = []
     cells = filter(None, [ours, *results.peers(Workload.GET_ORDER, 64)])
@@ -33,7 +34,24 @@ def summary(results: Results) -> str:
             ]
         )
     columns = ["Library", "Calls per second", "rpcfw's rate in comparison", "Median latency of a single call"]
-    return Table("summary", columns, rows).markdown().partition("\n\n")[2].strip()
+    return Table("summary", columns, rows)
+
+
+def workers(results: Results) -> Table:
+    """Return a table that compares two workers with one, and shows how many cores each side used."""
+    rows = [
+        [
+            cell.subject,
+            number(_figure(cell)),
+            times(results.ratio(cell, results.reference(cell))),
+            number(median_of(cell, lambda found: found.server_cpu_us * found.per_s / 1e6)),
+            number(median_of(cell, lambda found: found.client_cpu_us * found.per_s / 1e6)),
+            f"{number(median_of(cell, lambda found: found.server_cpu_us))} µs",
+        ]
+        for cell in results.cells_of(Workload.WORKERS, 1)
+    ]
+    columns = ["Server", "Calls per second", "Relative to one worker", "Cores used by the server"]
+    return Table("workers", [*columns, "Cores used by the client", "Server CPU per call"], rows)
 
 
 def _figure(cell: Cell) -> float:
@@ -41,11 +59,20 @@ def _figure(cell: Cell) -> float:
 
 
 def filled(page: str, results: Results) -> str:
-    """Return a page with the summary between its markers. Raises ValueError if the page lacks them."""
-    if page.count(_BEGIN) != 1 or page.count(_END) != 1:
-        raise ValueError(f"the page needs {_BEGIN!r} and {_END!r}, once each")
-    before, _, rest = page.partition(_BEGIN)
-    return f"{before}{_BEGIN}\n\n{summary(results)}\n\n{_END}{rest.partition(_END)[2]}"
+    """Return a page with each table between its markers, ``<!-- NAME -->`` and ``<!-- end of NAME -->``.
+
+    Raises ValueError if the page lacks the summary's markers.
+    """
+    if "summary" not in _MARKED.findall(page):
+        raise ValueError("the page needs '<!-- summary -->' and '<!-- end of summary -->'")
+    tables = {"summary": summary(results), "workers": workers(results), **series_tables(results.series)}
+
+    def replacement(marked: re.Match[str]) -> str:
+        name = marked[1]
+        text = tables[name].markdown().partition("\n\n")[2] if name in tables else "Not measured in this run."
+        return f"<!-- {name} -->\n\n{text}\n\n<!-- end of {name} -->"
+
+    return _MARKED.sub(replacement, page)
 
 
 def all_figures(results: Results) -> str:
@@ -58,17 +85,22 @@ def all_figures(results: Results) -> str:
     )
 
 
+def write(file: Path, page: Path) -> None:
+    """Write the tables of a results file into a page, and into the README file beside the results."""
+    results = load(file)
+    page.write_text(filled(page.read_text(encoding="utf-8"), results), encoding="utf-8")
+    file.with_name("README.md").write_text(all_figures(results), encoding="utf-8")
+
+
 def main() -> None:
     """Run the command line."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("file", type=Path, help="the output of `python -m benchmarks --json`")
-    parser.add_argument("page", type=Path, help="the page whose summary is replaced")
+    parser.add_argument("page", type=Path, help="the page whose tables are replaced")
     arguments = parser.parse_args()
-    results = load(arguments.file)
-    arguments.page.write_text(filled(arguments.page.read_text(encoding="utf-8"), results), encoding="utf-8")
-    arguments.file.with_name("README.md").write_text(all_figures(results), encoding="utf-8")
+    write(arguments.file, arguments.page)
 
 
 if __name__ == "__main__":

@@ -8,18 +8,21 @@ from __future__ import annotations
 import argparse
 from collections.abc import Iterable, Sequence
 from pathlib import Path
+from statistics import median
 
 from benchmarks.acceptance import Criterion, criteria
 from benchmarks.catalog import Kind
 from benchmarks.plan import Stage
 from benchmarks.results import (
     AWAITED,
+    PRODUCTION,
     RPCFW,
     Cell,
     Failure,
     Metric,
     Results,
     Round,
+    Series,
     load,
     median_of,
     metric,
@@ -39,7 +42,7 @@ _NOTES = {
     Workload.ORDER_STREAM: "2,000 Orders from the server.",
     Workload.MANY_CLIENTS: "16 tasks, each on a connection of its own, one call in flight.",
     Workload.ONEWAY: "Calls without a reply; what arrived counts.",
-    Workload.WORKERS: "2 client processes with 64 calls in flight each; clients and workers share all cores.",
+    Workload.WORKERS: "Clients and workers share all cores. The table of subjects describes the load.",
     Workload.IDLE: "What the server's memory grows by for each connection, used once.",
     Workload.COLD_START: "Medians of 5 imports in each round; memory of the server after 1,000 calls.",
     Workload.OVERLOAD: "An open loop at three times the peak of a closed one, onset included. Latencies from when due.",
@@ -61,7 +64,69 @@ def tables(results: Results) -> list[Table]:
                 found.append(_offered(results, loads))
         else:
             found.append(_stage(results, workload, depth))
+    return [*found, *series_tables(results.series).values()]
+
+
+def series_tables(series: Sequence[Series]) -> dict[str, Table]:
+    """Return the tables of the production call and of CPU times, by their names."""
+    found = {}
+    for name in dict.fromkeys(each.table for each in series):
+        rows = [each for each in series if each.table == name]
+        found[name] = _production(rows[0]) if name == PRODUCTION else _cpu_times(name, rows)
     return found
+
+
+def _cpu_times(name: str, series: Sequence[Series]) -> Table:
+    subjects = list(dict.fromkeys(subject for each in series for subject in each.rounds))
+    rows = []
+    for each in series:
+        row = [each.title]
+        for subject in subjects:
+            absent = "not measured" if subject in each.rounds else ""
+            row.append(_microseconds(found) if (found := each.cpu_us(subject)) else absent)
+        met = {True: "met", False: "missed", None: "not checked"}[each.met]
+        rows.append([*row, *_ratio(each.ratios), "" if each.at_most is None else f"{each.at_most:g}x, {met}"])
+    other = subjects[1] if len(subjects) == 2 else "the fastest other"
+    header = ["Measurement", *subjects, f"rpcfw relative to {other}", "Range", "Target, at most"]
+    return Table(f"CPU time per call: {name}", header, rows)
+
+
+def rate_ratios(series: Series, subject: str) -> list[float]:
+    """Return rpcfw's calls per second divided by a subject's, for each round."""
+    pairs = zip(series.rounds[RPCFW], series.rounds[subject], strict=False)
+    return [ours.per_s / theirs.per_s for ours, theirs in pairs]
+
+
+def _production(series: Series) -> Table:
+    rows = [
+        [
+            subject,
+            number(median(each.per_s for each in rounds)),
+            _microseconds([each.client_cpu_us for each in rounds]),
+            _microseconds([each.server_cpu_us for each in rounds]),
+            *_ratio([] if subject == RPCFW else rate_ratios(series, subject)),
+        ]
+        for subject, rounds in series.rounds.items()
+        if rounds
+    ]
+    header = [
+        "Library",
+        "Calls per second",
+        "Client CPU",
+        "Server CPU",
+        "rpcfw's rate in comparison",
+        "Range",
+    ]
+    return Table(series.title, header, rows)
+
+
+def _microseconds(values: Sequence[float]) -> str:
+    return f"{number(median(values))} µs"
+
+
+def _ratio(ratios: Sequence[float]) -> list[str]:
+    """Return the cells for the median and the range."""
+    return [times(median(ratios)), f"{times(min(ratios))} to {times(max(ratios))}"] if ratios else ["", ""]
 
 
 def _stage(results: Results, workload: Workload, depth: int) -> Table:
@@ -249,7 +314,7 @@ def _subjects(results: Results) -> Table:
     return Table("subjects", ["subject", "setting", "versions"], rows, numbers=False)
 
 
-def _failures(found: Sequence[Failure]) -> Table:
+def failures(found: Sequence[Failure]) -> Table:
     """Subjects that could not be measured."""
     rows = [[failure.subject, failure.what, failure.reason] for failure in found]
     return Table("not measured", ["subject", "what", "why"], rows, numbers=False)
@@ -271,7 +336,7 @@ def whole(results: Results, *, markdown: bool = False, judged: bool = True) -> s
     """The whole report, or without the goals."""
     parts = [*tables(results), *([acceptance(criteria(results))] if judged else []), _subjects(results)]
     if results.failures:
-        parts.append(_failures(results.failures))
+        parts.append(failures(results.failures))
     rendered = [part.markdown() if markdown else part.text() for part in parts]
     return "\n\n".join([heading(results), *rendered])
 

@@ -11,7 +11,7 @@ import json
 import statistics
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from benchmarks.catalog import Kind
 from benchmarks.subject import LARGE_BYTES, Sample, Workload
@@ -20,6 +20,9 @@ FORMAT = 1
 MAX_LATENCIES = 200
 """Number of latencies of a sample that are saved."""
 RPCFW, AWAITED = "rpcfw", "raw uvloop, awaited"
+PRODUCTION = "production"
+"""The table of the production call."""
+Side = Literal["server", "client"]
 _MIB, _KIB = 1 << 20, 1 << 10
 
 
@@ -93,6 +96,51 @@ class SubjectInfo:
 
 
 @dataclasses.dataclass(slots=True)
+class Series:
+    """The interleaved rounds of subjects that make the same call, which are compared by CPU time.
+
+    Attributes:
+        table: the table that shows it.
+        title: the call.
+        rounds: by the name of each subject, beginning with rpcfw's. A subject that failed has none.
+        side: the process whose CPU time is compared.
+        at_most: the target for `ratios`, if there is one.
+    """
+
+    table: str
+    title: str
+    rounds: dict[str, list[Round]]
+    side: Side = "server"
+    at_most: float | None = None
+
+    def cpu_us(self, subject: str) -> list[float]:
+        """Return a subject's CPU time per call in each round."""
+        found = self.rounds.get(subject, [])
+        return [each.server_cpu_us if self.side == "server" else each.client_cpu_us for each in found]
+
+    @property
+    def fastest(self) -> str | None:
+        """The other subject with the lowest median CPU time; None if all failed."""
+        others = [name for name in list(self.rounds)[1:] if self.rounds[name]]
+        return min(others, key=lambda name: statistics.median(self.cpu_us(name)), default=None)
+
+    @property
+    def ratios(self) -> list[float]:
+        """rpcfw's CPU time divided by that of the fastest other subject, for each round."""
+        if self.fastest is None:
+            return []
+        pairs = zip(self.cpu_us(RPCFW), self.cpu_us(self.fastest), strict=True)
+        return [ours / theirs for ours, theirs in pairs]
+
+    @property
+    def met(self) -> bool | None:
+        """Whether the median ratio meets the target; None if there is no target or a subject failed."""
+        if self.at_most is None or not all(self.rounds.values()):
+            return None
+        return statistics.median(self.ratios) <= self.at_most
+
+
+@dataclasses.dataclass(slots=True)
 class Results:
     """The results of a run."""
 
@@ -103,6 +151,7 @@ class Results:
     subjects: dict[str, SubjectInfo] = dataclasses.field(default_factory=dict)
     cells: list[Cell] = dataclasses.field(default_factory=list)
     failures: list[Failure] = dataclasses.field(default_factory=list)
+    series: list[Series] = dataclasses.field(default_factory=list)
 
     def cell(self, workload: Workload, depth: int, subject: str) -> Cell | None:
         """The results of one subject, if it has at least one round."""
@@ -245,11 +294,12 @@ def selected(ordered: list[float], most: int) -> list[float]:
 def save(results: Results, path: Path, extra: dict[str, Any]) -> None:
     """Write a results file, with a line for each subject and workload."""
     document = {"format": FORMAT, **dataclasses.asdict(results), **extra}
-    cells = document.pop("cells")
-    head = json.dumps(document, indent=1)
-    lines = ",\n".join(json.dumps(cell, separators=(",", ":")) for cell in cells)
+    lists = ""
+    for key in ("cells", "series"):
+        lines = ",\n".join(json.dumps(each, separators=(",", ":")) for each in document.pop(key))
+        lists += f',\n "{key}": [\n{lines}\n]'
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(f'{head[:-2]},\n "cells": [\n{lines}\n]}}\n', encoding="utf-8")
+    path.write_text(f"{json.dumps(document, indent=1)[:-2]}{lists}}}\n", encoding="utf-8")
 
 
 def load(path: Path) -> Results:
@@ -271,6 +321,10 @@ def load(path: Path) -> Results:
         for name, info in document["subjects"].items()
     }
     failures = [Failure(**{**found, "kind": Kind(found["kind"])}) for found in document["failures"]]
+    series = [Series(**found) for found in document.get("series", [])]
+    for each in series:
+        rounds: dict[str, Any] = each.rounds
+        each.rounds = {name: [Round(**fields) for fields in found] for name, found in rounds.items()}
     return Results(
         document["date"],
         document["machine"],
@@ -279,4 +333,5 @@ def load(path: Path) -> Results:
         subjects,
         cells,
         failures,
+        series,
     )

@@ -1,19 +1,24 @@
 """gRPC's own Python library, its asyncio API, on uvloop."""
 
+# grpcio and the generated modules have no type hints.
+# mypy: disable-error-code="import-untyped, misc, no-any-return"
+
 from __future__ import annotations
 
+import importlib
 import os
 from collections.abc import AsyncIterator
 from typing import Any
 
-import grpc
+import grpc as grpc  # noqa: PLC0414  # model_serving.py imports it from here
 
 from benchmarks.peers.contents import BLOB, KEPT, order_fields, tick_fields
 from benchmarks.peers.links import HOST, STREAMS, UNARY, AsyncioPeer, Link
 from benchmarks.peers.schemas import generated
 
 with generated("python", "grpc_python"):
-    from peers import orders_pb2, orders_pb2_grpc
+    orders_pb2: Any = importlib.import_module("peers.orders_pb2")
+    orders_pb2_grpc: Any = importlib.import_module("peers.orders_pb2_grpc")
 
 OPTIONS = [("grpc.max_send_message_length", -1), ("grpc.max_receive_message_length", -1)]
 TICKS = [orders_pb2.Tick(**tick_fields(number)) for number in range(KEPT)]

@@ -1,6 +1,6 @@
-"""Compare production calls per second in rpcfw, grpc.aio and FastAPI.
+"""Compare production calls per second in rpcfw, with and without tracing, grpc.aio and FastAPI.
 
-    python -m benchmarks.production [--rounds 9] [--seconds 1.0] [--baseline CHECKOUT]
+    python -m benchmarks.production [--rounds 7] [--seconds 1.0] [--baseline CHECKOUT]
 
 The subjects alternate, and ratios are computed within a round. The exit status is 1 if the target is missed, and 2 if a
 subject fails.
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import dataclasses
 import os
 import sys
 import tempfile
@@ -17,29 +18,29 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
 
-from benchmarks import machine
+from benchmarks import machine, report
 from benchmarks.catalog import Entry, Kind
-from benchmarks.cpu_time import cpu_us
 from benchmarks.processes import ROOT, RunningSubject, SubjectFailed
-from benchmarks.subject import Sample, Task, Workload
-from benchmarks.tables import Table, number, times
+from benchmarks.results import PRODUCTION, RPCFW, Round, Series
+from benchmarks.subject import Task, Workload
 
 IN_FLIGHT = 64
-OURS = "rpcfw"
+ROUNDS, SECONDS = 7, 1.0
 PEERS = {"grpc.aio": "production.on_grpc_aio", "FastAPI": "production.on_fastapi"}
-TARGETS = {"grpc.aio": 20}
-"""The minimum ratio of rpcfw's rate to that of another subject."""
+TARGET = 20
+"""The minimum ratio of rpcfw's rate to that of grpc.aio."""
 _NOTE = (
     "Each subject's three servers share one process and core. Every subject caches verified tokens, and checks their "
     "expiry on each call. {cpu}, {cores} cores, {python}"
 )
 
 
-def measure(rounds: int, seconds: float, baseline: Path | None = None) -> dict[str, list[Sample]]:
-    """Return each subject's sample of each round. Raises SubjectFailed."""
+def measure(rounds: int, seconds: float, baseline: Path | None = None) -> Series:
+    """Return each subject's rounds. Raises SubjectFailed."""
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        entries = [Entry("production.on_rpcfw", Kind.OURS, OURS)]
+        entries = [Entry("production.on_rpcfw", Kind.OURS, RPCFW)]
+        entries.append(Entry("production.traced", Kind.OURS, "rpcfw, tracing 1% of calls"))
         if baseline is not None:  # this checkout's benchmark, with the other checkout's library
             (folder / "rpcfw").symlink_to(baseline.resolve() / "rpcfw")
             environment = {"PYTHONSAFEPATH": "1", "PYTHONPATH": f"{folder}{os.pathsep}{ROOT}"}
@@ -50,21 +51,21 @@ def measure(rounds: int, seconds: float, baseline: Path | None = None) -> dict[s
             logs = Path(tempfile.mkdtemp(dir=folder))
             subjects[entry.name] = stack.enter_context(RunningSubject(entry, logs))
             subjects[entry.name].described()
-        samples: dict[str, list[Sample]] = {name: [] for name in subjects}
+        samples: dict[str, list[Round]] = {name: [] for name in subjects}
         for index in range(rounds):
             for name in reversed(samples) if index % 2 else samples:
                 sample = subjects[name].measure(Task(Workload.GET_ORDER, IN_FLIGHT, seconds))
                 if not sample.count:
                     raise SubjectFailed(f"{name} completed no calls; increase --seconds")
-                samples[name].append(sample)
-    return samples
+                samples[name].append(Round.of(dataclasses.replace(sample, latencies_us=[])))
+    return Series(PRODUCTION, f"The production call, {IN_FLIGHT} in flight", samples)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line and return the exit status."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--rounds", type=int, default=9)
-    parser.add_argument("--seconds", type=float, default=1.0, help="the duration of each sample")
+    parser.add_argument("--rounds", type=int, default=ROUNDS)
+    parser.add_argument("--seconds", type=float, default=SECONDS, help="the duration of each sample")
     parser.add_argument("--baseline", type=Path, metavar="CHECKOUT", help="also measure this built checkout")
     chosen = parser.parse_args(arguments)
     if chosen.rounds < 1 or chosen.seconds <= 0:
@@ -72,24 +73,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if chosen.baseline is not None and not (chosen.baseline / "rpcfw/__init__.py").is_file():
         parser.error(f"--baseline must be a checkout of rpcfw, got {chosen.baseline}")
     try:
-        samples = measure(chosen.rounds, chosen.seconds, chosen.baseline)
+        series = measure(chosen.rounds, chosen.seconds, chosen.baseline)
     except SubjectFailed as error:
         print(f"error: production call: {error}", file=sys.stderr)
         return 2
-    rates = {name: [each.count / each.elapsed_s for each in found] for name, found in samples.items()}
-    rows, is_met = [], True
-    for name, found in samples.items():
-        client, server = (median(cpu_us(each, side) for each in found) for side in ("client", "server"))
-        ratios = [ours / theirs for ours, theirs in zip(rates[OURS], rates[name], strict=True)]
-        ratio, spread, verdict = median(ratios), f"{times(min(ratios))} to {times(max(ratios))}", ""
-        if target := TARGETS.get(name):
-            verdict = f"{target}x, {'met' if ratio >= target else 'missed'}"
-            is_met &= ratio >= target
-        comparison = ["", "", ""] if name == OURS else [times(ratio), spread, verdict]
-        rows.append([name, *map(number, (median(rates[name]), client, server)), *comparison])
-    header = ["subject", "calls/s", "client CPU, us", "server CPU, us", "rpcfw's rate", "range", "target"]
+    is_met = median(report.rate_ratios(series, "grpc.aio")) >= TARGET
     note = _NOTE.format_map(machine.described())
-    print(Table(f"The production call, {IN_FLIGHT} in flight", header, rows, note=note).text())
+    print(dataclasses.replace(report.series_tables([series])[PRODUCTION], note=note).text())
+    print(f"  Target against grpc.aio: {TARGET}x, {'met' if is_met else 'missed'}")
     return 0 if is_met else 1
 
 

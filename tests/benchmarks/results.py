@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from benchmarks.catalog import Kind
-from benchmarks.results import AWAITED, RPCFW, Cell, Results, Round, SubjectInfo
+from benchmarks.results import AWAITED, RPCFW, Cell, Results, Round, Series, SubjectInfo
 from benchmarks.subject import Workload
 
 KINDS = {
@@ -16,6 +16,7 @@ KINDS = {
     "rpcfw, handlers that wait": Kind.OURS,
     "rpcfw, built": Kind.OURS,
     "rpcfw, pydantic, built": Kind.OURS,
+    "rpcfw, pydantic": Kind.OURS,
     "rpcfw, TLS": Kind.OURS,
     "rpcfw, overloaded": Kind.OURS,
     "grpc.aio": Kind.PEER,
@@ -38,6 +39,17 @@ def made_up(cells: Mapping[tuple[Workload, int, str], Sequence[float | None]]) -
         rounds = [None if figure is None else _round(depth, figure) for figure in figures]
         results.cells.append(Cell(workload, depth, subject, rounds))
     return results
+
+
+def series(
+    table: str, title: str, cpu_us: Mapping[str, Sequence[float]], at_most: float | None = None
+) -> Series:
+    """A comparison of subjects that are limited by these CPU times, which are the same on both sides."""
+    rounds = {
+        name: [Round(1, 1.0, 1e6 / each, client_cpu_us=each, server_cpu_us=each) for each in found]
+        for name, found in cpu_us.items()
+    }
+    return Series(table, title, rounds, at_most=at_most)
 
 
 def _round(depth: int, figure: float) -> Round:

@@ -1,24 +1,76 @@
+import contextlib
+import dataclasses
+
 import pytest
 
+import rpcfw
 from benchmarks import __main__ as command
 from benchmarks import cpu_time
-from benchmarks.cpu_time import COMPARISONS, Comparison, Result, cpu_us, measure
-from benchmarks.processes import SubjectFailed
-from benchmarks.subject import WARM_UP, Sample
-from tests.benchmarks.results import made_up
+from benchmarks.acceptance import criteria
+from benchmarks.cpu_time import COMPARISONS, Comparison, cpu_us, measure
+from benchmarks.processes import Description, SubjectFailed
+from benchmarks.report import whole
+from benchmarks.results import PRODUCTION, load
+from benchmarks.subject import WARM_UP, Sample, Task, Workload
+from tests.benchmarks.results import made_up, series
+
+
+@pytest.fixture
+def turns(monkeypatch):
+    """Replace the subjects with fakes whose modules are their CPU times, and return the order of their samples."""
+    found = []
+
+    class FakeSubject(contextlib.AbstractContextManager):
+        def __init__(self, entry, folder):
+            self.entry, self.times = entry, iter(entry.module.split())
+
+        def __exit__(self, *_):
+            pass
+
+        def described(self):
+            if self.entry.module == "missing":
+                raise SubjectFailed("requires Python 3.12")
+            return Description("", frozenset(), (), "", {})
+
+        def measure(self, task):
+            found.append(self.entry.module)
+            return Sample(1_000_000, 1.0, server_cpu_s=float(next(self.times)))
+
+    monkeypatch.setattr(cpu_time, "RunningSubject", FakeSubject)
+    return found
 
 
 @pytest.mark.parametrize(
-    ("target", "verdict", "status"), [(4, "4x, met", 0), (5, "5x, missed", 1), (None, "none", 0)]
+    ("at_most", "verdict", "status"), [(0.25, " 0.25x, met", 0), (0.2, " 0.2x, missed", 1), (None, "", 0)]
 )
-def test_the_median_of_the_ratios_of_each_round_is_compared_with_the_target(
-    monkeypatch, capsys, target, verdict, status
+def test_the_median_ratio_to_the_fastest_other_subject_is_compared_with_the_target(
+    turns, monkeypatch, capsys, at_most, verdict, status
 ):
-    result = Result(Comparison("a", "b", target), "FastAPI", [10, 20, 100], [40, 200, 100])
-    monkeypatch.setattr(cpu_time, "measure", lambda *_: result)
-    assert cpu_time.main(["json-get"]) == status
-    row = " ".join(capsys.readouterr().out.splitlines()[2].split())
-    assert row == f"json-get server FastAPI 20.0 100 4.00x 1.00x to 10.0x {verdict}"
+    row = Comparison("HTTP", "GET", "10 20 100", {"slow": "1 500 500", "fast": "40 200 100"}, at_most)
+    monkeypatch.setitem(COMPARISONS, "json-get", row)
+    assert cpu_time.main(["json-get", "--rounds", "3"]) == status
+    line = " ".join(capsys.readouterr().out.splitlines()[2].split())
+    assert line == f"GET 20.0 µs 500 µs 100 µs 0.25x 0.10x to 1.00x{verdict}"
+
+
+def test_the_subjects_of_a_table_take_turns_and_rows_share_a_common_one(turns):
+    rows = [Comparison("HTTP", "GET", ours, {"peer": "3 3"}) for ours in ("1 1", "2 2")]
+    measure(made_up({}), rows, rounds=2, seconds=1)
+    assert turns == ["1 1", "3 3", "2 2", "2 2", "3 3", "1 1"]
+
+
+@pytest.mark.parametrize(("peer", "reason"), [("missing", "requires Python 3.12"), ("5 0", "no server CPU")])
+def test_a_failed_peer_is_left_out_with_the_reason_and_the_target_is_not_checked(turns, peer, reason):
+    results = made_up({})
+    measure(results, [Comparison("HTTP", "GET", "1 1", {"a": peer, "b": "9 9"}, 0.7)], rounds=2, seconds=1)
+    assert results.series[0].fastest == "b"
+    assert criteria(results)[-1].met is None
+    assert reason in whole(results)
+
+
+def test_a_failure_of_rpcfw_is_an_error(turns):
+    with pytest.raises(SubjectFailed, match="missing: requires Python"):
+        measure(made_up({}), [Comparison("HTTP", "GET", "missing", {"a": "1"})], rounds=1, seconds=1)
 
 
 def test_either_side_can_be_compared():
@@ -39,31 +91,55 @@ def test_invalid_arguments_are_rejected(arguments, capsys):
 
 
 @pytest.mark.parametrize(("options", "is_included"), [([], True), (["--only", "echo"], False)])
-def test_the_full_benchmark_includes_the_further_comparisons(monkeypatch, capsys, options, is_included):
-    monkeypatch.setattr("sys.argv", ["benchmarks", *options])
+def test_the_full_benchmark_includes_the_further_comparisons(
+    turns, monkeypatch, capsys, tmp_path, options, is_included
+):
+    monkeypatch.setattr("sys.argv", ["benchmarks", "--quick", "--json", str(tmp_path / "new.json"), *options])
     monkeypatch.setattr("signal.signal", lambda *_: None)
     monkeypatch.setattr(command, "_measure", lambda _: made_up({}))
-    monkeypatch.setattr(cpu_time, "measure", lambda comparison, *_: Result(comparison, "FastAPI", [1], [2]))
+    monkeypatch.setattr(cpu_time, "COMPARISONS", {"": Comparison("HTTP", "POST, pydantic", "1", {"a": "2"})})
     monkeypatch.setattr(command.references, "measure", lambda *_: {"rpcfw": [1], "Pyro5": [1], "RPyC": [1]})
     monkeypatch.setattr(command.model_serving, "main", lambda _: print("batching") or 0)
-    monkeypatch.setattr(command.production, "main", lambda _: print("production call") or 0)
+    production = series(PRODUCTION, "production call", {"rpcfw": [1]})
+    monkeypatch.setattr(command.production, "measure", lambda *_: production)
     assert command.main() == 0
     output = capsys.readouterr().out
-    texts = ("json-post", "callbacks per second", "batching", "production call")
+    texts = ("POST, pydantic", "callbacks per second", "batching", "production call")
     assert [text in output for text in texts] == [is_included] * 4
+    saved = [each.table for each in load(tmp_path / "new.json").series]
+    assert saved == ([PRODUCTION, "HTTP"] if is_included else [])
 
 
 @pytest.mark.slow
-def test_both_servers_return_the_order_and_are_measured(monkeypatch):
+@pytest.mark.parametrize(
+    ("name", "peer"),
+    [
+        ("json-post", None),
+        ("json-post-pydantic", "FastAPI"),
+        *(
+            pytest.param(name, "grpc.aio", marks=pytest.mark.integration)
+            for name in ("grpc-64", "grpc-bursts-pydantic", "grpc-client")
+        ),
+    ],
+)
+def test_the_servers_return_the_order_and_are_measured(monkeypatch, name, peer):
     monkeypatch.setenv(WARM_UP, "0")
-    result = measure(COMPARISONS["json-post"], rounds=1, seconds=0.5)
-    assert (result.library, len(result.ratios)) == ("FastAPI", 1)
+    results, row = made_up({}), COMPARISONS[name]
+    others = {peer: row.others[peer]} if peer else {}  # the rest require the `bench` extra
+    measure(results, [dataclasses.replace(row, others=others)], rounds=1, seconds=0.3)
+    assert [len(rounds) for rounds in results.series[0].rounds.values()] == [1] * (1 + len(others))
 
 
 @pytest.mark.slow
 @pytest.mark.integration
-@pytest.mark.parametrize("name", ["grpc-64", "grpc-client"])
-def test_grpc_subjects_return_the_values_of_the_proto_file_and_are_measured(monkeypatch, name):
-    monkeypatch.setenv(WARM_UP, "0")
-    result = measure(COMPARISONS[name], rounds=1, seconds=0.2)
-    assert (result.library, len(result.ratios)) == ("grpc.aio", 1)
+async def test_the_burst_client_reports_a_failed_call():
+    from benchmarks import grpc_calls  # runs protoc
+
+    @rpcfw.service("bench.Orders")
+    class Failing:
+        async def get_order(self, value: int) -> int:
+            raise rpcfw.RpcError(rpcfw.Code.NOT_FOUND, "no such order")
+
+    async with rpcfw.serve(Failing(), listen="tcp://127.0.0.1:0", protocols=[rpcfw.grpc.Grpc()]) as server:
+        with pytest.raises(RuntimeError, match="without the status OK"):
+            await grpc_calls.send_bursts(server.endpoint.port, Task(Workload.GET_ORDER, 64, 0.0))

@@ -2,18 +2,15 @@ import pytest
 
 import rpcfw
 from benchmarks.production import __main__ as production
-from benchmarks.production import on_rpcfw, peer_parts
+from benchmarks.production import on_rpcfw, peer_parts, traced
 from benchmarks.production.workload import issue_token
-from benchmarks.subject import Sample
+from benchmarks.results import PRODUCTION
+from tests.benchmarks.results import series
 
 
-def samples(*counts):
-    return [Sample(count, 1.0, client_cpu_s=0.5, server_cpu_s=0.5) for count in counts]
-
-
-@pytest.mark.parametrize(("grpc", "verdict", "status"), [(50, "20x, met", 0), (51, "20x, missed", 1)])
+@pytest.mark.parametrize(("grpc", "verdict", "status"), [(20, "20x, met", 0), (19, "20x, missed", 1)])
 def test_the_median_ratio_must_reach_the_target(monkeypatch, capsys, grpc, verdict, status):
-    found = {"rpcfw": samples(1000, 1000, 1000), "grpc.aio": samples(1, grpc, 1000)}
+    found = series(PRODUCTION, "call", {"rpcfw": [1, 1, 1], "grpc.aio": [1000, grpc, 1]})
     monkeypatch.setattr(production, "measure", lambda *_: found)
     assert production.main([]) == status
     assert verdict in capsys.readouterr().out
@@ -33,6 +30,21 @@ async def test_rpcfw_runs_the_middleware_and_verifies_tokens():
         with pytest.raises(rpcfw.RpcError, match="audience"):
             async with on_rpcfw.calling(address, issue_token("billing")):
                 pass
+
+
+async def test_the_traced_call_reaches_the_server_with_a_trace(monkeypatch):
+    metadata = []
+
+    def record(handler):
+        async def handle(call):
+            metadata.append(dict(call.metadata))
+            return await handler(call)
+
+        return handle
+
+    monkeypatch.setattr(on_rpcfw, "count_usage", record)
+    async with traced.SUBJECT.serving() as address, traced.SUBJECT.calling(address, issue_token()):
+        assert "traceparent" in metadata[-1]
 
 
 def test_the_other_libraries_verify_tokens():

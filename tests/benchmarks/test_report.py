@@ -2,12 +2,12 @@ from __future__ import annotations
 
 from benchmarks.acceptance import Criterion, criteria
 from benchmarks.catalog import Kind
-from benchmarks.figures import THROUGHPUT, shown
+from benchmarks.figures import THROUGHPUT, protocols, shown
 from benchmarks.report import whole
 from benchmarks.results import AWAITED, RPCFW, Failure, Results, Round
 from benchmarks.subject import Workload
 from benchmarks.tables import Table, number, times
-from tests.benchmarks.results import made_up
+from tests.benchmarks.results import made_up, series
 
 CALL = Workload.GET_ORDER
 
@@ -125,6 +125,19 @@ def test_limits_far_above_all_else_are_left_out_of_the_picture_and_named() -> No
     cells, beyond = shown(results, THROUGHPUT[0])
     assert [cell.subject for cell in beyond] == ["blocking sockets"]
     assert [cell.subject for cell in cells] == [RPCFW, AWAITED, "nats-py", "grpc.aio"]
+
+
+def test_the_chart_of_protocols_shows_the_peer_with_the_least_server_time() -> None:
+    cpu_us = {RPCFW: 4, "rpcfw, pydantic": 6, "grpc.aio": 300, "nats-py": 40, "Pyro5": 0}
+    results = made_up({(CALL, 64, name): [1] for name in cpu_us})
+    for cell in results.cells:
+        cell.rounds[0] = Round(1, 1.0, 1.0, server_cpu_us=cpu_us[cell.subject])
+    results.series.append(series("HTTP", "GET, dataclasses", {RPCFW: [30], "slow": [90], "fast": [20]}))
+    results.series.append(series("HTTP", "GET, pydantic", {RPCFW: [35]}))
+    assert protocols(results) == {
+        "Native protocol": {"rpcfw, dataclasses": 4, "rpcfw, pydantic": 6, "nats-py": 40},
+        "HTTP and JSON": {"rpcfw, dataclasses": 30, "rpcfw, pydantic": 35, "fast": 20},
+    }
 
 
 def test_figures_have_three_digits_that_count() -> None:

@@ -17,7 +17,7 @@ from benchmarks.results import (
     spread,
 )
 from benchmarks.subject import Sample, Workload
-from tests.benchmarks.results import made_up
+from tests.benchmarks.results import made_up, series
 
 CALL = Workload.GET_ORDER
 
@@ -73,6 +73,7 @@ def test_spread_is_the_range_over_the_median() -> None:
 def test_results_file_is_read_as_it_was_written(tmp_path: Path) -> None:
     results = made_up({(CALL, 64, RPCFW): [100, None], (CALL, 1, AWAITED): [50]})
     results.cells[0].rounds[0] = Round(1, 1.0, 1.0, figures={"import_ms": 100.0}, latencies_us=[1.5])
+    results.series.append(series("HTTP", "GET", {RPCFW: [10], "Django-Bolt": []}, at_most=0.7))
     save(results, tmp_path / "new" / "results.json", {"acceptance": []})
     assert load(tmp_path / "new" / "results.json") == results
 
