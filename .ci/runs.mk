@@ -8,6 +8,8 @@ MINUTES ?= 10
 FAILOVERS ?= 100
 NODES ?= 3
 RESULTS ?= benchmarks/results/$(if $(QUICK),quick,latest).json
+BENCH_ENV = .venv-$(shell $(PYTHON) -c 'import sys; print("%d.%d" % sys.version_info[:2])')
+PUBLISH = $(if $(QUICK)$(ARGS)$(filter-out benchmarks/results/latest.json,$(RESULTS)),,--publish)
 
 RUN = $(BIN)/python -m
 SIM = $(RUN) rpcfw sim run --jobs $(JOBS)
@@ -66,13 +68,15 @@ demo-consensus: env-test ## a replicated store (NODES=3) whose leader is killed 
 demo-transactions: env-test ## the shop in each transaction scheme, with killed servers and a lost reply
 	@$(RUN) examples.transactions.demo $(ARGS)
 
-bench: bench-programs env-test env-bench ## compare rpcfw with other frameworks in 17 minutes (QUICK=1, COMPARE=old.json, RESULTS=new.json)
-	@$(RUN) benchmarks --json $(RESULTS) $(if $(QUICK),--quick) $(if $(COMPARE),--compare $(COMPARE)) $(ARGS)
+bench: bench-programs bench-env ## compare rpcfw with other frameworks in 15 minutes (QUICK=1, COMPARE=old.json, RESULTS=new.json; Django-Bolt requires PYTHON=python3.12 or later)
+	@$(BENCH_ENV)/bin/python -m benchmarks --json $(RESULTS) $(PUBLISH) $(if $(QUICK),--quick) $(if $(COMPARE),--compare $(COMPARE)) $(ARGS)
 bench-consensus: env-test env-bench ## replicated writes per second with rpcfw.raft and with PySyncObj
 	@$(RUN) benchmarks.consensus $(ARGS)
 bench-sagas: env-test env-bench ## sagas per second on PostgreSQL with rpcfw and with DBOS (ARGS='--growth 100000' shows memory and table sizes)
 	@$(RUN) benchmarks.sagas $(ARGS)
 bench-transactions: env-test ## the cost of each transaction scheme
 	@$(RUN) examples.transactions.demo --bench --seconds 5 $(ARGS)
+bench-env: # an environment for each version of Python, so that PYTHON applies even if .venv exists
+	@$(PYTHON) .ci/environment.py bench $(BENCH_ENV)
 bench-programs: # optional: the report names the missing programs
 	-@$(PYTHON) .ci/programs.py benchmark
