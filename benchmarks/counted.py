@@ -7,6 +7,7 @@ import contextlib
 import dataclasses
 import functools
 import importlib
+import itertools
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -59,15 +60,15 @@ async def _serving(service: object, **options: Any) -> AsyncIterator[str]:
 
 
 @contextlib.asynccontextmanager
-async def _posting(address: str, request: bytes) -> AsyncIterator[Calls]:
-    """Send the same HTTP request over a connection for each call in flight."""
+async def _posting(address: str, *requests: bytes) -> AsyncIterator[Calls]:
+    """Send HTTP requests in turn, over a connection for each call in flight."""
     json_calls, loop = _imported("benchmarks.json_calls"), asyncio.get_running_loop()
     port, calls = int(address.rpartition(":")[2]), []
     with contextlib.ExitStack() as stack:
         for _ in range(IN_FLIGHT):
             transport, connection = await loop.create_connection(json_calls.Connection, _HOST, port)
             stack.callback(transport.close)
-            calls.append(functools.partial(connection.send, request))
+            calls.append(functools.partial(next, map(connection.send, itertools.cycle(requests))))
         check_order(json_calls.Order.model_validate_json(await calls[0]()), object, ORDER_NUMBER)
         yield calls
 
@@ -106,22 +107,45 @@ def _statistics() -> list[Any]:
 # the best case
 
 
-def _native(observers: Observers = list) -> Counted:
+class _Suspending(orders.OrderBook):
+    async def get_order(self, order_id: int) -> orders.Order:
+        await asyncio.sleep(0)
+        return self._orders[order_id]
+
+
+class _Failing(orders.OrderBook):
+    async def get_order(self, order_id: int) -> orders.Order:
+        raise rpcfw.RpcError(rpcfw.Code.NOT_FOUND, "there is no such order")
+
+
+def _with_task_factory() -> orders.OrderBook:
+    asyncio.get_running_loop().set_task_factory(
+        lambda loop, run, **options: asyncio.Task(run, loop=loop, **options)
+    )
+    return orders.OrderBook()
+
+
+def _native(observers: Observers = list, service: Callable[[], object] = orders.OrderBook) -> Counted:
     @contextlib.asynccontextmanager
     async def calling(*addresses: str) -> AsyncIterator[Calls]:
         urls = [f"tcp://{address}" for address in addresses]
         async with rpcfw.connect(*urls, observers=observers()) as client:
-            yield [functools.partial(client.stub(orders.Orders).get_order, ORDER_NUMBER)] * IN_FLIGHT
+            get_order = functools.partial(client.stub(orders.Orders).get_order, ORDER_NUMBER)
 
-    return Counted(lambda: _serving(orders.OrderBook(), observers=observers()), calling)
+            async def fail() -> None:
+                with contextlib.suppress(rpcfw.RpcError):
+                    await get_order()
+
+            yield [fail if service is _Failing else get_order] * IN_FLIGHT
+
+    return Counted(lambda: _serving(service(), observers=observers()), calling)
 
 
-def _grpc(*, is_pydantic: bool, is_stock: bool) -> Counted:
+def _grpc(name: str, *, is_stock: bool = True) -> Counted:
     """Return the gRPC call, made by a stock grpc.aio client or by rpcfw's."""
 
     def service() -> Any:
-        grpc_calls = _imported("benchmarks.grpc_calls")
-        return grpc_calls.ModelOrders if is_pydantic else grpc_calls.Orders
+        return getattr(_imported("benchmarks.grpc_calls"), name)
 
     @contextlib.asynccontextmanager
     async def calling(address: str) -> AsyncIterator[Calls]:
@@ -139,10 +163,15 @@ def _grpc(*, is_pydantic: bool, is_stock: bool) -> Counted:
     return Counted(lambda: _serving(service()(), protocols=[rpcfw.grpc.Grpc()]), calling)
 
 
-def _http(verb: str) -> Counted:
+def _http(verb: str, lines: Sequence[bytes] = (b"",)) -> Counted:
+    """Return the JSON call. Its requests have one of the header lines in turn."""
+
+    def calling(address: str) -> AbstractAsyncContextManager[Calls]:
+        request = getattr(_imported("benchmarks.json_calls"), verb)
+        return _posting(address, *(request.replace(b"Accept:", line + b"Accept:") for line in lines))
+
     return Counted(
-        lambda: _serving(_imported("benchmarks.json_calls").Orders(), protocols=[rpcfw.http.Http()]),
-        lambda address: _posting(address, getattr(_imported("benchmarks.json_calls"), verb)),
+        lambda: _serving(_imported("benchmarks.json_calls").Orders(), protocols=[rpcfw.http.Http()]), calling
     )
 
 
@@ -259,12 +288,17 @@ def _production_of(cart_type: Any, **fields: object) -> Counted:
 CALLS = {
     "native": _native(),
     "native-metrics": _native(_metrics),
-    "grpc": _grpc(is_pydantic=False, is_stock=True),
-    "grpc-pydantic": _grpc(is_pydantic=True, is_stock=True),
-    "grpc-own": _grpc(is_pydantic=False, is_stock=False),
-    "grpc-own-pydantic": _grpc(is_pydantic=True, is_stock=False),
+    "suspending": _native(service=_Suspending),
+    "failing": _native(service=_Failing),
+    "task-factory": _native(service=_with_task_factory),
+    "grpc": _grpc("Orders"),
+    "grpc-pydantic": _grpc("ModelOrders"),
+    "grpc-validator": _grpc("ValidatedOrders"),
+    "grpc-own": _grpc("Orders", is_stock=False),
+    "grpc-own-pydantic": _grpc("ModelOrders", is_stock=False),
     "http-get": _http("GET"),
     "http-post": _http("POST"),
+    "http-request-id": _http("GET", [b"X-Request-Id: %d\r\n" % number for number in range(7)]),
     "production": _production(),
     "production-http": _production_over("http"),
     "production-grpc": _production_over("grpc"),

@@ -20,6 +20,7 @@ from typing import Any, ClassVar
 
 import grpc
 import ngh2
+import pydantic
 
 import rpcfw
 from benchmarks import drive
@@ -80,6 +81,23 @@ class ModelOrders:
 
     async def get_order(self, value: int) -> workload.Order:
         return workload.Order(**ORDERS[value])
+
+
+class ValidatedOrder(workload.Order):
+    """An order that the compiled protobuf codec does not support."""
+
+    @pydantic.field_validator("user")
+    @classmethod
+    def _check(cls, user: str) -> str:
+        return user
+
+
+@rpcfw.service("bench.Orders")
+class ValidatedOrders:
+    """The unary method with a validator."""
+
+    async def get_order(self, value: int) -> ValidatedOrder:
+        return ValidatedOrder(**ORDERS[value])
 
 
 class OrdersServicer(orders_pb2_grpc.OrdersServicer):

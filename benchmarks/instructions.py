@@ -43,13 +43,15 @@ class Row:
         call: a key of `benchmarks.counted.CALLS`.
         side: the process that is counted.
         target: the highest acceptable figure.
-        compared: whether the figure is the difference from the production call, or the ratio to it.
+        compared: whether the figure is the difference from another call, or the ratio to it.
+        base: that other call.
     """
 
     call: str
     side: Literal["server", "client"]
     target: float | None = None
     compared: Literal["added", "ratio"] | None = None
+    base: str = "production"
 
 
 ROWS = {
@@ -77,6 +79,11 @@ ROWS = {
     "validator": Row("validator", "server", 1.3, "ratio"),
     "dict-field": Row("dict-field", "server", 1.3, "ratio"),
     "metadata": Row("metadata", "client", 1.3, "ratio"),
+    "suspending": Row("suspending", "server", None, "ratio", "native"),
+    "failing": Row("failing", "server", None, "ratio", "native"),
+    "task-factory": Row("task-factory", "server", None, "ratio", "native"),
+    "http-request-id": Row("http-request-id", "server", None, "ratio", "http-get"),
+    "grpc-validator": Row("grpc-validator", "server", None, "ratio", "grpc-pydantic"),
 }
 
 
@@ -212,9 +219,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         row = ROWS[name]
         found = count(row.call, row.side)
         if row.compared == "added":
-            found -= count("production", row.side)
+            found -= count(row.base, row.side)
         elif row.compared == "ratio":
-            found /= count("production", row.side)
+            found /= count(row.base, row.side)
         text = {"added": "{:+.1f}", "ratio": "{:.2f}x", None: "{:.1f}"}[row.compared].format(found)
         is_missed = row.target is not None and found > row.target
         verdict = "" if row.target is None else f"{row.target:g}, {'missed' if is_missed else 'met'}"
