@@ -233,7 +233,10 @@ def described(value):
 def compare(codec, given, counts, name):
     """Run both implementations of an encoder or decoder. Return the result, or None if `given` is invalid."""
     layout, in_python, *guard = codec.args
-    found = codec.func(layout, lambda _: DECLINED, *guard, given)
+    try:
+        found = codec.func(layout, lambda _: DECLINED, *guard, given)
+    except ValueError:  # from the check of a large message, which is in Python
+        found = DECLINED
     try:
         expected = in_python(given)
     except ValueError as error:
