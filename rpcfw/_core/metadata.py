@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import msgpack
+import msgspec
 
 from rpcfw.errors import Code, RpcError
 
@@ -22,6 +23,11 @@ MetadataPairs = Sequence[tuple[str, str | bytes]]
 """Metadata in which a key can be repeated."""
 
 NO_METADATA: Metadata = types.MappingProxyType({})
+
+_FIXMAP, _BIN8 = 0x80, 0xC4  # msgpack's type bytes. A fixmap adds its size, which is at most 15.
+_LARGER_FIXMAP = {_FIXMAP + size: bytes([_FIXMAP + size + 1]) for size in range(1, 15)}
+_decode_text = msgspec.msgpack.Decoder(dict[str, str]).decode
+_encode = msgspec.msgpack.encode
 
 
 class SuccessOnly(str):
@@ -94,13 +100,15 @@ def merge_headers(old: Sequence[tuple[str, str]], new: Sequence[tuple[str, str]]
 def pack_metadata(metadata: Metadata) -> bytes:
     """Encode metadata as a msgpack map. Raises RpcError INVALID_ARGUMENT for an invalid key or value."""
     parts: list[tuple[str, str | bytes]] = []
+    is_built_in = type(metadata) is dict
     for name, value in metadata.items():
         if not isinstance(name, str) or not name or name != name.lower():
             raise RpcError(
                 Code.INVALID_ARGUMENT, f"metadata key must be a non-empty lowercase string, got {name!r}"
             )
-        if type(value) is str or type(value) is bytes:
+        if type(name) is str and (type(value) is str or type(value) is bytes):
             continue
+        is_built_in = False
         if isinstance(value, _Repeated):
             parts += [(name, part) for part in value.parts]
         elif not isinstance(value, str | bytes):
@@ -108,6 +116,8 @@ def pack_metadata(metadata: Metadata) -> bytes:
                 Code.INVALID_ARGUMENT,
                 f"the value of metadata key {name!r} must be str or bytes, got {value!r}",
             )
+    if is_built_in:  # msgspec is faster, but rejects subclasses
+        return _encode(metadata) if metadata else b""
     if parts:  # older releases only keep the last entry of each key
         return bytes(msgpack.Packer().pack_map_pairs([*parts, *metadata.items()]))
     return bytes(msgpack.packb(dict(metadata))) if metadata else b""
@@ -115,12 +125,34 @@ def pack_metadata(metadata: Metadata) -> bytes:
 
 def add_metadata(packed: bytes, changes: MetadataChanges | MetadataPairs) -> bytes:
     """Apply changes to encoded metadata. Raises RpcError INVALID_ARGUMENT for an invalid key or value."""
-    merged = {**(unpack_metadata(packed) if packed else {}), **as_mapping(changes)}
-    return pack_metadata({name: value for name, value in merged.items() if value is not None})
+    merged: Any = changes
+    if packed or type(changes) is not dict:
+        merged = {**(unpack_metadata(packed) if packed else {}), **as_mapping(changes)}
+    for value in merged.values():
+        if value is None:
+            return pack_metadata({name: value for name, value in merged.items() if value is not None})
+    return pack_metadata(merged)
+
+
+def append_entry(packed: bytes, entry: bytes) -> bytes:
+    """Join encoded metadata without decoding it. `entry` is an encoded map with one key, which `packed` must lack."""
+    if not packed:
+        return entry
+    head = _LARGER_FIXMAP.get(packed[0])
+    return add_metadata(packed, unpack_metadata(entry)) if head is None else head + packed[1:] + entry[1:]
 
 
 def unpack_metadata(data: bytes | memoryview) -> dict[str, str | bytes]:
     """Decode metadata. Raises RpcError INVALID_ARGUMENT unless it is a flat map from strings to strings or bytes."""
+    if (
+        type(data) is bytes and _BIN8 not in data
+    ):  # the usual case: a few keys, not repeated, with text values
+        try:
+            text: dict[str, Any] = _decode_text(data)
+            if data[0] == _FIXMAP + len(text) < _FIXMAP + 16:
+                return text
+        except (msgspec.DecodeError, ValueError):
+            pass
     try:
         metadata = msgpack.unpackb(
             data, max_map_len=1024, max_array_len=0, max_ext_len=0, strict_map_key=True

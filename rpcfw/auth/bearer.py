@@ -16,7 +16,7 @@ from rpcfw._core.call import Call, Handler
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.interface import CallKind
 from rpcfw._core.items import WatchedItems, through
-from rpcfw._core.metadata import pack_metadata
+from rpcfw._core.metadata import append_entry, pack_metadata
 from rpcfw._core.runtime.clock import wall_clock
 from rpcfw._core.speedups.choice import calls
 from rpcfw._core.text.logs import get_logger
@@ -134,11 +134,9 @@ class BearerToken:
     def _with_token(self, call: Call) -> Call:
         if not call.metadata_bytes:
             return msgspec.structs.replace(call, metadata_bytes=self._sent)
-        return (
-            call
-            if _has_authorization(call)
-            else call.with_metadata({"authorization": f"Bearer {self._value}"})
-        )
+        if _has_authorization(call):
+            return call
+        return msgspec.structs.replace(call, metadata_bytes=append_entry(call.metadata_bytes, self._sent))
 
     async def _ensure_token(self, call: Call) -> None:
         """Load or refresh the token if necessary. Raises RpcError if no token is available."""
@@ -213,7 +211,7 @@ class BearerToken:
 
 
 def _has_authorization(call: Call) -> bool:
-    return b"authorization" in call.metadata_bytes and "authorization" in call.metadata
+    return call.metadata_bytes.find(b"authorization") >= 0 and "authorization" in call.metadata
 
 
 def _parse_token_file(data: bytes) -> str:

@@ -276,7 +276,7 @@ typedef struct {
     vectorcallfunc vectorcall;
     PyObject *otherwise; /* makes and counts all other calls */
     PyObject *counted;   /* the counter of each unary method, or NULL if calls are not counted */
-    PyObject *metadata;  /* what `otherwise` gives to a call without metadata, or NULL if it adds none */
+    PyObject *metadata;  /* the entry that `otherwise` adds to metadata that lacks its key, or NULL */
     Retrying *direct;    /* makes the calls that bypass `otherwise` */
 } Choice;
 
@@ -298,6 +298,29 @@ static PyTypeObject Choice_Type = {
     .tp_call = PyVectorcall_Call,
 };
 
+/* Return whether encoded metadata has one key, of at most 31 bytes: a fixmap, then a fixstr. */
+static int is_entry(PyObject *entry) {
+    const unsigned char *at = (unsigned char *)PyBytes_AS_STRING(entry);
+    return at[0] == 0x81 && at[1] > 0xA0 && at[1] < 0xC0 && PyBytes_GET_SIZE(entry) > 2 + (at[1] & 0x1F);
+}
+
+/* See `metadata.append_entry`. Returns NULL without an error if `packed` is not a small map, or may have the key. */
+static PyObject *append_entry(PyObject *packed, PyObject *entry) {
+    if (!PyBytes_Check(packed)) return NULL;
+    const unsigned char *own = (unsigned char *)PyBytes_AS_STRING(packed), *added = (unsigned char *)PyBytes_AS_STRING(entry);
+    Py_ssize_t size = PyBytes_GET_SIZE(packed), more = PyBytes_GET_SIZE(entry) - 1, key = added[1] & 0x1F;
+    if (size == 0) return Py_NewRef(entry);
+    if (own[0] <= 0x80 || own[0] >= 0x8F) return NULL;
+    for (Py_ssize_t i = 0; i + key <= size; i++)
+        if (own[i] == added[2] && memcmp(own + i, added + 2, (size_t)key) == 0) return NULL;
+    PyObject *joined = PyBytes_FromStringAndSize(NULL, size + more);
+    if (joined == NULL) return NULL;
+    char *to = memcpy(PyBytes_AS_STRING(joined), own, (size_t)size);
+    memcpy(to + size, added + 1, (size_t)more);
+    to[0] = (char)(own[0] + 1);
+    return joined;
+}
+
 static PyObject *bypassable(PyObject *Py_UNUSED(module), PyObject *args, PyObject *keywords) {
     static char *names[] = {"handler", "below", "counted", "metadata", NULL};
     PyObject *handler, *below, *counted = NULL, *metadata = NULL;
@@ -307,6 +330,7 @@ static PyObject *bypassable(PyObject *Py_UNUSED(module), PyObject *args, PyObjec
         metadata = ((Choice *)below)->metadata;
         below = (PyObject *)((Choice *)below)->direct;
     }
+    if (metadata != NULL && !is_entry(metadata)) return PyErr_Format(PyExc_ValueError, "metadata must have one short key");
     if (!Py_IS_TYPE(below, &Retrying_Type)) return Py_NewRef(handler);
     Choice *self = (Choice *)PyType_GenericAlloc(&Choice_Type, 0);
     if (self == NULL) return NULL;
@@ -323,10 +347,10 @@ static PyObject *bypassable(PyObject *Py_UNUSED(module), PyObject *args, PyObjec
 typedef struct {
     PyObject_HEAD
     PyObject *client, *handler, *loop, *thread, *default_timeout_s, *timeout_s, *metadata, *reply_metadata, *route;
-    Py_ssize_t named_calls;
+    PyObject *naming;
 } Stub;
 
-HOLDS(Stub, stub, client, route)
+HOLDS(Stub, stub, client, naming)
 
 #if PY_VERSION_HEX < 0x030C0000
 /* Return whether a method returns true, or -1 on error. */
@@ -391,6 +415,7 @@ error:
 static PyObject *stub_call(Stub *self, PyObject *const *arguments, Py_ssize_t count) {
     if (count != 2) return PyErr_Format(PyExc_TypeError, "_call takes a method and its arguments");
     PyObject *method = arguments[0], *timeout_s = NULL, *deadline = NULL, *call = NULL, *counter = NULL, *result = NULL;
+    PyObject *joined = NULL;
     int here = runs_here(self);
     if (here < 0) return NULL;
     if (!here) {
@@ -410,14 +435,16 @@ static PyObject *stub_call(Stub *self, PyObject *const *arguments, Py_ssize_t co
     if ((deadline = deadline_of(self, timeout_s)) == NULL) goto end;
     PyObject *handler = self->handler, *metadata = self->metadata;
     Choice *choice = Py_TYPE(handler) == &Choice_Type ? (Choice *)handler : NULL;
-    if (choice != NULL && (choice->metadata == NULL || PyObject_Length(metadata) == 0)) {
+    if (choice != NULL && choice->metadata != NULL && (joined = append_entry(metadata, choice->metadata)) == NULL) {
+        if (PyErr_Occurred()) goto end;
+    } else if (choice != NULL) {
         if (choice->counted != NULL && retrying_is_direct(choice->direct)) {
             counter = Py_XNewRef(PyDict_GetItemWithError(choice->counted, method));
             if (counter == NULL && PyErr_Occurred()) goto end;
         }
         if (counter != NULL || choice->counted == NULL) {
             handler = (PyObject *)choice->direct;
-            if (choice->metadata != NULL) metadata = choice->metadata;
+            if (joined != NULL) metadata = joined;
         }
     }
     PyObject *values[] = {NULL, method, arguments[1], deadline, metadata, self->reply_metadata, Py_None, self->route};
@@ -431,6 +458,7 @@ end:
     Py_XDECREF(deadline);
     Py_XDECREF(call);
     Py_XDECREF(counter);
+    Py_XDECREF(joined);
     return result;
 }
 
@@ -444,7 +472,7 @@ static PyMemberDef stub_members[] = {
     {"_metadata", T_OBJECT_EX, offsetof(Stub, metadata), 0, NULL},
     {"_reply_metadata", T_OBJECT_EX, offsetof(Stub, reply_metadata), 0, NULL},
     {"_route", T_OBJECT_EX, offsetof(Stub, route), 0, NULL},
-    {"_named_calls", T_PYSSIZET, offsetof(Stub, named_calls), 0, NULL},
+    {"_naming", T_OBJECT_EX, offsetof(Stub, naming), 0, NULL},
     {NULL},
 };
 
@@ -489,7 +517,7 @@ static PyMethodDef functions[] = {
      "Set the Call class, the unary call kind, the variable and the function that return the call "
      "being served, the functions that make a call on a connection and in a cluster, and the slots that calls read."},
     {"bypassable", (PyCFunction)(void (*)(void))bypassable, METH_VARARGS | METH_KEYWORDS,
-     "Let stubs bypass a handler that only counts calls in `counted`, or gives `metadata` to calls that have none, "
+     "Let stubs bypass a handler that only counts calls in `counted`, or adds the entry `metadata` to calls that lack it, "
      "before it calls `below`. Returns the handler unchanged if `below` is not the handler of a `Retry`."},
     {NULL},
 };

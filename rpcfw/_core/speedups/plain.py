@@ -390,7 +390,7 @@ def record_success(statistics: Any, now: float, latency_s: float) -> None:
 class Stub:
     """The base class of client proxies for a service, with the attributes that are read on every call."""
 
-    __slots__ = ("_client", "_default_timeout_s", "_handler", "_loop", "_metadata", "_named_calls",
+    __slots__ = ("_client", "_default_timeout_s", "_handler", "_loop", "_metadata", "_naming",
                  "_reply_metadata", "_route", "_thread", "_timeout_s")  # fmt: skip
 
     _client: Any
@@ -398,7 +398,7 @@ class Stub:
     _handler: Any
     _loop: Any
     _metadata: Any
-    _named_calls: int
+    _naming: Any
     _reply_metadata: Any
     _route: Any
     _thread: Any
@@ -429,12 +429,13 @@ def state_of(thing: Any, plain: type) -> tuple[dict[str, Any] | None, dict[str, 
     """Return an object's `__dict__` and slot values, for use in `__getstate__`."""
     # `plain` is the pure Python base class of the object.
     cls: Any = type(thing)
-    slots = {name: getattr(thing, name) for name in _slots(cls, plain) if hasattr(thing, name)}
+    slots = {name: getattr(thing, name) for name in slots_of(cls, plain) if hasattr(thing, name)}
     return getattr(thing, "__dict__", None), slots
 
 
 @functools.lru_cache(maxsize=1024)
-def _slots(cls: type, plain: type) -> tuple[str, ...]:
+def slots_of(cls: type, plain: type) -> tuple[str, ...]:
+    """Return the names of the slots of a class whose pure Python base class is `plain`."""
     classes = [vars(each) for each in (*cls.__mro__, plain) if "__slots__" in vars(each)]
     return tuple({name: None for own in classes for name in own if type(own[name]) is MemberDescriptorType})
 

@@ -79,7 +79,8 @@ _needs_check = re.compile(_MEMORY_ON_THE_WIRE + b"|" + _KEY_ON_THE_WIRE + b"(?!\
 def has_key(metadata: bytes) -> bool:
     """Return whether a request's metadata contains idempotency information."""
     # This is either an idempotency key or the ID of a server's idempotency cache.
-    return _KEY_ON_THE_WIRE in metadata or _MEMORY_ON_THE_WIRE in metadata
+    # On CPython 3.11, `in` is slower than `find`, because it creates and discards a TypeError.
+    return metadata.find(_KEY_ON_THE_WIRE) >= 0 or metadata.find(_MEMORY_ON_THE_WIRE) >= 0
 
 
 def check_server(call: Call, peer: str, memory: str) -> None:

@@ -7,7 +7,6 @@ handler.
 from __future__ import annotations
 
 import contextlib
-import copy
 import functools
 import inspect
 import math
@@ -29,7 +28,7 @@ from rpcfw._core.interface import REQUIRED, CallKind, MethodSpec, ServiceSpec, s
 from rpcfw._core.metadata import MetadataChanges, MetadataPairs, add_metadata
 from rpcfw._core.runtime.running_loop import ASKS_SYSTEM, NO_THREAD, AskedLoop, mark_of_thread, telling
 from rpcfw._core.speedups import choice, plain
-from rpcfw._core.speedups.plain import state_of
+from rpcfw._core.speedups.plain import slots_of
 from rpcfw._protocols.calls.reply_stream import ReplyStream
 from rpcfw.errors import Code, InterfaceError, RpcError
 
@@ -38,7 +37,7 @@ S = TypeVar("S")
 F = TypeVar("F", bound=Callable[..., Any])
 _FOREVER = math.inf
 _NAMED_CALLS = 100
-"""The number of calls per stub for which the coroutine is given the method's name, for "never awaited" warnings."""
+"""How many calls of a stub and its copies get the method's name for their coroutine, for "never awaited" warnings."""
 _PASSED_S = -1e-9
 """The value for a timeout that has already expired. It is negative because 0 would be treated as unset."""
 _UNARY = CallKind.UNARY
@@ -79,6 +78,20 @@ class _WithWaiting(Struct, frozen=True):
         return self.handler(replace(call, wait_for_ready=self.waits))
 
 
+class _Naming(Struct):
+    """The number of named calls of a stub and its copies, and their loop once calls are no longer named."""
+
+    calls: int = 0
+    loop: AbstractEventLoop | AskedLoop | None = None
+    thread: Any = NO_THREAD
+
+
+@functools.lru_cache(maxsize=1024)
+def _added_slots(cls: type) -> tuple[str, ...]:
+    """Return the names of the slots that a subclass adds to `Stub`."""
+    return tuple(name for name in slots_of(cls, plain.Stub) if name not in plain.Stub.__slots__)
+
+
 class Stub(core.Stub):
     """The base class of stubs.
 
@@ -102,7 +115,7 @@ class Stub(core.Stub):
         self._handler: Handler = client.handler if rules is None else rules.with_timeouts(client.handler)
         self._loop: AbstractEventLoop | AskedLoop | None = None
         self._thread = NO_THREAD
-        self._named_calls = 0
+        self._naming = _Naming()
         self._default_timeout_s = client.timeout_s
         self._timeout_s: float | None = None
         self._metadata = b""
@@ -113,11 +126,18 @@ class Stub(core.Stub):
         return f"<{type(self).__name__} of {self._client!r}>"
 
     def __copy__(self) -> Self:
-        copied = type(self).__new__(type(self))
-        attributes, slots = state_of(self, plain.Stub)
-        for name, value in slots.items():
-            setattr(copied, name, value)
-        if attributes:
+        # Many programs copy a stub for every call. A loop over the slots would cost a third of such a call.
+        cls: Any = type(self)
+        copied: Self = cls.__new__(cls)
+        copied._client, copied._handler, copied._route = self._client, self._handler, self._route
+        copied._default_timeout_s, copied._timeout_s = self._default_timeout_s, self._timeout_s
+        copied._metadata, copied._reply_metadata = self._metadata, self._reply_metadata
+        copied._naming = naming = self._naming
+        copied._loop, copied._thread = naming.loop, naming.thread
+        for name in _added_slots(cls):
+            if hasattr(self, name):
+                setattr(copied, name, getattr(self, name))
+        if attributes := getattr(self, "__dict__", None):
             vars(copied).update(attributes)
         return copied
 
@@ -144,12 +164,13 @@ class Stub(core.Stub):
                 one for each call.
             wait_for_ready: whether calls wait until their deadline for a reachable server, overriding the client.
         """
-        check_timeout(timeout_s, "with_options", may_have_passed=True)
-        stub = copy.copy(self)
-        if isinstance(earlier := self._handler, _WithWaiting):
+        stub = self.__copy__()
+        earlier: Any = self._handler
+        if type(earlier) is _WithWaiting:
             stub._handler = earlier.handler
             wait_for_ready = earlier.waits if wait_for_ready is None else wait_for_ready
         if timeout_s is not None:
+            check_timeout(timeout_s, "with_options", may_have_passed=True)
             stub._timeout_s = timeout_s if timeout_s > 0 else _PASSED_S
             stub._handler = self._client.handler
         if metadata is not None:
@@ -194,9 +215,11 @@ class Stub(core.Stub):
         # Middleware may return an awaitable that is not a coroutine.
         with contextlib.suppress(AttributeError):
             call.__qualname__ = f"{method.service}.{method.attribute}"
-        self._named_calls += 1
-        if self._named_calls < _NAMED_CALLS or loop.get_debug():
+        naming = self._naming
+        naming.calls += 1
+        if naming.calls < _NAMED_CALLS or loop.get_debug():
             self._loop, self._thread = None, NO_THREAD
+        naming.loop, naming.thread = self._loop, self._thread
         awaitable: Awaitable[Any] = call
         return awaitable
 
