@@ -19,8 +19,9 @@ from typing import Any
 import msgspec
 
 from rpcfw._core.call import current_call
-from rpcfw._core.interface import CallKind, idempotent, service
-from rpcfw._core.observers.observer import Observer, RefusedRequest, Side
+from rpcfw._core.interface import CallKind, MethodSpec, idempotent, service
+from rpcfw._core.observers.abilities import OutcomeCounter
+from rpcfw._core.observers.observer import CallCounter, Observer, RefusedRequest, Side
 from rpcfw._core.text.text_input import secret_text_of
 from rpcfw._server.server import Server
 from rpcfw.auth import bearer_token
@@ -38,10 +39,21 @@ _HIDDEN = (OTHER, f"{STATISTICS}/", "rpcfw.Health/", "rpcfw.Reflection/")
 _WORKER_TIMEOUT_S = 0.5
 _MIN_TOKEN_CHARS = 16
 
+
+class _Outcomes(CallMetrics, OutcomeCounter):
+    """Counts finished calls. Reports contain neither sizes nor calls in progress."""
+
+    def __init__(self, side: Side) -> None:
+        super().__init__(side)
+        self.buckets_s = BOUNDS_S
+
+    def outcomes(self, method: MethodSpec) -> CallCounter:
+        return self._of(method.path, method)
+
+
 _process = secrets.token_hex(8)
-_outgoing = CallMetrics(Side.CLIENT)
+_outgoing = _Outcomes(Side.CLIENT)
 """Shared by all clients of the process, so that they need no reference to the server's `Statistics`."""
-_outgoing.buckets_s = BOUNDS_S
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -126,10 +138,10 @@ def require_token(token: str) -> None:
         raise RpcError(Code.UNAUTHENTICATED, WRONG_TOKEN, executed=False)
 
 
-class _Incoming(CallMetrics):
+class _Incoming(_Outcomes):
     def __init__(self, reporter: StatisticsService) -> None:
         super().__init__(Side.SERVER)
-        self.buckets_s, self.reporter = BOUNDS_S, reporter
+        self.reporter = reporter
 
     def refuse(self, refused: RefusedRequest) -> None:
         name = refused.path.removeprefix("/").partition("/")[0]

@@ -165,6 +165,7 @@ class Counter(Recorder):
 OBSERVERS = {
     "none": lambda side: [],
     "recorder": lambda side: [Recorder(side)],
+    "two recorders": lambda side: [Recorder(side), Recorder(side)],
     "counter": lambda side: [Counter(side)],
     "counter and sampler": lambda side: [Counter(side), NeverSkips(side)],
     "metrics and log": lambda side: [
@@ -236,7 +237,7 @@ class Setup:
         await until(lambda: self.server.running == 0)
         assert_idle(self.server)
         assert_unused(self.client)
-        is_fast = FORM == "compiled" and not self.path.ballast and self.kind != "recorder"
+        is_fast = FORM == "compiled" and not self.path.ballast and self.kind != "two recorders"
         assert self.shop.ran_in_dispatcher is not is_fast
         for side, expected in ((Side.SERVER, server_code), (Side.CLIENT, client_code)):
             for observer in self.observers[side]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import abc
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -12,6 +13,34 @@ from rpcfw._core.observers.observer import CallCounter, ObservedCall, Observer, 
 _SKIPPED = object()
 
 
+class OutcomeCounter(Observer, abc.ABC):
+    """A built-in observer that only counts finished calls, so it can be served beside another observer's counter."""
+
+    @abc.abstractmethod
+    def outcomes(self, method: MethodSpec) -> CallCounter:
+        """Return the counter of a method. Only its `succeeded` and `failed` are used, and they must not raise."""
+
+
+class Forwarder(Observer, abc.ABC):
+    """A built-in observer that only adds one metadata entry to most outgoing calls, as tracing does if it samples.
+
+    If it is the only observer of a client that needs notifications, it is not notified of such a call or of its first
+    attempt. An entry is an encoded map with one key. `skip` only applies to incoming calls.
+    """
+
+    @abc.abstractmethod
+    def new_entry(self) -> bytes:
+        """Return the entry for a unary call that starts in the current context, or ``b""`` to be notified."""
+
+    @abc.abstractmethod
+    def with_entry(self, metadata: bytes, entry: bytes) -> bytes:
+        """Return the encoded metadata of a first attempt, or ``b""`` to be notified of the attempt."""
+
+    @abc.abstractmethod
+    def resume(self, entry: bytes) -> None:
+        """Set the context variables that `begin` would have set for the call, before an attempt is reported."""
+
+
 def skips(observer: Observer) -> bool:
     """Return whether an observer overrides `Observer.skip` in order to ignore some calls."""
     return type(observer).skip is not Observer.skip
@@ -20,6 +49,17 @@ def skips(observer: Observer) -> bool:
 def counts(observer: Observer) -> bool:
     """Return whether an observer provides call counters by overriding `Observer.counter`."""
     return type(observer).counter is not Observer.counter
+
+
+def counting_of(
+    observers: Sequence[Observer],
+) -> tuple[Observer | None, list[OutcomeCounter], list[Observer]]:
+    """Return the observer whose counters are updated, those that are only given outcomes, and all others."""
+    able = sorted(filter(counts, observers), key=lambda observer: isinstance(observer, OutcomeCounter))
+    counting = able[0] if able else None
+    rest = [observer for observer in observers if observer is not counting]
+    timing = [observer for observer in rest if isinstance(observer, OutcomeCounter)]
+    return counting, timing, [observer for observer in rest if not isinstance(observer, OutcomeCounter)]
 
 
 def skips_served_of(observer: Observer) -> Callable[[bytes], bool] | None:

@@ -5,13 +5,25 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
+import functools
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from rpcfw._core.call import Call, Handler, Recover, RetryableHandler, retryable
 from rpcfw._core.interface import CallKind, MethodSpec
-from rpcfw._core.observers.abilities import counter_of, counts, skips, with_skipping
+from rpcfw._core.observers.abilities import (
+    Forwarder,
+    OutcomeCounter,
+    counter_of,
+    counting_of,
+    skips,
+    with_skipping,
+)
 from rpcfw._core.observers.observation import (
+    MadeCall,
     Observers,
     code_of,
     exact_clock,
@@ -20,22 +32,30 @@ from rpcfw._core.observers.observation import (
 )
 from rpcfw._core.observers.observer import CallCounter, Observer, Side
 from rpcfw._core.speedups.choice import calls
-from rpcfw.errors import RpcError
+from rpcfw.errors import Code, RpcError
 
 _MAX_COUNTERS = 10_000
 """A safety limit on the number of cached counters. Clients normally call far fewer methods."""
+_UNARY, _CLIENT = CallKind.UNARY, Side.CLIENT  # looking up an enum member is slow on Python 3.11
+_BOTH = {Side.CLIENT, Side.ATTEMPT}
 
 
 class ClientObservers:
     """Builds the handlers that notify a client's observers."""
 
     def __init__(self, observers: Sequence[Observer]) -> None:
-        subscribed = [observer for observer in observers if {Side.CLIENT, Side.ATTEMPT} & set(observer.sides)]
-        self._counting = next(
-            (observer for observer in subscribed if counts(observer) and Side.CLIENT in observer.sides), None
+        subscribed = [observer for observer in observers if _BOTH & set(observer.sides)]
+        self._counting, self._timing, _ = counting_of(
+            [each for each in subscribed if Side.CLIENT in each.sides]
         )
-        self._notified = [observer for observer in subscribed if observer is not self._counting]
-        self._all_skip = bool(self._notified) and all(map(skips, self._notified))
+        counting = {id(observer) for observer in (self._counting, *self._timing)}
+        self._notified = notified = [observer for observer in subscribed if id(observer) not in counting]
+        self._all_skip = bool(notified) and all(
+            skips(each) and not isinstance(each, Forwarder) for each in notified
+        )
+        self._forwarder: Forwarder | None = None
+        if len(notified) == 1 and isinstance(notified[0], Forwarder) and set(notified[0].sides) >= _BOTH:
+            self._forwarder = notified[0]
         self._peer = ""
 
     def around_attempts(self, handler: Handler, peer: str) -> Handler:
@@ -46,6 +66,10 @@ class ClientObservers:
             peer: The server's address, if there is only one server.
         """
         self._peer = peer
+        if self._forwarder is not None:
+            return _ForwardedAttempts(
+                handler, observed_attempts(handler, self._notified, peer), self._forwarder
+            )
         if not self._all_skip:
             return observed_attempts(handler, with_skipping(self._notified), peer)
         observed = observed_attempts(handler, self._notified, peer)
@@ -54,15 +78,16 @@ class ClientObservers:
     def around_calls(self, handler: Handler) -> Handler:
         """Wrap the client's outermost handler so that observers are notified of each call."""
         observed = handler
-        if self._all_skip:
+        if self._forwarder is not None:
+            observed = _unless_forwarded(handler, observed_calls(handler, self._notified), self._forwarder)
+        elif self._all_skip:
             observed = _unless_skipped(handler, observed_calls(handler, self._notified), self._skip)
         elif self._notified:
             observed = observed_calls(handler, with_skipping(self._notified))
         if self._counting is None:
             return observed
-        counting = _Counting(
-            self._counting, observed_calls(handler, with_skipping([self._counting, *self._notified]))
-        )
+        everyone = with_skipping([self._counting, *self._timing, *self._notified])
+        counting = _Counting(self._counting, self._timing, observed_calls(handler, everyone))
         top = counting.around(observed)
         if calls is not None:
             top = calls.bypassable(top, observed, counted=counting.unary)
@@ -110,6 +135,85 @@ class _Attempts(RetryableHandler):
         return (self._unobserved if call.traffic is None else self._observed)(call, recover)
 
 
+def _unless_forwarded(handler: Handler, observed: Handler, forwarder: Forwarder) -> Handler:
+    """Wrap a handler so that an observer is not notified of the unary calls to which it only adds an entry."""
+
+    async def choose(call: Call) -> Any:
+        try:
+            entry = forwarder.new_entry() if call.method.kind is _UNARY else b""
+        except Exception:  # logged later, when the observer is notified and fails again
+            entry = b""
+        if not entry:
+            return await observed(call)
+        whole = MadeCall(call, _CLIENT, 0.0)
+        whole.context, whole.entry = contextvars.copy_context(), entry
+        try:
+            return await handler(replace(call, exchange=None, traffic=whole))
+        finally:
+            whole.context = None  # middleware that sends the call later starts a new one
+
+    return choose
+
+
+class _ForwardedAttempts(RetryableHandler):
+    """A client handler that reports attempts to a `Forwarder`, except the first one of a call that has an entry."""
+
+    def __init__(self, handler: Handler, observed: Handler, forwarder: Forwarder) -> None:
+        self._unobserved = retryable(handler).attempt
+        self._observed = retryable(observed).attempt
+        self._forwarder = forwarder
+
+    def attempt(self, call: Call, recover: Recover | None = None) -> Awaitable[Any]:
+        """Make one attempt at a call."""
+        whole = call.traffic
+        if type(whole) is not MadeCall or not whole.entry or whole.context is None:
+            return self._observed(call, recover)
+        if not whole.attempts and (metadata := self._forwarder.with_entry(call.metadata_bytes, whole.entry)):
+            whole.attempts = 1
+            sent = replace(call, metadata_bytes=metadata, exchange=None, traffic=None)
+            return self._unobserved(sent, recover and functools.partial(_recover_original, recover, call))
+        entry, whole.entry = whole.entry, b""
+        whole.context.run(self._forwarder.resume, entry)
+        return self._observed(call, recover)
+
+
+def _recover_original(
+    recover: Recover, call: Call, sent: Call, began: float, error: RpcError
+) -> Awaitable[Any]:
+    """Recover with the call as it was before the attempt, so that the attempt's metadata does not leak into a retry."""
+    return recover(call, began, error)
+
+
+class _Counters:
+    """Stands in for an observer's `CallCounter`, and also passes each outcome to other counters."""
+
+    __slots__ = ("_counter", "_others")
+
+    def __init__(self, counter: CallCounter, others: Sequence[CallCounter]) -> None:
+        self._counter = counter
+        self._others = others
+
+    @property
+    def begun(self) -> int:
+        return self._counter.begun
+
+    @begun.setter
+    def begun(self, count: int) -> None:
+        self._counter.begun = count
+
+    def replied(self, took_s: float, size: int, /) -> bool:
+        for other in self._others:
+            other.succeeded(took_s)
+        return self._counter.replied(took_s, size)
+
+    def succeeded(self, took_s: float) -> None:
+        self._counter.succeeded(took_s)
+
+    def failed(self, took_s: float, code: Code, error: BaseException, *, refused: bool) -> None:
+        for counter in (*self._others, self._counter):
+            counter.failed(took_s, code, error, refused=refused)
+
+
 class CountedCalls:
     """The counter for one method's unary calls on a client.
 
@@ -120,7 +224,7 @@ class CountedCalls:
 
     __slots__ = ("_observer", "_observers", "clock", "counter")
 
-    def __init__(self, counter: CallCounter, observer: Observer, observers: Observers) -> None:
+    def __init__(self, counter: CallCounter | _Counters, observer: Observer, observers: Observers) -> None:
         self.counter = counter
         self.clock = exact_clock(asyncio.get_running_loop())
         self._observer = observer
@@ -160,10 +264,11 @@ class _Counting:
 
     # unary: The unary methods that have a counter. The C extension may handle calls to these methods.
 
-    def __init__(self, observer: Observer, observed: Handler) -> None:
+    def __init__(self, observer: Observer, timing: Sequence[OutcomeCounter], observed: Handler) -> None:
         """Initialize the handler."""
         # `observed` handles the calls that need `begin` and `end` notifications.
         self._observer = observer
+        self._timing = timing
         self._observed = observed
         self._observers = Observers((), Side.CLIENT)
         self._known: dict[str, CountedCalls | None] = {}  # by path: interfaces can share methods
@@ -197,7 +302,12 @@ class _Counting:
         if method.path not in self._known:
             if len(self._known) >= _MAX_COUNTERS:
                 self._known.clear()
+            counter: CallCounter | _Counters | None
             counter = counter_of(self._observer, method, self._observers)
+            if counter is not None and self._timing:
+                # Streams need `begin` and `end`, because they last longer than their handlers.
+                others = [observer.outcomes(method) for observer in self._timing]
+                counter = _Counters(counter, others) if method.kind is _UNARY else None
             self._known[method.path] = (
                 None if counter is None else CountedCalls(counter, self._observer, self._observers)
             )

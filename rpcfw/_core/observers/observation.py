@@ -185,11 +185,13 @@ class MadeCall(Observation):
         context: The context in which the observers' `begin` and `end` run.
         whole: For an attempt, the call that it belongs to.
         attempts: The number of attempts so far.
+        entry: If not empty, the first attempt is not reported, and only gets this metadata. See `Forwarder`.
     """
 
     context: contextvars.Context | None = None
     whole: MadeCall | None = None
     attempts: int = 0
+    entry: bytes = b""
 
     def finish(self, error: BaseException | None = None) -> None:
         """Notify the observers that the call has ended. Further calls have no effect."""

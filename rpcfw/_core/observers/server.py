@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 from rpcfw._core.call import Call
 from rpcfw._core.interface import MethodSpec
-from rpcfw._core.observers.abilities import counter_of, counts, skips, skips_served_of, with_skipping
+from rpcfw._core.observers.abilities import counter_of, counting_of, skips, skips_served_of, with_skipping
 from rpcfw._core.observers.observation import Observation, Observers
 from rpcfw._core.observers.observer import CallCounter, Observer, Side
 from rpcfw.errors import Code
@@ -29,8 +29,9 @@ class _ServedMethod(Hashable, Protocol):
 class ServerObservers(Observers):
     """The observers that are attached to a server."""
 
-    # has_fast_path: whether at most one observer counts calls, and all others can skip them.
+    # has_fast_path: whether calls can be counted: at most one other observer needs `begin`, or all can skip calls.
     # counting: the observer that counts calls, if there is one.
+    # timing: the observers that are also given the outcome of each counted call.
     # counters: the counter for each method that has been called, or None if the method needs `begin` and `end`.
     # skipping: the observers that can skip calls.
     # skips_served: a function that decides from a call's metadata whether to skip it. Used by the C extension.
@@ -39,18 +40,17 @@ class ServerObservers(Observers):
     def __init__(self, observers: Sequence[Observer]) -> None:
         subscribed = [observer for observer in observers if Side.SERVER in observer.sides]
         super().__init__(with_skipping(subscribed), Side.SERVER)
-        self.counting = next(filter(counts, subscribed), None)
+        self.counting, self.timing, others = counting_of(subscribed)
         self.counters: dict[Hashable, CallCounter | None] = {}
-        others = [observer for observer in subscribed if observer is not self.counting]
         sampled = getattr(others[0], "sampled", None) if len(others) == 1 else None
         self.reports_failures = isinstance(sampled, Observer)
         if isinstance(sampled, Observer):
             others = [sampled]
-        self.has_fast_path = bool(subscribed) and all(map(skips, others))
+        self.has_fast_path = bool(subscribed) and (len(others) == 1 or all(map(skips, others)))
         self.skipping = Observers(others, Side.SERVER)
         self.skips_served: Callable[[bytes], bool] | None = None
         if len(others) == 1:
-            self.skips_served = skips_served_of(others[0])
+            self.skips_served = skips_served_of(others[0]) if skips(others[0]) else lambda metadata: False
 
     def counted(self, method: _ServedMethod, call: Call, peer: str, size: int) -> CountedCall:
         """Return the object that reports a small unary call to the observers."""
@@ -69,12 +69,23 @@ class ServerObservers(Observers):
             call, _SERVER, _NOT_BEGUN, 0.0, peer, 0, size, 0, 0, 0, None, None, False, observers, (), self, counter
         )  # fmt: skip
 
+    def running(self, call: Call, began: float, peer: str, size: int) -> CountedCall:
+        """Return the object that reports a call which the C extension has started and counted."""
+        return CountedCall(
+            call, _SERVER, began, 0.0, peer, 0, size, 0, 0, 0, None, None, False, self.skipping, (), self, None
+        )  # fmt: skip
+
     def succeeded(self, counter: CallCounter, took_s: float) -> None:
         """Record a slow but successful call in `counter`. A call is slow if it takes longer than `quick_limit_s`."""
         try:
             counter.succeeded(took_s)
         except Exception as problem:
             self.log(self.counting, problem)
+
+    def timed(self, method: _ServedMethod, took_s: float) -> None:
+        """Report a successful counted call to the observers in `timing`. Called by the C extension."""
+        for observer in self.timing:
+            observer.outcomes(method.spec).succeeded(took_s)
 
 
 class CountedCall(Observation):
@@ -127,8 +138,14 @@ class CountedCall(Observation):
                     counter.failed(took_s, self.code, self.error, refused=self.refused)
                 except Exception as problem:
                     self.server.log(self.server.counting, problem)
-            elif not counter.replied(took_s, self.reply_bytes):
-                self.server.succeeded(counter, took_s)
+                for observer in self.server.timing:
+                    outcomes = observer.outcomes(self.call.method)
+                    outcomes.failed(took_s, self.code, self.error, refused=self.refused)
+            else:
+                if not counter.replied(took_s, self.reply_bytes):
+                    self.server.succeeded(counter, took_s)
+                for observer in self.server.timing:
+                    observer.outcomes(self.call.method).succeeded(took_s)
         if self.begun:
             Observation.end(self, error)
 

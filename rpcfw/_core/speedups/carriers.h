@@ -12,6 +12,7 @@ typedef struct {
     PyObject *connection, *slow_path, *fallback, *exchanges, *methods, *loop;
     Receiver *session;
     PyObject *observers, *counters; /* `counters` is NULL if calls are not counted */
+    PyObject *timed;              /* reports a counted call's duration to more observers, or None */
     PyObject *clock;              /* the clock for metrics and logs, or None */
     PyObject *skips_served;       /* returns whether observers skip a call; NULL without such observers */
     PyObject *context;            /* the connection's context; each call gets a copy */
@@ -34,6 +35,7 @@ typedef struct {
     Py_ssize_t size; /* the size of the encoded arguments */
     uint32_t stream, ticks;
     char ended;
+    char observed; /* whether observers were notified that the call has started */
 } Served;
 
 static PyTypeObject Served_Type;

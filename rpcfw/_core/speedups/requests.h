@@ -74,14 +74,14 @@ HOLDS(Requests, requests, connection, metadata)
 static int requests_init(Requests *self, PyObject *args, PyObject *keywords) {
     static char *names[] = {"connection", "slow_path", "fallback",    "session", "exchanges", "methods",
                             "loop",       "counts",  "max_streams", "observers", "counters",  "skips_served",
-                            "max_metadata", "clock", "context", "task_factory", NULL};
+                            "max_metadata", "clock", "context", "task_factory", "timed", NULL};
     PyObject *connection, *slow_path, *fallback, *session, *exchanges, *methods, *loop, *counts, *observers, *counters;
-    PyObject *skips_served, *clock, *context, *task_factory;
+    PyObject *skips_served, *clock, *context, *task_factory, *timed;
     Py_ssize_t max_streams, max_metadata;
-    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOOO!O!O!OO!nOOOnOO!O", names, &connection, &slow_path, &fallback,
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOOO!O!O!OO!nOOOnOO!OO", names, &connection, &slow_path, &fallback,
                                      &Receiver_Type, &session, &PyDict_Type, &exchanges, &PyList_Type, &methods, &loop,
                                      &Counts_Type, &counts, &max_streams, &observers, &counters, &skips_served,
-                                     &max_metadata, &clock, &PyContext_Type, &context, &task_factory))
+                                     &max_metadata, &clock, &PyContext_Type, &context, &task_factory, &timed))
         return -1;
     requests_clear(self);
     self->connection = Py_NewRef(connection);
@@ -97,6 +97,7 @@ static int requests_init(Requests *self, PyObject *args, PyObject *keywords) {
     self->last = -Py_HUGE_VAL;
     if (observers != Py_None) self->observers = Py_NewRef(observers);
     if (counters != Py_None) self->counters = Py_NewRef(counters);
+    self->timed = Py_NewRef(timed);
     self->clock = Py_NewRef(clock);
     self->context = Py_NewRef(context);
     self->task_factory = Py_NewRef(task_factory);
@@ -116,11 +117,11 @@ static double requests_now(Requests *self) {
 static int needs_slow_path(Served *self) {
     PyObject *exchange = served_exchange(self);
     if (exchange == NULL) return -1;
-    PyObject *names[] = {str_reply_metadata, str_observation, str_silent, str_held};
+    PyObject *names[] = {str_reply_metadata, str_silent, str_held};
     int is_slow = 0;
-    for (int i = 0; i < 4 && !is_slow; i++) {
+    for (int i = 0; i < 3 && !is_slow; i++) {
         PyObject *value = PyObject_GetAttr(exchange, names[i]);
-        is_slow = value == NULL ? -1 : i < 2 ? value != Py_None : PyObject_IsTrue(value);
+        is_slow = value == NULL ? -1 : i == 0 ? value != Py_None : PyObject_IsTrue(value);
         Py_XDECREF(value);
     }
     if (!is_slow && PyObject_SetAttr(exchange, str_task, Py_None) < 0) is_slow = -1; /* mark it as ended */
@@ -135,6 +136,19 @@ static int is_prepared(Served *self) {
     int is_set = value == NULL ? -1 : value != Py_None;
     Py_XDECREF(value);
     return is_set;
+}
+
+/* Unregister a finished call whose handler had suspended. */
+static int served_forget(Served *self) {
+    Requests *requests = self->requests;
+    PyObject *stream = PyLong_FromUnsignedLong(self->stream);
+    if (stream == NULL) return -1;
+    Py_CLEAR(self->task);
+    int status = PyDict_DelItem(requests->exchanges, stream);
+    Py_DECREF(stream);
+    if (status == 0 && PyDict_GET_SIZE(requests->exchanges) == 0)
+        status = done(call_method(requests->connection, str__rest));
+    return status;
 }
 
 /* Send the outcome of a finished handler, and unregister the call if it had suspended. Steals `result`. */
@@ -158,24 +172,24 @@ static int served_end(Served *self, PySendResult status, PyObject *result) {
                 sent = -1;
             else if (!count_reply(self->counter, took_s, PyBytes_GET_SIZE(body)))
                 sent = done(PyObject_CallMethod(requests->observers, "succeeded", "Od", self->counter, took_s));
+            if (sent == 0 && requests->timed != Py_None)
+                sent = done(PyObject_CallFunction(requests->timed, "Od", self->method->entry, took_s));
         }
         if (is_slow < 0 || sent < 0) goto failed;
     } else if (status == PYGEN_ERROR)
         error = caught();
     if (!is_slow) {
+        Py_ssize_t size = PyBytes_GET_SIZE(body);
         Py_DECREF(result);
         Py_DECREF(body);
         self->ended = 1;
         requests->counts->served++;
         requests->counts->running--;
-        if (!waited) return 0;
-        PyObject *stream = PyLong_FromUnsignedLong(self->stream);
-        if (stream == NULL) return -1;
-        Py_CLEAR(self->task);
-        int status = PyDict_DelItem(requests->exchanges, stream);
-        Py_DECREF(stream);
-        if (status == 0 && PyDict_GET_SIZE(requests->exchanges) == 0)
-            status = done(call_method(requests->connection, str__rest));
+        if (waited && served_forget(self) < 0) return -1;
+        if (!self->observed) return 0;
+        PyObject *arguments[] = {requests->slow_path, self->call, PyLong_FromSsize_t(size)};
+        int status = arguments[2] == NULL ? -1 : done(PyObject_VectorcallMethod(str_notify_replied, arguments, 3, NULL));
+        Py_XDECREF(arguments[2]);
         return status;
     }
     PyObject *call = served_call(self), *began = Py_BuildValue("dn", self->began, self->size);
@@ -238,6 +252,7 @@ static int requests_notify_observers(Requests *self, Served *served, PyObject *c
     PyObject *call = served_call(served), *size = PyLong_FromSsize_t(served->size);
     PyObject *arguments[] = {self->slow_path, call, size, context};
     int status = -1;
+    served->observed = call != NULL;
     if (call != NULL && size != NULL)
         status = done(PyObject_VectorcallMethod(str_notify_observers, arguments, 4 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL));
     Py_XDECREF(size);

@@ -12,7 +12,6 @@ from typing import Any
 from rpcfw._core.call import Call
 from rpcfw._core.codec import Encoded
 from rpcfw._core.observers.observation import Observation, exact_clock
-from rpcfw._core.observers.observer import Side
 from rpcfw._core.observers.server import CountedCall
 from rpcfw._core.speedups import choice
 from rpcfw._protocols.dispatcher import ServedMethod
@@ -44,6 +43,7 @@ def compiled_requests(connection: ServerRequests) -> Any:
         max_streams=connection._max_streams,
         observers=observers,
         counters=None if observers.counting is None else observers.counters,
+        timed=observers.timed if observers.timing else None,
         skips_served=observers.skips_served,
         max_metadata=connection.session.settings.max_metadata_bytes,
         context=connection.session.context,
@@ -81,8 +81,18 @@ class _SlowPath:
 
     def notify_observers(self, call: Call, size: int, context: Context) -> None:
         """Notify the server's observers, such as tracing, that a call has started. Runs in the handler's context."""
-        _exchange_of(call).context = context
-        Observation.begin(self._observe(call, self._observers.clock(), size))
+        exchange, observers = _exchange_of(call), self._observers
+        exchange.context = context
+        exchange.observation = seen = observers.running(call, observers.clock(), exchange.peer, size)
+        Observation.begin(seen)
+
+    def notify_replied(self, call: Call, size: int) -> None:
+        """Notify the observers that the C extension has sent and counted a result. Runs in the handler's context."""
+        exchange = _exchange_of(call)
+        seen, exchange.observation, exchange.context = exchange.observation, None, None
+        assert seen is not None
+        seen.reply_bytes = size
+        Observation.end(seen)
 
     def register_suspended(self, call: Call, task: Any) -> None:
         """Track a call whose handler is waiting at an `await`, so that the call can be cancelled."""
@@ -115,7 +125,10 @@ class _SlowPath:
             self.register_suspended(call, False)
         exchange.task = False
         if self.is_timed:
-            self._observe(call, *begun).counter = self._observers.counters.get(entry)
+            # No local variable for the observation: it will hold the error, whose traceback refers to this frame.
+            if not isinstance(exchange.observation, CountedCall):  # the observers have skipped the call
+                exchange.observation = self._observers.running(call, begun[0], exchange.peer, begun[1])
+            exchange.observation.counter = self._observers.counters.get(entry)
         try:
             if error is not None:
                 raise error
@@ -132,23 +145,6 @@ class _SlowPath:
                 exchange.task = HandlerTask(self._until_sent(exchange), name=entry.path, context=context)
             else:
                 connection.dispatcher.finish(exchange)
-
-    def _observe(self, call: Call, began: float, size: int) -> CountedCall:
-        """Return the `Observation` that reports a call to the observers, creating it if necessary."""
-        # This does not increment the counter of started calls, because the C extension has already done so.
-        exchange, observers = _exchange_of(call), self._observers
-        seen = exchange.observation
-        if not isinstance(seen, CountedCall):
-            exchange.observation = seen = CountedCall(
-                call,
-                Side.SERVER,
-                began,
-                peer=exchange.peer,
-                request_bytes=size,
-                observers=observers.skipping,
-                server=observers,
-            )
-        return seen
 
     async def _until_sent(self, exchange: ServerExchange) -> None:
         try:
