@@ -30,6 +30,8 @@ _access_log: contextvars.ContextVar[AccessLog | None] = contextvars.ContextVar(
     "rpcfw_access_log", default=None
 )
 """The access log for the current incoming call."""
+_MESSAGE = "%s %s%s %s"
+_SERVER = Side.SERVER  # looking up an enum member is slow on Python 3.11
 
 
 class AccessLog(Observer):
@@ -80,6 +82,7 @@ class AccessLog(Observer):
         self._random = rng.random
         self._run = f"{rng.getrandbits(48):012x}"
         self._numbers = itertools.count(1)
+        self._caller: tuple[str, int, str, str | None] | None = None
 
     @property
     def sampled(self) -> Observer | None:
@@ -111,21 +114,25 @@ class AccessLog(Observer):
 
     def begin(self, seen: ObservedCall) -> Any:
         """Assign an ID to a call that is starting, and return the ID."""
-        if seen.side is Side.SERVER:
+        if seen.side is _SERVER:
             _access_log.set(self)
         return self.call_id(seen.call)
 
     def end(self, seen: ObservedCall, token: Any) -> None:
         """Log a finished call if it failed, was slow, or was selected by sampling."""
-        took_s = seen.ended_at - seen.began_at
-        if seen.code is None and took_s < self._slow_s and self._random() >= self._sample_ratio:
+        if (
+            self._sample_ratio < 1
+            and seen.code is None
+            and seen.ended_at - seen.began_at < self._slow_s
+            and self._random() >= self._sample_ratio
+        ):
             return
         self.log(seen, token)
 
     def log(self, seen: ObservedCall, call_id: str) -> None:
         """Write the log record for a finished call."""
         took_s = seen.ended_at - seen.began_at
-        declared = declared_name(seen.call.method, seen.error)
+        declared = "" if seen.error is None else declared_name(seen.call.method, seen.error)
         is_fault = seen.code in FAULTS and not declared
         level = logging.WARNING if is_fault else logging.INFO
         if not self._logger.isEnabledFor(level):
@@ -136,12 +143,12 @@ class AccessLog(Observer):
             "rpc_status_code": status,
             "peer": as_line(seen.peer),
             "call_id": call_id,
-            "duration_ms": round(took_s * 1000, 3),
+            "duration_ms": round(took_s * 1e6) / 1000,  # faster than rounding to three digits
             "request_bytes": seen.request_bytes,
             "reply_bytes": seen.reply_bytes,
         }
-        if seen.call.deadline != math.inf:
-            fields["deadline_ms"] = round((seen.call.deadline - seen.began_at) * 1000, 3)
+        if math.isfinite(seen.call.deadline):
+            fields["deadline_ms"] = round((seen.call.deadline - seen.began_at) * 1e6) / 1000
         if seen.items_sent or seen.items_received:
             fields |= {"items_sent": seen.items_sent, "items_received": seen.items_received}
         if seen.refused:
@@ -150,7 +157,8 @@ class AccessLog(Observer):
             fields["error_type"] = type(seen.error).__name__
         if declared:
             fields["declared_error"] = declared
-        fields |= trace_of(seen.call.metadata_bytes)
+        if trace := trace_of(seen.call.metadata_bytes):
+            fields |= trace
         if self._metadata and seen.call.metadata_bytes:
             fields["metadata"] = self._chosen(seen.call.metadata_bytes)
         self._log(level, fields)
@@ -169,15 +177,18 @@ class AccessLog(Observer):
 
     def _log(self, level: int, fields: Mapping[str, Any]) -> None:
         took = f" {fields['duration_ms']:.1f} ms" if "duration_ms" in fields else " refused"
-        self._logger.log(
-            level,
-            "%s %s%s %s",
-            fields["rpc_method"],
-            fields["rpc_status_code"],
-            took,
-            fields["peer"],
-            extra=fields,
+        logger, arguments = (
+            self._logger,
+            (fields["rpc_method"], fields["rpc_status_code"], took, fields["peer"]),
         )
+        if type(logger) is not logging.Logger or logging.getLogRecordFactory() is not logging.LogRecord:
+            logger.log(level, _MESSAGE, *arguments, extra=fields)
+            return
+        # `log` would search the stack, and check each field for a clash with the record's attributes.
+        path, line, function, _ = self._caller = self._caller or logger.findCaller()
+        record = logger.makeRecord(logger.name, level, path, line, _MESSAGE, arguments, None, function)
+        record.__dict__.update(fields)
+        logger.handle(record)
 
     def _chosen(self, packed: bytes) -> Mapping[str, str]:
         known = unpack_metadata(packed)

@@ -30,7 +30,7 @@ def trace_of(metadata: bytes) -> Mapping[str, str]:
         if span.is_valid:
             return {"trace_id": f"{span.trace_id:032x}", "span_id": f"{span.span_id:016x}"}
     try:
-        value = unpack_metadata(metadata).get("traceparent") if b"traceparent" in metadata else None
+        value = unpack_metadata(metadata).get("traceparent") if metadata.find(b"traceparent") >= 0 else None
     except RpcError:  # malformed metadata
         return {}
     found = _TRACEPARENT.fullmatch(value.strip(" \t")) if isinstance(value, str) else None

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import logging
+import math
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
@@ -14,6 +17,7 @@ from rpcfw import Code, RpcError
 from rpcfw._core.observers.observer import ObservedCall, RefusedRequest, Side
 from rpcfw.telemetry import AccessLog, JsonFormatter, PrometheusMetrics, Tracing
 from tests.protocols.calls.place import Place
+from tests.seed import seeded_rng
 from tests.telemetry.conftest import Spans
 
 SECRET = "4111-1111"
@@ -160,3 +164,64 @@ def test_a_wrong_share_is_refused() -> None:
         AccessLog(sample_ratio=-1)
     with pytest.raises(TypeError, match=r"use metadata=\['user'\]"):
         AccessLog(metadata="user")
+
+
+class OwnLogger(logging.Logger):
+    """The access log calls `log` on a subclass, so its records are the reference."""
+
+
+class Kept(logging.Handler):
+    def __init__(self, logger: logging.Logger) -> None:
+        super().__init__()
+        self.records: list[dict[str, object]] = []
+        logger.addHandler(self)
+        logger.addFilter(lambda record: record.__dict__["peer"] != "filtered")
+
+    def emit(self, record: logging.LogRecord) -> None:
+        varying = ("created", "msecs", "relativeCreated", "lineno")
+        self.records.append({name: value for name, value in vars(record).items() if name not in varying})
+
+
+@pytest.mark.parametrize("added", [None, "tenant", "peer"])
+def test_records_equal_those_of_logger_log(added: str | None) -> None:
+    def factory(*arguments: Any) -> logging.LogRecord:
+        record = logging.LogRecord(*arguments)
+        setattr(record, str(added), "set by the factory")
+        return record
+
+    rng, method = seeded_rng(), rpcfw.spec_of(Payments).methods["pay"]
+    loggers = [logging.Logger("access", logging.INFO), OwnLogger("access", logging.INFO)]  # noqa: LOG001
+    quick, general = map(Kept, loggers)
+    logs, original = [AccessLog(logger) for logger in loggers], logging.getLogRecordFactory()
+    logging.setLogRecordFactory(factory if added else logging.LogRecord)
+    try:
+        for _ in range(100):
+            call = rpcfw.Call(method, (), rng.choice([math.inf, 9 * rng.random()]))
+            peer, code = rng.choice(["a:1", "filtered", "é\n"]), rng.choice([None, None, *Code])
+            seen = ObservedCall(call, Side.SERVER, 1.0, 1 + rng.random(), peer, code=code)
+            for log in logs:
+                with pytest.raises(KeyError) if added == "peer" else contextlib.nullcontext():
+                    log.log(seen, "id")
+            if quick.records and peer != "filtered":
+                assert quick.records[-1]["duration_ms"] == round((seen.ended_at - 1) * 1000, 3)
+                assert "\n" not in str(quick.records[-1]["peer"])
+    finally:
+        logging.setLogRecordFactory(original)
+    assert quick.records == general.records
+    assert bool(quick.records) is (added != "peer")
+
+
+@pytest.mark.parametrize("name", ["pay", "wait"])
+async def test_the_compiled_core_reports_calls_like_the_dispatcher(
+    place: Place, lines: pytest.LogCaptureFixture, name: str
+) -> None:
+    for others in ([], [rpcfw.Observer()]):  # with two observers, the dispatcher runs each call
+        server = await place.serve(Payments(), observers=[AccessLog(), *others])
+        call = getattr(place.connect(server).stub(Payments), name)
+        for size in range(3):
+            await asyncio.gather(call("x" * size), return_exceptions=True)
+        await place.settle()
+    varying = dict.fromkeys(["time", "message", "peer", "call_id", "duration_ms", "deadline_ms"])
+    records = [record | varying for record in told(lines)]
+    assert records[:3] == records[3:]
+    assert [own["call_id"] for own in told(lines, "shop")] == [record["call_id"] for record in told(lines)]

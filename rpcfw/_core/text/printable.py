@@ -25,7 +25,7 @@ def as_text(text: str) -> str:
 
 def as_line(text: str) -> str:
     """Escape the control characters in untrusted text, including line breaks, so that it prints as one line."""
-    return text.translate(_LINE)
+    return text if type(text) is str and text.isprintable() else text.translate(_LINE)
 
 
 def as_cell(text: str) -> str:
