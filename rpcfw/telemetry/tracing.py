@@ -12,7 +12,7 @@ import copy
 from typing import Any
 
 import msgspec
-from opentelemetry import propagate, trace
+from opentelemetry import baggage, propagate, trace
 from opentelemetry.context import Context, attach, get_current
 from opentelemetry.propagators.textmap import TextMapPropagator
 from opentelemetry.trace import (
@@ -22,17 +22,32 @@ from opentelemetry.trace import (
     SpanKind,
     Status,
     StatusCode,
+    TraceFlags,
     TracerProvider,
 )
 
 from rpcfw._client.client import Client
+from rpcfw._core.call import Call
 from rpcfw._core.checks.arguments import check_number
-from rpcfw._core.metadata import pack_metadata
+from rpcfw._core.interface import CallKind
+from rpcfw._core.metadata import append_entry, pack_metadata, unpack_metadata
+from rpcfw._core.observers.abilities import Forwarder
+from rpcfw._core.observers.observation import MadeCall
 from rpcfw._core.observers.observer import ObservedCall, Observer, Side
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw.errors import Code, RpcError
 from rpcfw.telemetry.outcomes import OK, SCHEMA_URL, SYSTEM, declared_name, error_type
 from rpcfw.telemetry.targets import Attributes, peer_of, service_of, target_of
+from rpcfw.telemetry.unsampled import (
+    DEFAULT_PROPAGATOR,
+    INHERITED_FLAGS,
+    UNSAMPLED_PARENT,
+    follows_parent,
+    traceparent_entry,
+)
+
+_NO_CONTEXT = Context()
+_FLAGS = {"0": TraceFlags(0), "2": TraceFlags(2 & INHERITED_FLAGS)}
 
 
 class Tracing(Observer):
@@ -78,10 +93,13 @@ class Tracing(Observer):
 
     def attach(self, owner: Any) -> Observer:
         """Return the observer for a server or a client."""
-        if not isinstance(owner, Client):
-            return self
-        own = copy.copy(self)  # keeps the class and the attributes of a subclass
-        own.target = target_of(owner)
+        own: Tracing = self
+        if type(self) is Tracing:  # a subclass is notified of every call
+            own = _QuickTracing(self)
+        elif isinstance(owner, Client):
+            own = copy.copy(self)  # keeps the class and the attributes of a subclass
+        if isinstance(owner, Client):
+            own.target = target_of(owner)
         return own
 
     def skips_served(self, metadata: bytes) -> bool:
@@ -110,7 +128,7 @@ class Tracing(Observer):
             what = {"rpcfw.attempt": 1, "rpc.status_code": code.name, **peer_of(seen.peer)}
             trace.get_current_span().add_event("attempt failed", what)
         span: Span | None = token
-        if span is None:
+        if span is None or type(span) is NonRecordingSpan:
             return
         span.set_attribute("rpc.status_code", OK if code is None else code.name)
         if seen.side is not Side.SERVER and seen.peer:
@@ -165,7 +183,7 @@ class Tracing(Observer):
         """Start a span and set it as the current span."""
         span: Span
         if self._drops_trace(context):
-            span = NonRecordingSpan(self._new_unsampled_trace())
+            span = NonRecordingSpan(SpanContext(*self._new_ids(), False))
         else:
             about = {"rpc.system.name": SYSTEM, **about, **peer_of(seen.peer)}
             span = self._tracer.start_span(name, context, kind, about)
@@ -181,18 +199,132 @@ class Tracing(Observer):
         return (
             self._sample_ratio is not None
             and not trace.get_current_span(context).get_span_context().is_valid
-            and self._rng.random() >= self._sample_ratio
+            and self._draw() >= self._sample_ratio
         )
 
-    def _new_unsampled_trace(self) -> SpanContext:
-        """Generate the IDs for a new trace that is not sampled.
+    def _draw(self) -> float:
+        return self._rng.random()
+
+    def _new_ids(self) -> tuple[int, int]:
+        """Generate the trace ID and the span ID for a new trace that is not sampled.
 
         The SDK's ID generator is used if available, because some tracing backends require a specific ID format.
         """
         ids = getattr(self._provider or trace.get_tracer_provider(), "id_generator", None)
         if ids is None:
-            return SpanContext(self._rng.randrange(1, 1 << 128), self._rng.randrange(1, 1 << 64), False)
-        return SpanContext(ids.generate_trace_id(), ids.generate_span_id(), False)
+            return self._rng.randrange(1, 1 << 128), self._rng.randrange(1, 1 << 64)
+        return ids.generate_trace_id(), ids.generate_span_id()
+
+
+class _QuickTracing(Tracing, Forwarder):
+    """The `Tracing` of one server or client, which handles most unsampled calls without `begin` and `end`.
+
+    That requires the default propagator, and a trace without `tracestate` and `baggage`.
+    """
+
+    def __init__(self, tracing: Tracing) -> None:
+        vars(self).update(vars(tracing))
+        # The random number for the next new trace. It is only used up by a decision that takes effect.
+        self._next_draw = self._rng.random()
+        self._sampler: object = None
+        self._follows = False
+
+    def skip(self, call: Call) -> Call | None:
+        """Return an incoming call if it is not sampled, after making its span the current one."""
+        try:
+            return (
+                call if call.server_context is not None and self.skips_served(call.metadata_bytes) else None
+            )
+        except Exception:  # `begin` handles it, or fails again
+            return None
+
+    def skips_served(self, metadata: bytes) -> bool:
+        """Return whether an incoming call is not sampled. If so, its span is now the current one."""
+        if (self._propagator or propagate.get_global_textmap()) is not DEFAULT_PROPAGATOR:
+            return False
+        carrier = unpack_metadata(metadata) if metadata else {}
+        if "tracestate" in carrier or "baggage" in carrier:
+            return False
+        parent = carrier.get("traceparent")
+        if parent is None:
+            if not self._drops_next_trace():
+                return False
+            span = SpanContext(*self._new_ids(), False)
+        else:
+            found = UNSAMPLED_PARENT.fullmatch(parent) if type(parent) is str else None
+            if found is None or not (trace_id := int(found[1], 16)) or not (span_id := self._child_id()):
+                return False
+            span = SpanContext(trace_id, span_id, False, _FLAGS[found[2]])
+        attach(trace.set_span_in_context(NonRecordingSpan(span), _NO_CONTEXT))
+        return True
+
+    def new_entry(self) -> bytes:
+        """Return the `traceparent` for an outgoing call if it is known not to be sampled, or else ``b""``."""
+        if (self._propagator or propagate.get_global_textmap()) is not DEFAULT_PROPAGATOR:
+            return b""
+        if context := get_current():
+            if baggage.get_all(context):
+                return b""
+            parent = trace.get_current_span(context).get_span_context()
+            if parent.is_valid:
+                flags = parent.trace_flags
+                if flags & TraceFlags.SAMPLED or parent.trace_state:
+                    return b""
+                return traceparent_entry(parent.trace_id, self._child_id(), flags & INHERITED_FLAGS)
+        return traceparent_entry(*self._new_ids(), 0) if self._drops_next_trace() else b""
+
+    def with_entry(self, metadata: bytes, entry: bytes) -> bytes:
+        """Add a `traceparent` to encoded metadata. Returns ``b""`` if the metadata may have a trace context."""
+        return (
+            b""
+            if metadata.find(b"traceparent") >= 0 or metadata.find(b"tracestate") >= 0
+            else append_entry(metadata, entry)
+        )
+
+    def resume(self, entry: bytes) -> None:
+        """Make the span that a `traceparent` describes the current one."""
+        _, trace_id, span_id, flags = str(unpack_metadata(entry)["traceparent"]).split("-")
+        span = SpanContext(int(trace_id, 16), int(span_id, 16), False, _FLAGS[flags[1]])
+        attach(trace.set_span_in_context(NonRecordingSpan(span)))
+
+    def begin(self, seen: ObservedCall) -> Any:
+        """Start a span. If the sampler drops the span of an outgoing call, its first attempt needs no `begin`."""
+        span = super().begin(seen)
+        if (
+            type(span) is NonRecordingSpan
+            and isinstance(seen, MadeCall)
+            and seen.side is Side.CLIENT
+            and len(seen.observers.each) == 1  # other observers need the attempt's peer and sizes
+            and seen.call.method.kind is CallKind.UNARY
+            and (self._propagator or propagate.get_global_textmap()) is DEFAULT_PROPAGATOR
+        ):
+            own = span.get_span_context()
+            if own.is_valid and not (
+                own.trace_flags & ~INHERITED_FLAGS or own.trace_state or baggage.get_all()
+            ):
+                seen.entry = traceparent_entry(own.trace_id, own.span_id, own.trace_flags)
+        return span
+
+    def _draw(self) -> float:
+        drawn, self._next_draw = self._next_draw, self._rng.random()
+        return drawn
+
+    def _drops_next_trace(self) -> bool:
+        """Return whether `sample_ratio` drops the next new trace. If not, `begin` comes to the same result."""
+        if self._sample_ratio is None or self._next_draw < self._sample_ratio:
+            return False
+        self._next_draw = self._rng.random()
+        return True
+
+    def _child_id(self) -> int:
+        """Generate the span ID for the child of an unsampled span. Returns 0 if the sampler must be asked."""
+        tracer: Any = self._tracer
+        if type(tracer) is trace.ProxyTracer:  # the global provider may have been set since
+            tracer = self._tracer = trace.get_tracer("rpcfw", None, self._provider, SCHEMA_URL)
+        sampler = getattr(tracer, "sampler", None)
+        if sampler is not self._sampler:
+            self._sampler, self._follows = sampler, follows_parent(tracer)
+        return tracer.id_generator.generate_span_id() if self._follows else 0
 
 
 __all__ = ["Tracing"]

@@ -116,6 +116,10 @@ class Diary(Observer):
         self.refused.append(refused)
 
 
+def unsampled() -> Observer:
+    return Tracing(sample_ratio=0.0)
+
+
 def traced() -> Observer:
     return Tracing(TracerProvider())
 
@@ -331,7 +335,7 @@ async def test_an_observer_that_counts_some_methods_is_told_of_each_call_of_the_
 
 
 @pytest.mark.parametrize(
-    "observers", [[Observer], [PrometheusMetrics], [traced], [traced, PrometheusMetrics]]
+    "observers", [[Observer], [PrometheusMetrics], [traced], [traced, PrometheusMetrics], [unsampled]]
 )
 @pytest.mark.usefixtures("small_heap")
 async def test_the_errors_of_observed_calls_are_freed_at_once(

@@ -1,0 +1,238 @@
+"""The shortcuts for unsampled calls give the same results as OpenTelemetry's propagator and SDK."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import subprocess
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from opentelemetry import baggage, context, trace
+from opentelemetry.baggage.propagation import W3CBaggagePropagator
+from opentelemetry.propagators.composite import CompositePropagator
+from opentelemetry.sdk.resources import Resource
+from opentelemetry.sdk.trace.id_generator import RandomIdGenerator
+from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ALWAYS_ON, ParentBased, Sampler, TraceIdRatioBased
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+import rpcfw
+from rpcfw import Code, RpcError
+from rpcfw.auth import BearerToken
+from rpcfw.limiter import RetryBudget
+from rpcfw.middleware import Hedge, Retry
+from rpcfw.telemetry import Tracing
+from rpcfw.telemetry.unsampled import is_default
+from tests.protocols.calls.place import Place
+from tests.seed import seeded_rng
+from tests.telemetry.conftest import Metrics, Spans
+
+
+class General(Tracing):
+    """A subclass takes no shortcuts."""
+
+
+class Inverted(ParentBased):
+    """Has the description of the default sampler, but samples the children of unsampled spans."""
+
+    def should_sample(self, parent_context: Any, *arguments: Any, **options: Any) -> Any:
+        is_sampled = trace.get_current_span(parent_context).get_span_context().trace_flags.sampled
+        return (ALWAYS_OFF if is_sampled else ALWAYS_ON).should_sample(parent_context, *arguments, **options)
+
+
+SAMPLERS = {
+    "default": ParentBased(ALWAYS_ON),
+    "ratio": ParentBased(TraceIdRatioBased(0.3)),
+    "without parent": TraceIdRatioBased(0.5),
+    "remote": ParentBased(ALWAYS_OFF, remote_parent_not_sampled=ALWAYS_ON),
+    "local": ParentBased(ALWAYS_OFF, local_parent_not_sampled=ALWAYS_ON),
+    "subclass": Inverted(ALWAYS_ON),
+}
+
+
+class SeededIds(RandomIdGenerator):
+    def __init__(self) -> None:
+        self._rng = random.Random(1)
+
+    def generate_trace_id(self) -> int:
+        return self._rng.getrandbits(self._rng.choice([64, 128]))
+
+    def generate_span_id(self) -> int:
+        return self._rng.getrandbits(self._rng.choice([40, 64]))
+
+
+@rpcfw.service("shop.Witness")
+class Witness:
+    """Records the metadata and the trace context of each attempt."""
+
+    def __init__(self, spans: Spans) -> None:
+        self.seen: list[object] = []
+        self.failures = 0
+        self._tracer = spans.provider.get_tracer("shop")
+
+    @rpcfw.idempotent
+    async def go(self) -> None:
+        self.seen += [rpcfw.current_call().metadata, trace.get_current_span().get_span_context()]
+        await asyncio.sleep(0)
+        with self._tracer.start_as_current_span("inner") as inner:
+            self.seen += [inner.get_span_context(), dict(baggage.get_all())]
+        if self.failures:
+            self.failures -= 1
+            raise RpcError(Code.UNAVAILABLE, "not now")
+
+
+def headers(rng: random.Random) -> dict[str, str | bytes]:
+    trace_id, span_id = (rng.getrandbits(bits) * (rng.random() < 0.9) for bits in (128, 64))
+    parent = f"00-{trace_id:032x}-{span_id:016x}-{rng.choice([0, 0, 0, 2, 2, 1, 3, 4, 0x20]):02x}"
+    if rng.random() < 0.3:
+        at = rng.choice([0, 1, 55, rng.randrange(55)])
+        parent = parent[:at] + rng.choice(["", "f", "A", "-", " ", "\n", "-00", "\u0661"]) + parent[at + 1 :]
+    chances = {
+        ("traceparent", parent): 0.7,
+        ("traceparent", parent.encode()): 0.05,
+        ("tracestate", rng.choice(["a=1", "", "?"])): 0.15,
+        ("baggage", "tenant=ada"): 0.15,
+        ("note", f"\xabtraceparent\xd97{parent}"): 0.1,
+        ("key", b"\x01"): 0.2,
+    }
+    return dict(pair for pair, chance in chances.items() if rng.random() < chance)
+
+
+def ambient(rng: random.Random) -> context.Context:
+    """Return a context for a caller."""
+    made = context.Context()
+    if rng.random() < 0.6:
+        flags, state = rng.choice([0, 0, 2, 1, 4]), [("a", "1")] * (rng.random() < 0.2)
+        ids = rng.getrandbits(128) * (rng.random() < 0.9), rng.getrandbits(64)
+        span = trace.SpanContext(*ids, rng.random() < 0.5, trace.TraceFlags(flags), trace.TraceState(state))
+        made = trace.set_span_in_context(trace.NonRecordingSpan(span), made)
+    return baggage.set_baggage("tenant", "bob", made) if rng.random() < 0.15 else made
+
+
+async def run(
+    place: Place, make: Callable[[Spans], Tracing], sampler: Sampler, side: str, seed: float
+) -> Any:
+    """Make generated calls, and return everything that tracing has an effect on."""
+    rng, spans = random.Random(seed), Spans(sampler=sampler, id_generator=SeededIds(), resource=Resource({}))
+    witness, observers = Witness(spans), [make(spans), Metrics()]
+    server = await place.serve(witness, observers=observers if side == "server" else [])
+    retry = Retry(first_wait_s=0.0, budget=RetryBudget(1.0))
+    stub = place.connect(
+        server, observers=observers if side == "client" else [], middleware=[BearerToken("t"), retry]
+    ).stub(Witness)
+    for _ in range(120):
+        witness.failures = rng.choice([0, 0, 0, 1])
+        metadata = headers(rng) if side == "server" or rng.random() < 0.3 else {}
+        call = rpcfw.with_options(stub, metadata=metadata).go()
+        token = context.attach(known := ambient(rng))  # the context of the `await` counts
+        await call
+        assert context.get_current() is known
+        context.detach(token)
+    await place.settle()
+    ended = [(span.name, span.context, span.parent, len(span.events)) for span in spans.ended()]
+    return witness.seen, ended
+
+
+@pytest.mark.parametrize("side", ["client", "server"])
+@pytest.mark.parametrize(
+    ("sampler", "ratio"), [*itertools.product(SAMPLERS, [0.3]), ("default", None), ("ratio", None)]
+)
+async def test_shortcuts_agree_with_opentelemetry(
+    place: Place, monkeypatch: pytest.MonkeyPatch, sampler: str, ratio: float | None, side: str
+) -> None:
+    monkeypatch.setattr("rpcfw.telemetry.tracing.new_rng", lambda: random.Random(2))
+    seed = seeded_rng().random()
+    quick, general = [
+        await run(
+            place,
+            lambda spans, cls=cls: cls(spans.provider, sample_ratio=ratio),
+            SAMPLERS[sampler],
+            side,
+            seed,
+        )
+        for cls in (Tracing, General)
+    ]
+    assert quick == general
+
+
+async def test_unsampled_calls_do_not_run_the_default_propagator(
+    place: Place, spans: Spans, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.delattr(TraceContextTextMapPropagator, "inject")
+    monkeypatch.setattr(TraceContextTextMapPropagator, "extract", None)
+    witness, observers = Witness(spans), [Tracing(spans.provider, sample_ratio=0.0)]
+    stub = place.connect(await place.serve(witness, observers=observers), observers=observers).stub(Witness)
+    for _ in range(3):
+        await stub.go()
+    assert len({metadata["traceparent"] for metadata in witness.seen[::4]}) == 3
+    assert not caplog.records
+
+
+async def test_the_hedges_of_an_unsampled_call_share_its_trace(place: Place, spans: Spans) -> None:
+    witness = Witness(spans)
+    servers = [await place.serve(witness) for _ in range(2)]
+    observers = [Tracing(spans.provider, sample_ratio=0.0)]
+    client = place.connect(*servers, observers=observers, middleware=[Hedge(after_s=0.0)])
+    await client.ready(Witness, nodes=2)
+    await client.stub(Witness).go()
+    await place.settle()
+    first, second = (
+        seen["traceparent"].split("-") for seen in witness.seen if isinstance(seen, dict) and seen
+    )
+    assert first[1] == second[1]
+    assert first[2] != second[2]
+
+
+async def test_each_new_client_draws_its_own_samples(place: Place, spans: Spans) -> None:
+    tracing, server = Tracing(spans.provider, sample_ratio=0.5), await place.serve(Witness(Spans()))
+    for _ in range(40):
+        await place.connect(server, observers=[tracing]).stub(Witness).go()
+    assert 0 < len(spans.ended()) < 40
+
+
+class ExtractsOnly(W3CBaggagePropagator):
+    fields = frozenset()
+
+    def extract(self, carrier: Any, context: Any = None, getter: Any = None) -> Any:
+        getter.get(carrier, "b3")
+        return context
+
+
+class SetsValue(W3CBaggagePropagator):
+    def extract(self, carrier: Any, known: Any = None, getter: Any = None) -> Any:
+        return context.set_value("tenant", "ada", super().extract(carrier, known, getter))
+
+
+class InjectsMore(W3CBaggagePropagator):
+    def inject(self, carrier: Any, context: Any = None, setter: Any = None) -> None:
+        super().inject(carrier, context, setter)
+        carrier["request-id"] = "r1"
+
+
+def test_only_the_default_propagator_is_recognized() -> None:
+    w3c, bag = TraceContextTextMapPropagator(), W3CBaggagePropagator()
+    assert is_default(CompositePropagator([w3c, bag]))
+    for members in ([], [w3c], [bag], [w3c, bag, ExtractsOnly()], [w3c, SetsValue()], [w3c, InjectsMore()]):
+        assert not is_default(CompositePropagator(members))
+
+
+LATE_PROVIDER = """
+import rpcfw
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider, sampling
+from rpcfw._core.metadata import pack_metadata
+from rpcfw.telemetry import Tracing
+
+tracing, unsampled = Tracing().attach(None), pack_metadata({"traceparent": f"00-{7:032x}-{8:016x}-00"})
+assert not tracing.skips_served(unsampled)
+trace.set_tracer_provider(TracerProvider(sampler=sampling.%s))
+print(tracing.skips_served(unsampled))
+"""
+
+
+@pytest.mark.parametrize(("sampler", "skips"), [("DEFAULT_ON", b"True"), ("ALWAYS_ON", b"False")])
+def test_a_global_provider_that_is_set_later_decides(sampler: str, skips: bytes) -> None:
+    assert subprocess.check_output([sys.executable, "-c", LATE_PROVIDER % sampler]).strip() == skips
