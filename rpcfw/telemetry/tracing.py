@@ -42,12 +42,12 @@ from rpcfw.telemetry.unsampled import (
     DEFAULT_PROPAGATOR,
     INHERITED_FLAGS,
     UNSAMPLED_PARENT,
+    UnsampledSpan,
     follows_parent,
     traceparent_entry,
 )
 
 _NO_CONTEXT = Context()
-_FLAGS = {"0": TraceFlags(0), "2": TraceFlags(2 & INHERITED_FLAGS)}
 
 
 class Tracing(Observer):
@@ -249,13 +249,12 @@ class _QuickTracing(Tracing, Forwarder):
         if parent is None:
             if not self._drops_next_trace():
                 return False
-            span = SpanContext(*self._new_ids(), False)
+            span = NonRecordingSpan(SpanContext(*self._new_ids(), False))
+        elif type(parent) is str and UNSAMPLED_PARENT.fullmatch(parent) and (span_id := self._child_id()):
+            span = UnsampledSpan(parent, span_id)
         else:
-            found = UNSAMPLED_PARENT.fullmatch(parent) if type(parent) is str else None
-            if found is None or not (trace_id := int(found[1], 16)) or not (span_id := self._child_id()):
-                return False
-            span = SpanContext(trace_id, span_id, False, _FLAGS[found[2]])
-        attach(trace.set_span_in_context(NonRecordingSpan(span), _NO_CONTEXT))
+            return False
+        attach(trace.set_span_in_context(span, _NO_CONTEXT))
         return True
 
     def new_entry(self) -> bytes:
@@ -283,9 +282,8 @@ class _QuickTracing(Tracing, Forwarder):
 
     def resume(self, entry: bytes) -> None:
         """Make the span that a `traceparent` describes the current one."""
-        _, trace_id, span_id, flags = str(unpack_metadata(entry)["traceparent"]).split("-")
-        span = SpanContext(int(trace_id, 16), int(span_id, 16), False, _FLAGS[flags[1]])
-        attach(trace.set_span_in_context(NonRecordingSpan(span)))
+        own = str(unpack_metadata(entry)["traceparent"])
+        attach(trace.set_span_in_context(UnsampledSpan(own, int(own.split("-")[2], 16))))
 
     def begin(self, seen: ObservedCall) -> Any:
         """Start a span. If the sampler drops the span of an outgoing call, its first attempt needs no `begin`."""

@@ -17,12 +17,12 @@ from opentelemetry import baggage, propagate, trace
 from opentelemetry.context import Context
 from opentelemetry.propagators.composite import CompositePropagator
 from opentelemetry.propagators.textmap import DefaultGetter, TextMapPropagator
-from opentelemetry.trace import TraceFlags
+from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags
 
 from rpcfw._core.metadata import pack_metadata
 
-UNSAMPLED_PARENT = re.compile(r"00-([0-9a-f]{32})-(?!0{16})[0-9a-f]{16}-0([02])")
-"""The usual `traceparent` of an unsampled span. The groups are the trace ID, which may be zero, and the flags."""
+UNSAMPLED_PARENT = re.compile(r"00-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-0[02]")
+"""The usual `traceparent` of an unsampled span."""
 INHERITED_FLAGS: int = getattr(TraceFlags, "RANDOM_TRACE_ID", 0)
 """The flags that an unsampled span takes from its parent. Older releases of OpenTelemetry have none."""
 
@@ -40,6 +40,27 @@ def traceparent_entry(trace_id: int, span_id: int, flags: int) -> bytes:
         return b""
     text = f"00-{trace_id.to_bytes(16).hex()}-{span_id.to_bytes(8).hex()}-{'02' if flags else '00'}"
     return _ENTRY_HEAD + text.encode()
+
+
+class UnsampledSpan(NonRecordingSpan):
+    """A span in the trace of an unsampled `traceparent`. Its context is built on demand, as most handlers never ask."""
+
+    _built: SpanContext | None = None
+
+    def __init__(self, traceparent: str, span_id: int) -> None:
+        self._traceparent = traceparent
+        self._span_id = span_id
+
+    def __repr__(self) -> str:
+        return f"NonRecordingSpan({self.get_span_context()!r})"
+
+    def get_span_context(self) -> SpanContext:
+        """Return the IDs and flags of the span."""
+        if self._built is None:
+            _, trace_id, _, flags = self._traceparent.split("-")
+            inherited = TraceFlags(int(flags, 16) & INHERITED_FLAGS)
+            self._built = SpanContext(int(trace_id, 16), self._span_id, False, inherited)
+        return self._built
 
 
 def follows_parent(tracer: Any) -> bool:
