@@ -47,7 +47,7 @@ ZONE = datetime.timezone(datetime.timedelta(hours=-3))
 VALUES = {
     bool: [False, True],
     int: [0, 0, 1, 5, -1, 300],
-    float: [0.0, -0.0, 1.5, 0.1, -2.0, 1e30, 1e-320],
+    float: [0.0, -0.0, 1.5, 0.1, -2.0, 1e30, 1e-320, math.nan],
     str: ["", "", "tea", "größe 茶 🍵", "\0", "x" * 130, "y" * 17_000],
     bytes: [b"", b"\0\xff", b"z" * 200],
     Color: [*Color],
@@ -106,6 +106,10 @@ class Generator:
         options = [make() for _ in range(3)]
         return next((each for each in options if each in (None, [])), options[0])
 
+    def as_default(self, value):
+        is_constant = value is None or isinstance(value, bool | int | float | str | bytes | enum.Enum)
+        return {"default": value} if is_constant else {"default_factory": lambda: value}
+
     def cls(self, depth, is_model):
         rng, name, fields = self.rng, f"Message{next(self.numbers)}", self.fields(depth, is_model)
         if is_model:
@@ -117,7 +121,7 @@ class Generator:
                 (
                     field,
                     kind,
-                    dataclasses.field(**({} if value is ... else {"default_factory": lambda v=value: v})),
+                    dataclasses.field(**({} if value is ... else self.as_default(value))),
                 )
                 for field, kind, _, value in fields
             ]
@@ -177,7 +181,8 @@ class Generator:
             if is_repeated and rng.random() < 0.3:
                 field.options.packed = False
             values = VALUES[types[name]] * 8 + EDGES * (name != "BOOL")
-            specs.append((field.name, list[types[name]] if is_repeated else types[name]))
+            zero = dataclasses.field(default_factory=list) if is_repeated else types[name]()
+            specs.append((field.name, list[types[name]] if is_repeated else types[name], zero))
             makers.append(
                 lambda v=values, r=is_repeated: rng.choices(v, k=rng.choice([0, 3])) if r else rng.choice(v)
             )
@@ -186,6 +191,9 @@ class Generator:
         descriptor = pool.FindMessageTypeByName("Numbers")
         codec = _whole(
             descriptor, Forms().of(cls), plan_of(cls), Direction(is_request=True, is_described=False)
+        )
+        assert all(hasattr(each, "args") for each in codec), (
+            "the compiled codec must support generated classes"
         )
         return [(*codec, lambda: cls(*map(self.spoiled, makers)))]
 

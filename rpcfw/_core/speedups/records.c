@@ -197,9 +197,9 @@ static int add_state(PyObject *record, const Shape *shape, uint64_t unset) {
         PyObject *pair = PyTuple_GET_ITEM(shape->state, at);
         PyObject *slot = PyTuple_GET_ITEM(pair, 0), *value = PyTuple_GET_ITEM(pair, 1);
         int is_set = PySet_CheckExact(value);
-        value = is_set ? PySet_New(value) : Py_NewRef(value);
+        value = is_set ? PySet_New(unset ? NULL : value) : Py_NewRef(value); /* a set does not shrink */
         for (Py_ssize_t i = 0; unset && is_set && value != NULL && i < shape->count; i++)
-            if (unset >> i & 1 && PySet_Discard(value, shape->names[i]) < 0) Py_CLEAR(value);
+            if (!(unset >> i & 1) && PySet_Add(value, shape->names[i]) < 0) Py_CLEAR(value);
         status = value == NULL ? -1 : Py_TYPE(slot)->tp_descr_set(slot, record, value);
         Py_XDECREF(value);
     }

@@ -67,11 +67,11 @@ def message_codec(
         build: Returns the writer and the reader. The reader can return `ABSENT`, which is passed on.
         direction: The side that sends the message.
     """
-    encode, decode = _python_codec(descriptor, form, plan, build, direction)
+    unchecked, check_size = guard = size_guard(descriptor, plan.type)
+    encode, decode = _python_codec(descriptor, form, plan, build, direction, parser_of(descriptor, guard))
     layout = layout_of(descriptor, plan.type, build, **dataclasses.asdict(direction))
     if layout is None or choice.records is None:
         return encode, decode
-    unchecked, check_size = size_guard(descriptor, plan.type)
 
     def check(data: bytes) -> None:
         try:
@@ -91,8 +91,9 @@ def _python_codec(
     plan: Plan,
     build: Callable[[Converter], tuple[Convert, Convert]],
     direction: Direction,
+    parse: Callable[[bytes], Any],
 ) -> Codec:
-    cls, parse = GetMessageClass(descriptor), parser_of(descriptor, plan.type)
+    cls = GetMessageClass(descriptor)
     converter = Converter(plain=True, **dataclasses.asdict(direction))
     write_plain, read_plain = build(converter)
     as_data = data_converter(datetime.datetime, reveal=direction.is_request)

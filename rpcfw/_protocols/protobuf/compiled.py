@@ -10,7 +10,9 @@ import abc
 import dataclasses
 import datetime
 import enum
+import functools
 import inspect
+import math
 import uuid
 from collections.abc import Callable, Sequence
 from typing import Annotated, Any, Final, Literal, NamedTuple, NewType, get_args, get_origin
@@ -44,6 +46,7 @@ _TYPES: Final = {
     }.items()
 }  # fmt: skip
 _SCALARS: Final = (bool, int, float, str, bytes)
+_CONSTANTS: Final = (*_SCALARS, type(None), enum.Enum)
 _LEAVES: Final = (*_SCALARS, type(None), uuid.UUID, datetime.date, datetime.datetime)
 
 
@@ -118,7 +121,11 @@ def _check_type(declared: Any, *, in_model: bool = False) -> None:
     else:
         is_class = origin is None and isinstance(declared, type)
         _require(is_class and not getattr(declared, "__pydantic_root_model__", False))
-        _require(declared in _LEAVES or issubclass(declared, enum.Enum) or sort_of(declared))
+        if issubclass(declared, enum.Enum):
+            own = [vars(cls) for cls in declared.__mro__ if cls.__module__ not in ("enum", "builtins")]
+            _require(not any(name in each for each in own for name in ("__eq__", "__hash__", "value")))
+        else:
+            _require(declared in _LEAVES or sort_of(declared))
 
 
 def _check_dataclass(cls: Any) -> None:
@@ -132,12 +139,37 @@ def _check_dataclass(cls: Any) -> None:
 
 def _checked_model(cls: Any) -> Shape:
     """Return the shape of a model whose validation and serialization run no user code."""
-    shape, decorators = model_shape(cls), cls.__pydantic_decorators__
-    if shape is None or decorators.model_serializers or decorators.field_serializers:
-        raise _UnsupportedError
+    decorators = cls.__pydantic_decorators__
+    _require(not (decorators.model_serializers or decorators.field_serializers))
     _require(cls.__getattribute__ is object.__getattribute__ and not cls.model_config.get("json_encoders"))
     _require(not any(custom_mode(cls, name) for name in cls.model_fields))
+    if (shape := model_shape(cls)) is None:
+        raise _UnsupportedError
     return shape
+
+
+@functools.lru_cache(maxsize=4096)
+def _shape_of(cls: Any) -> Shape | None:
+    """Return the shape of a dataclass or model, or None if it is not supported."""
+    try:
+        for field in fields_of(cls):
+            _check_type(field.type, in_model=sort_of(cls) == "model")
+            _require(not field.may_be_absent)
+        if sort_of(cls) == "model":
+            return _checked_model(cls)
+        _check_dataclass(cls)
+    except _UnsupportedError:
+        return None
+    return Shape(cls=cls)
+
+
+def _is_constant(cls: Any, name: str) -> bool:
+    """Return whether a field of a dataclass is required, or has an immutable default."""
+    field = cls.__dataclass_fields__[name]
+    is_missing = field.default is dataclasses.MISSING
+    return field.default_factory is dataclasses.MISSING and (
+        is_missing or isinstance(field.default, _CONSTANTS)
+    )
 
 
 def _chain(first: Convert | None, second: Convert | None) -> Convert | None:
@@ -191,13 +223,8 @@ class _Layouts:
             return self._known[key]
         _require(form.kind == "record" and form.shape.sort in ("dataclass", "model"))
         self._known[key], is_model = None, form.shape.sort == "model"
-        for field in form.shape.fields:
-            _check_type(field.type, in_model=is_model)
-            _require(not field.may_be_absent)
-        if not is_model:
-            _require(not form.needs_validation)
-            _check_dataclass(form.cls)
-        shape = _checked_model(form.cls) if is_model else Shape(cls=form.cls)
+        if (shape := _shape_of(form.cls)) is None or (form.needs_validation and not is_model):
+            raise _UnsupportedError
         self._known[key] = self._layout(_MODEL if is_model else _RECORD, descriptor, form.members, shape)
         return self._known[key]
 
@@ -212,6 +239,8 @@ class _Layouts:
         for place, (member, field) in enumerate(zip(members, declared, strict=True)):
             inner = shapes.get(member.name, Shape())
             made = self._field(member, field, inner)._replace(place=place)
+            if kind == _RECORD and not _is_constant(shape.cls, member.name):
+                made = made._replace(absent=None)  # a factory must not run twice if the message is passed on
             fields.append(self._in_model(made, member, shape.cls, inner) if kind == _MODEL else made)
         self._depth -= 1
         names = Shape(
@@ -229,7 +258,7 @@ class _Layouts:
             _require(member.default is None or member.default() == [])
             made = self._single(member.form.parts[0], field, shape.item or Shape())
             return made._replace(flags=_REPEATED | _PACKED * field.is_packed, check_list=shape.validate)
-        _require(field.has_presence or not (member.is_nullable or member.needs_presence))
+        _require(field.has_presence or not member.is_nullable)
         return self._single(member.form, field, shape)._replace(
             flags=_PRESENCE * field.has_presence | _NULLABLE * member.is_nullable,
             absent=member.default or (type(None) if member.is_nullable else None),
@@ -275,8 +304,9 @@ class _Layouts:
             _require(info.default_factory is list or default == [])
         elif default is None and member.is_nullable:
             pass
-        elif type(default) is member.form.cls and isinstance(default, (*_SCALARS, enum.Enum)):
+        elif type(default) is member.form.cls and isinstance(default, _CONSTANTS):
             try:
+                _require(not (isinstance(default, float) and math.isnan(default)))
                 (shape.validate or id)(default)
             except ValueError:  # pydantic may or may not validate the default
                 return field

@@ -46,16 +46,19 @@ _UNTYPED = tuple(f"google.protobuf.{name}" for name in ("Value", "Struct", "List
 _ANY_JSON = Cost(_JSON_VALUE_BYTES)
 _ANY_JSON.members = (Cost(items=_ANY_JSON), Cost(entries=(Cost(), _ANY_JSON)))
 
+SizeGuard = tuple[int, Callable[[bytes], None]]
+"""The size up to which a message is within the limits, and a check that raises MessageTooLarge for a larger one."""
 
-def parser_of(descriptor: Any, declared: Any = Any) -> Callable[[bytes], Any]:
+
+def parser_of(descriptor: Any, guard: SizeGuard | None = None) -> Callable[[bytes], Any]:
     """Return a function that parses a message, and raises MessageTooLarge if it exceeds a limit.
 
-    `declared` is the type that the message, or its only field, is converted to.
+    Pass a `guard` if the message is converted to another type afterwards.
     """
     from google.protobuf.message_factory import GetMessageClass
 
     parse: Callable[[bytes], Any] = GetMessageClass(descriptor).FromString
-    unchecked, check = size_guard(descriptor, declared)
+    unchecked, check = guard or size_guard(descriptor)
 
     def parse_guarded(data: bytes) -> Any:
         if len(data) > unchecked:
@@ -65,8 +68,8 @@ def parser_of(descriptor: Any, declared: Any = Any) -> Callable[[bytes], Any]:
     return parse if unchecked == sys.maxsize else parse_guarded
 
 
-def size_guard(descriptor: Any, declared: Any = Any) -> tuple[int, Callable[[bytes], None]]:
-    """Return the size up to which a message is within the limits, and the check of `parser_of` for a larger one."""
+def size_guard(descriptor: Any, declared: Any = Any) -> SizeGuard:
+    """Return the guard of a message. `declared` is the type that the message, or its only field, is converted to."""
     guard = _Guard(descriptor, declared)
 
     def check(data: bytes) -> None:
