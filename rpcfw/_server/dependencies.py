@@ -8,9 +8,9 @@ import contextvars
 import dataclasses
 import functools
 import inspect
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
 from concurrent.futures import Executor
-from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType, MethodType
 from typing import Any, Final
 
 from rpcfw._core.call import Call, Handler, serving
@@ -51,6 +51,7 @@ from rpcfw.errors import Code, InterfaceError, RpcError
 _async_manager: Final = contextlib.asynccontextmanager(lambda generator: generator)
 _sync_manager: Final = contextlib.contextmanager(lambda generator: generator)
 _DECORATED: Final[Any] = (contextlib.ContextDecorator, contextlib.AsyncContextDecorator)
+_MAY_ENTER: Final[Any] = (AsyncGeneratorType, GeneratorType, *_DECORATED)
 _UNSET: Final = object()
 _MAX_CLASSES: Final = 64
 
@@ -66,7 +67,8 @@ class _Plan:
         needs: The source of each argument: another provider, "call", "self" or "argument".
         checks: The access rules, which a cache or an override would skip.
         defaults: The parameters that keep their default, including those of the providers in `needs`.
-        classes: The classes of values that `_check_class` has recently accepted.
+        classes: The classes of values that `_check_class` has recently accepted, and that need no exit code.
+        start: Takes the call and returns the provider's coroutine. Only set if that is all there is to do.
         result: The return annotation of a guard.
     """
 
@@ -79,6 +81,7 @@ class _Plan:
     defaults: set[str]
     classes: set[type] = dataclasses.field(default_factory=set)
     result: Any = None
+    start: Callable[[Call], Awaitable[Any]] | None = None
 
 
 _BOOLEANS: Final = (bool, bool | None, "bool", "bool | None", "Optional[bool]")
@@ -236,18 +239,41 @@ def _plan(
     blocks = not (is_lazy or is_async(provider) or is_async(function))
     key = key_of(declared)
     cache_key = (key, dependency.enter) if dependency.use_cache else None
+    checks = checks_of(provider) or checks_of(declared)
     return _Plan(
         dataclasses.replace(dependency, provider=provider),
         key,
         cache_key,
         blocks,
         tuple(needs),
-        checks_of(provider) or checks_of(declared),
+        checks,
         defaults.union(*(need.defaults for _, need in needs if isinstance(need, _Plan))),
         result=signature_of(function).return_annotation
         if is_guard and inspect.isfunction(function) and not is_lazy
         else None,
+        start=None if checks or dependency.enter else _starter(provider, needs),
     )
+
+
+def _starter(provider: Provider, needs: list[tuple[str, Any]]) -> Callable[[Call], Awaitable[Any]] | None:
+    """Return a function that starts an `async def` provider, or None if the provider needs more than the call."""
+    if (names := _positional_names(provider)) is None:
+        return None
+    if not needs:
+        return lambda _: provider()
+    return provider if needs == [(name, "call") for name in names[:1]] else None
+
+
+def _positional_names(function: Any) -> tuple[str, ...] | None:
+    """Return the positional parameters of an `async def` function or method, or None for any other callable.
+
+    Unlike a signature, the result describes a decorator's wrapper, which may expect an argument by keyword.
+    """
+    is_bound = type(function) is MethodType
+    function = function.__func__ if is_bound else function
+    if type(function) is not FunctionType or not function.__code__.co_flags & inspect.CO_COROUTINE:
+        return None
+    return function.__code__.co_varnames[is_bound : function.__code__.co_argcount]
 
 
 def _guard_plans(service: object, method: MethodSpec) -> list[_Plan]:
@@ -281,7 +307,8 @@ def _check_class(plan: _Plan, cls: type, method: MethodSpec) -> None:
         report_skipped(cls)
     if len(plan.classes) >= _MAX_CLASSES:
         plan.classes.clear()
-    plan.classes.add(cls)
+    if not issubclass(cls, _MAY_ENTER):
+        plan.classes.add(cls)
 
 
 def _self_of(service: object) -> object:
@@ -308,20 +335,20 @@ def _bound(provider: Provider, service: object) -> Provider:
 class _Dependencies(CallScope):
     """The values of one call's dependencies."""
 
-    __slots__ = ("_executors", "_replacing", "_service", "_thread", "_values")
+    __slots__ = ("_executors", "_replacing", "_service", "_thread", "values")
 
     def __init__(self, call: Call, service: object, executors: Executors) -> None:
         self.call, self.exits = call, []
         self._service, self._executors = service, executors
-        self._values: dict[Hashable, Any] = {}
+        self.values: dict[Hashable, Any] = {}
         self._replacing: tuple[Hashable, ...] = ()
         self._thread: Executor | None = None
 
     async def provide(self, plan: _Plan) -> Any:
         """Return the value of a dependency, running its provider if necessary."""
         key, replacing = plan.cache_key, self._replacing
-        if key in self._values:
-            return self._values[key]
+        if key in self.values:
+            return self.values[key]
         if _overrides and plan.key in _overrides and plan.key not in replacing:
             self._replacing, plan = (*replacing, plan.key), _overrides[plan.key]
         for check in plan.checks:
@@ -338,6 +365,14 @@ class _Dependencies(CallScope):
         value = await self.in_thread(provider, **arguments) if plan.blocks else provider(**arguments)
         if type(value) is CoroutineType:
             value = await value
+        if type(value) not in plan.classes or plan.dependency.enter:
+            value = await self.accept(plan, value)
+        if key is not None:
+            self.values[key] = value
+        return value
+
+    async def accept(self, plan: _Plan, value: Any) -> Any:
+        """Enter a provider's result if it has exit code, and return the checked value of the dependency."""
         if type(value) is AsyncGeneratorType:
             value = await self.enter(_async_manager(value))
         elif type(value) is GeneratorType:
@@ -348,8 +383,6 @@ class _Dependencies(CallScope):
             )
         if (cls := type(value)) not in plan.classes:
             _check_class(plan, cls, self.call.method)
-        if key is not None:
-            self._values[key] = value
         return value
 
     async def check(self, guards: list[_Plan]) -> None:
@@ -421,6 +454,46 @@ def guard_handler(service: object, method: MethodSpec, executors: Executors) -> 
     return run_guards
 
 
+def _without_scope(
+    function: Callable[..., Awaitable[Any]],
+    positional: int,
+    plans: list[_Plan],
+    new_scope: Callable[[Call], _Dependencies],
+    run: Callable[..., Awaitable[Any]],
+) -> Handler:
+    """Return a handler that only creates a scope if a call needs one, or `run` if every call does.
+
+    `function` is async, and takes the values of `plans` after its `positional` arguments.
+    """
+    steps = [(plan.start, plan) for plan in plans if plan.start is not None]
+    keys = [plan.cache_key for plan in plans]
+    if not plans or len(steps) < len(plans) or len({*keys} - {None}) < len(plans):
+        return run
+
+    async def resume(call: Call, arguments: list[Any], plan: _Plan | None = None, value: Any = None) -> Any:
+        scope = new_scope(call)
+        scope.values.update(zip(keys, arguments[len(call.arguments) :], strict=False))
+        async with scope:
+            if plan is not None:
+                scope.values[plan.cache_key] = await scope.accept(plan, value)
+            return await run(call, scope)
+
+    async def run_without_scope(call: Call) -> Any:
+        arguments = [*call.arguments]
+        if len(arguments) != positional:  # a middleware has changed them
+            return await run(call)
+        for start, plan in steps:
+            if _overrides:
+                return await resume(call, arguments)
+            value = await start(call)
+            if type(value) not in plan.classes:
+                return await resume(call, arguments, plan, value)
+            arguments.append(value)
+        return await function(*arguments)
+
+    return run_without_scope
+
+
 def dependency_handler(
     service: object,
     method: MethodSpec,
@@ -463,9 +536,9 @@ def dependency_handler(
 
     streams_out, guards = method.kind.streams_out, _guard_plans(service, method) if replies else []
 
-    async def run(call: Call, stream_scope: _Dependencies | None = None) -> Any:
+    async def run(call: Call, scope: _Dependencies | None = None) -> Any:
         # Closing the scope without `async with` saves three coroutines per call. A stream closes its own scope.
-        scope = stream_scope or _Dependencies(call, service, executors)
+        scope = scope or _Dependencies(call, service, executors)
         try:
             arguments = [*call.arguments]
             keywords = {}
@@ -513,7 +586,11 @@ def dependency_handler(
 
         return scoped_items(scope, start)
 
-    handler = handle_stream if streams_out else run
     plans = [*guards, *(plan for _, plan in places)]
+    handler: Handler = handle_stream if streams_out else run
+    following = (_positional_names(function) or ())[positional : positional + len(places)]
+    if not (guards or names or streams_out or in_thread) and following == tuple(place for place, _ in places):
+        new_scope = functools.partial(_Dependencies, service=service, executors=executors)
+        handler = _without_scope(function, positional, plans, new_scope, run)
     handler.__dict__["provider_defaults"] = {name for plan in plans for name in plan.defaults}  # for HTTP
     return handler
