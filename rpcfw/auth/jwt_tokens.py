@@ -211,6 +211,19 @@ class JwtTokens(TokenVerifier):
             return self._check_with_new_keys(call, token)
         raise self._unknown_key(token)
 
+    def _recall(self, call: Call) -> Principal | None:
+        """Return the caller if a cached token is all that identifies it. None means that the full check must run."""
+        credentials = credentials_of(call, self.scheme)
+        known = self._known.get(credentials.digest)
+        if known is None or credentials.on_behalf_of is not None or wall_clock() >= known.expires_at:
+            return None
+        if self._file is not None and (changed := self._file.changed()) is not None:
+            self._use(changed)
+            return None
+        if self._source is not None and asyncio.get_running_loop().time() - self._fetched_at >= _OLD_S:
+            return None
+        return known
+
     @property
     def _is_stale(self) -> bool:
         """Whether downloaded keys are being refreshed late, because the server was idle."""

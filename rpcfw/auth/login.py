@@ -24,6 +24,7 @@ valid credentials.
 """
 
 _Roles = tuple[tuple[str, ...], ...]
+_Recall = Callable[[Call], Principal | None]
 _UNKNOWN: Final[_Roles] = (("not looked up yet",),)
 
 
@@ -90,10 +91,14 @@ class Login:
     def authenticators(self, authenticators: tuple[Authenticator, ...]) -> None:
         self._authenticators = authenticators
         self._chain = combine_verifiers(authenticators)
+        # A subclass does not inherit the shortcut, because it may check more, such as a list of revoked tokens.
+        first: Any = next(iter(self._chain), None)
+        self._recall: _Recall | None = first._recall if "_recall" in vars(type(first)) else None
 
     def __call__(self, handler: Handler) -> Handler:
         """Return a handler that authenticates and authorizes each call before passing it to `handler`."""
-        admit = self.admit
+        admit, roles_of = self.admit, self._roles_of
+        is_overridden = getattr(admit, "__func__", None) is not _ADMIT
 
         async def check(call: Call) -> Any:
             context = call.server_context
@@ -103,7 +108,11 @@ class Login:
                     "Login is server middleware; to authenticate a client, use middleware=[BearerToken(...)]",
                     executed=False,
                 )
-            context.principal = await admit(call)
+            recall, needed = self._recall, roles_of.get(call.method, _UNKNOWN)
+            known = None if recall is None or is_overridden or needed is _UNKNOWN else recall(call)
+            if known is None or (needed and any(map(known.roles.isdisjoint, needed))):
+                known = await admit(call)
+            context.principal = known
             return await handler(call)
 
         return check
@@ -202,3 +211,6 @@ class Login:
                 f"the {ON_BEHALF_OF!r} metadata does not contain a valid user; use OnBehalf() to set it"
             ) from None
         return Principal(name, frozenset(roles), expires_at=caller.expires_at, actor=caller)
+
+
+_ADMIT: Final = Login.admit
