@@ -2,6 +2,7 @@
 
 The supported types are dataclasses and pydantic models whose fields are scalars, lists or other such classes.
 Fields of models may also have constraints, or types such as enums and dates, which pydantic validates one by one.
+They may also be dicts with text keys, or have validators that receive only the validated value.
 """
 
 from __future__ import annotations
@@ -15,7 +16,9 @@ from typing import Any, NamedTuple, get_args, get_origin
 
 import msgspec
 
+from rpcfw._core.codec.containers import GUARDED_BYTES
 from rpcfw._core.codec.models import custom_mode
+from rpcfw._core.codec.pydantic_types import holds_unknown
 from rpcfw._core.codec.structure import fields_of, is_union
 from rpcfw._core.codec.validators import is_strict
 from rpcfw._core.hints.shape import sort_of
@@ -23,6 +26,8 @@ from rpcfw._core.speedups import choice
 
 _SCALARS = {type(None): 1, bool: 2, int: 4, float: 8, str: 16, bytes: 32}
 """Bit flags for the scalar types. They must match `records.c`."""
+_DICT = 128
+"""The bit flag that makes `Shape.item` describe the values of a dict."""
 _TIMESTAMP = 64
 """The bit flag for a msgpack timestamp, which `Shape.validate` receives as encoded bytes."""
 MAX_FIELDS = 64
@@ -75,7 +80,26 @@ def quick_decoder(
     parts = [part for _, part in fields] or [shape]
     has_record = any(part.cls or (part.item and part.item.cls) for part in parts)
     quick: Callable[[Any], Any] = choice.records.Decoder(shape, decode) if has_record else decode
-    return quick
+    if quick is decode or (trial := _without_user_code(shape)) == shape:
+        return quick
+    # A message that turns out not to fit is decoded again, but its validators must run only once.
+    fits = choice.records.Decoder(trial, lambda data: None)
+    return lambda data: decode(data) if len(data) > GUARDED_BYTES or fits(data) is None else quick(data)
+
+
+class _AfterValidator(functools.partial[Any]):
+    """A user's validator as `Shape.validate`. `before` is the part that runs no user code."""
+
+    before: Callable[[Any], Any] | None = None
+
+
+def _without_user_code(shape: Shape) -> Shape:
+    """Return a shape that accepts the same messages if the user's validators do."""
+    return shape._replace(
+        item=shape.item and _without_user_code(shape.item),
+        fields=tuple((name, _without_user_code(part)) for name, part in shape.fields),
+        validate=shape.validate.before if isinstance(shape.validate, _AfterValidator) else shape.validate,
+    )
 
 
 def model_shape(model: type) -> Shape | None:
@@ -111,7 +135,7 @@ def _shape_of(declared: Any, within: tuple[Any, ...], places: Iterator[int]) -> 
         )
         return Shape(cls=declared, fields=fields)
     if sort_of(declared) == "model":
-        return _ModelReader(places).shape_of(declared)
+        return _ExtendedReader(places).shape_of(declared)
     raise _UnsupportedError
 
 
@@ -123,6 +147,8 @@ def _union_of(parts: list[Shape]) -> Shape:
         scalars |= part.scalars
         item = item or part.item
         record = record if record.cls else part
+    if record.cls and scalars & _DICT:  # both are maps
+        raise _UnsupportedError
     return record._replace(scalars=scalars, item=item)
 
 
@@ -277,6 +303,59 @@ class _ModelReader:
             for name, part in _empty_state().items()
         )
         return Shape(cls=cls, fields=shapes, state=state)
+
+
+class _ExtendedReader(_ModelReader):
+    """Also describes dicts with text keys, and the "after" validators of values that contain no model."""
+
+    def __init__(self, places: Iterator[int]) -> None:
+        super().__init__(places)
+        self._is_extended, self._has_plain_defaults = False, True
+
+    def shape_of(self, model: Any) -> Shape:
+        shape = super().shape_of(model)
+        if self._is_extended and (not self._has_plain_defaults or holds_unknown(model)):
+            raise _UnsupportedError
+        return shape
+
+    def _shape_in(self, schema: Any, within: tuple[str, ...]) -> Shape:
+        kind, keys = schema.get("type"), schema.keys() - _ANYWHERE
+        if kind == "dict" and keys == {"keys_schema", "values_schema"}:
+            if self._shape_in(schema["keys_schema"], within) != Shape(_SCALARS[str]):
+                raise _UnsupportedError
+            self._is_extended = True
+            return Shape(_DICT, self._shape_in(schema["values_schema"], within))
+        if kind == "function-after" and keys == {"function"} and schema["function"]["type"] == "no-info":
+            self._is_extended = True
+            return self._followed_by(schema["function"]["function"], self._shape_in(schema["schema"], within))
+        shape = super()._shape_in(schema, within)
+        if kind == "default":
+            self._has_plain_defaults &= _has_plain_default(schema, shape)
+        return shape
+
+    def _followed_by(self, function: Callable[[Any], Any], shape: Shape) -> Shape:
+        part = shape
+        while part.item and not part.cls:
+            part = part.item
+        if part.cls or shape.scalars & _SCALARS[type(None)] or self._is_strict:  # None is not validated
+            raise _UnsupportedError
+        first = shape.validate
+        validate = _AfterValidator(function if first is None else lambda value: function(first(value)))
+        validate.before = first.before if isinstance(first, _AfterValidator) else first
+        return shape._replace(validate=validate)
+
+
+def _has_plain_default(schema: Any, shape: Shape) -> bool:
+    """Return whether decoding a field's default results in the same value, without running a user's validator."""
+    default, factory = schema.get("default"), schema.get("default_factory")
+    if default is None and factory is None:
+        return True
+    if isinstance(shape.validate, _AfterValidator):
+        return False
+    if factory is not None:
+        return factory in (list, dict) or (shape.item is None and _without_user_code(shape) == shape)
+    is_scalar = type(default) in _SCALARS or isinstance(default, enum.Enum)
+    return is_scalar or (type(default) in (list, dict) and not default)
 
 
 def _serializes_defaults(model: Any) -> bool:

@@ -10,7 +10,7 @@ import datetime
 import functools
 import math
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Annotated, Any, NamedTuple, get_args, get_origin
 
 import msgspec
 
@@ -20,12 +20,15 @@ from rpcfw._core.codec.pydantic_types import (
     holds_encoded,
     holds_messages,
     holds_secrets,
+    is_adapted,
     nested_schemas,
     nested_types,
+    sees_input,
 )
-from rpcfw._core.codec.structure import bare, fields_of, shape_of
+from rpcfw._core.codec.structure import bare, fields_of, is_union, shape_of
 from rpcfw._core.codec.unset import PREFIX, expose_marks, is_marked, without_marks
 from rpcfw._core.codec.walker import Walker, same
+from rpcfw._core.custom_types import custom_of
 from rpcfw._core.hints.shape import sort_of
 
 Schema = Mapping[str, Any]
@@ -200,18 +203,22 @@ class UnsetFields(_Walker):
         return given
 
     def _is_default(self, model: Any, name: str, field: Schema, value: Any) -> bool:
-        is_empty = value in _EMPTY
+        default, forms = self._default_of(model, name, field, is_empty=value in _EMPTY)
+        if not forms or value in forms:
+            return bool(forms)
+        comparable = _comparable(value, default)
+        return any(_matches(comparable, form) for form in forms)
+
+    def _default_of(
+        self, model: Any, name: str, field: Schema, *, is_empty: bool
+    ) -> tuple[Any, tuple[Any, ...]]:
         key = id(field), is_empty
         if key not in self._defaults:
             is_tag = model in self._members and _tags_of(field)  # a union needs it to select the model
             self._defaults[key] = (
                 (None, ()) if is_tag else _sent_defaults(model, name, field["schema"], is_empty)
             )
-        default, forms = self._defaults[key]
-        if not forms or value in forms:
-            return bool(forms)
-        comparable = _comparable(value, default)
-        return any(_matches(comparable, form) for form in forms)
+        return self._defaults[key]
 
 
 def _matches(data: Any, default: Any) -> bool:
@@ -355,6 +362,85 @@ def _forget_fields(result: Any, value: dict[Any, Any], names: set[str]) -> Itera
 
 def _content(item: Any) -> bytes:
     return _encode(without_marks(msgspec.msgpack.decode(_encode(item))))
+
+
+class Layout(NamedTuple):
+    """Where a list or map may have unset fields, and how their defaults are encoded.
+
+    With a layout, the C extension removes such fields from a message, which pydantic then validates directly. Any other
+    message goes through `UnsetFields`, which has the same result. No field is removed from a part without a layout.
+    """
+
+    # item: The layout of a list's items.
+    # value: The layout of a dict's values.
+    # fields: The name of each field of a record, the encoded forms of its default, and its layout.
+
+    item: Layout | None
+    value: Layout | None
+    fields: list[tuple[bytes, tuple[bytes, ...], Layout | None]]
+
+
+def layout_of(declared: Any, known: dict[type, Layout] | None = None) -> Layout | None:
+    """Return the layout of a type. `known` has the classes that were already visited."""
+    known = {} if known is None else known
+    origin, parts = get_origin(declared), get_args(declared)
+    if sort_of(declared) == "model":
+        with contextlib.suppress(Exception):  # it is not complete, which only matters once it is received
+            schema = adapter_of(declared).core_schema
+            return _ModelLayouts(schema, same).layout_of(schema, {})
+        return None
+    if is_adapted(declared) or sees_input(declared) or custom_of(declared):
+        return None
+    if is_union(declared):
+        members = [part for part in parts if part is not type(None)]
+        return layout_of(members[0], known) if len(members) == 1 else None
+    if origin is Annotated:
+        return layout_of(parts[0], known)
+    if origin in (list, dict) and parts:
+        inner = layout_of(parts[-1], known)
+        return Layout(inner, None, []) if origin is list else Layout(None, inner, [])
+    if sort_of(declared) not in ("struct", "dataclass") or hasattr(declared, "__pydantic_validator__"):
+        return None
+    if declared not in known:
+        layout = known[declared] = Layout(None, None, [])
+        for field in fields_of(declared):
+            if (inner := layout_of(field.type, known)) is not None:
+                layout.fields.append((field.name.encode(), (), inner))
+    return known[declared]
+
+
+class _ModelLayouts(UnsetFields):
+    """Follows a core schema as `UnsetFields` does, except into unions and tuples, where that depends on the value."""
+
+    def layout_of(self, schema: Schema, known: dict[tuple[int, int], Layout | None]) -> Layout | None:
+        schema, owner = self._resolve(schema)
+        key = id(schema), id(owner)
+        if key in known:
+            return known[key]
+        known[key] = None  # the schema may be recursive
+        if len(items := _items_in(schema)) == 1:
+            known[key] = Layout(self.layout_of(items[0], known), None, [])
+        elif schema["type"] == "dict" and "values_schema" in schema:
+            known[key] = Layout(None, self.layout_of(schema["values_schema"], known), [])
+        elif schema["type"] in _RECORDS:
+            layout = known[key] = Layout(None, None, [])
+            for name, field in _fields_in(schema).items():
+                defaults = (
+                    self._encoded_defaults(owner["cls"], name, field) if owner["type"] == "model" else ()
+                )
+                if (inner := self.layout_of(field["schema"], known)) is not None or defaults:
+                    layout.fields.append((name.encode(), defaults, inner))
+        return known[key]
+
+    def _encoded_defaults(self, model: Any, name: str, field: Schema) -> tuple[bytes, ...]:
+        """Return msgpack values for which `_is_default` is true. A custom default factory is not called."""
+        default, forms = self._default_of(model, name, field, is_empty=False)
+        found = set[bytes]()
+        for form in (default, *forms) if forms else ():
+            with contextlib.suppress(Exception):  # only the field's serializer can encode it
+                if self._is_default(model, name, field, _as_received(encoded := _encode(form))):
+                    found.add(encoded)
+        return tuple(found)
 
 
 class Unmarked(Walker):

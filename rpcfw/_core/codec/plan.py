@@ -33,6 +33,7 @@ from rpcfw._core.codec.encoders import (
 from rpcfw._core.codec.instances import revealing
 from rpcfw._core.codec.limits.costs import cost_model, holds_models
 from rpcfw._core.codec.limits.expansion import counting_messages
+from rpcfw._core.codec.model_inputs import layout_of
 from rpcfw._core.codec.problems import MessageError, explain_decoding, explain_encoding
 from rpcfw._core.codec.projection import Purpose, projection_of, reduced
 from rpcfw._core.codec.pydantic_types import holds_arrays, holds_secrets
@@ -380,10 +381,21 @@ def _with_unset_fields(
     decode_marked = decoder_of(declared, MARKED)
     types = list(types_at(bare(declared), []))
     has_other_maps = any(map(_has_other_maps, parts))
+    decode_pruned = (
+        decoder_of(declared, BUILT_IN) if sort_of(declared) == "model" else decode
+    )  # the same errors
+    layout = functools.cache(lambda: layout_of(declared))  # on first use, as a model may not be complete yet
 
     def decode_any(data: Buffer) -> Any:
-        exposed = expose_marks(bytes(data)) if find_mark(data) else None
-        if exposed is None:
+        if not find_mark(data):
+            return decode(data)
+        if (
+            records is not None
+            and (known := layout())
+            and (pruned := records.without_defaults(known, bytes(data)))
+        ):
+            return decode_pruned(pruned)
+        if (exposed := expose_marks(bytes(data))) is None:
             return decode(data)
         if has_other_maps:  # the sender may have a model where the receiver declares something else
             exposed = encode_value(without_marks(msgspec.msgpack.decode(exposed), types))

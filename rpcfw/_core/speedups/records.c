@@ -6,14 +6,14 @@ fallback decoder (msgspec or pydantic), which alone defines what is valid. */
 
 #include "objects.h"
 
-enum { NONE = 1, BOOL = 2, INT = 4, FLOAT = 8, TEXT = 16, BYTES = 32, TIMESTAMP = 64 };
+enum { NONE = 1, BOOL = 2, INT = 4, FLOAT = 8, TEXT = 16, BYTES = 32, TIMESTAMP = 64, DICT = 128 };
 #define MAX_FIELDS 64
 #define MAX_DEPTH 100
 
 /* The types allowed at one position in a message. */
 typedef struct Shape {
     unsigned scalars;
-    struct Shape *item;      /* the shape of a list's items */
+    struct Shape *item;      /* the shape of a list's items, or with DICT of a dict's values */
     PyTypeObject *cls;       /* a dataclass or model */
     Py_ssize_t count;        /* the number of fields */
     PyObject **names;        /* interned */
@@ -268,6 +268,8 @@ unfit:
     return NULL;
 }
 
+#include "maps.h"
+
 /* Decode a value that `decoded` does not handle inline. Its first byte must be available. */
 static PyObject *decoded_other(Input *in, const Shape *shape, int depth) {
     if (depth > MAX_DEPTH) return NULL;
@@ -281,7 +283,9 @@ static PyObject *decoded_other(Input *in, const Shape *shape, int depth) {
         in->at += size;
         return text(at, (Py_ssize_t)size);
     }
-    if (shape->item != NULL && length(in, head, 0x90, 0x0F, 0xDC, 2, &size)) {
+    if (shape->item != NULL && scalars & DICT && length(in, head, 0x80, 0x0F, 0xDE, 2, &size))
+        return decoded_dict(in, shape->item, size, depth);
+    if (shape->item != NULL && !(scalars & DICT) && length(in, head, 0x90, 0x0F, 0xDC, 2, &size)) {
         if (!has(in, size)) return NULL; /* each item takes at least one byte */
         PyObject *list = PyList_New((Py_ssize_t)size);
         for (Py_ssize_t i = 0; list != NULL && i < (Py_ssize_t)size; i++) {
@@ -494,6 +498,7 @@ static PyMethodDef functions[] = {
     {"encode_rows", (PyCFunction)encode_rows, METH_FASTCALL, "Encode a message with a list of rows."},
     {"fields_of_model", (PyCFunction)fields_of_model, METH_FASTCALL, "Return the fields of a pydantic model as a dict."},
     {"snapshot", (PyCFunction)snapshot, METH_FASTCALL, "Copy the mutable parts of a value."},
+    {"without_defaults", (PyCFunction)without_defaults, METH_FASTCALL, "Remove unset fields that have their default."},
     {NULL},
 };
 

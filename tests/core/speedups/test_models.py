@@ -149,7 +149,7 @@ class Either(BaseModel):
 
 
 class Checked(BaseModel):
-    number: Annotated[int, AfterValidator(abs)]
+    number: Annotated[int, AfterValidator(abs)] = -1
 
 
 class Whole(BaseModel):
