@@ -13,6 +13,7 @@ from typing import Any
 
 from rpcfw._core.text.logs import get_logger
 from rpcfw._server.object_copy import Snapshot
+from rpcfw._server.thread_pool import ThreadPool
 from rpcfw.errors import Code, RpcError
 
 logger = get_logger("rpcfw")
@@ -69,7 +70,9 @@ class Executors:
         """Return the thread pool."""
         if self._threads is None:
             self._check_open()
-            self._threads = ThreadPoolExecutor(self._sizes[0], thread_name_prefix="rpcfw-handler")
+            loop = asyncio.get_running_loop()
+            is_simulated = getattr(loop, "is_simulated", False)  # its `run_in_executor` uses no threads
+            self._threads = ThreadPool(self._sizes[0], "rpcfw-handler", None if is_simulated else loop)
         return self._threads
 
     @contextlib.asynccontextmanager

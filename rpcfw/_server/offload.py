@@ -31,8 +31,8 @@ from rpcfw._core.interface import MethodSpec, Offload, blocking_of, is_async, ma
 from rpcfw._core.interface.decorated import is_blocking_generator
 from rpcfw._core.items import aclosing
 from rpcfw._core.results import context_of, run_detached
-from rpcfw._core.runtime.exits import EXITS, ordinary
 from rpcfw._server.executors import Executors, wait_for_abandoned
+from rpcfw._server.thread_pool import Job, ThreadPool
 from rpcfw.errors import InterfaceError
 
 P = ParamSpec("P")
@@ -234,26 +234,29 @@ async def run_in_thread(
     As a result, a handler counts as running until its thread has finished. Pass `may_skip=False` for
     cleanup code. If you pass `call`, its server waits for the thread at shutdown, even if the handler ends first.
     """
-    given_up = False
-
-    def work_unless_given_up() -> Any:
-        try:
-            return None if given_up else work()
-        except EXITS as error:
-            raise ordinary(error) from error
-
-    future = asyncio.get_running_loop().run_in_executor(executor, work_unless_given_up)
-    if (context := context_of(call)) is not None and not context.ended:
-        dispatcher = context.locate()[1]
-        if getattr(dispatcher, "background", None) and dispatcher._loop is future.get_loop():
-            dispatcher.background.track(asyncio.create_task(wait_for_abandoned(future)))
-    try:
-        await asyncio.wait([future])  # on Python 3.14, `shield` would log the error of abandoned work
-        return future.result()
-    except asyncio.CancelledError:
-        given_up = may_skip
-        future.add_done_callback(lambda done: done.cancelled() or done.exception())
-        await wait_for_abandoned(future)
-        raise
-    finally:
+    loop = asyncio.get_running_loop()
+    job = Job(work, loop.create_future())
+    if type(executor) is ThreadPool and executor.loop is loop and call is None:
+        executor.start(job)
+    else:
+        future = loop.run_in_executor(executor, job.call)
+        future.add_done_callback(job.finish)
+        if (context := context_of(call)) is not None and not context.ended:
+            dispatcher = context.locate()[1]
+            if getattr(dispatcher, "background", None) and dispatcher._loop is loop:
+                dispatcher.background.track(asyncio.create_task(wait_for_abandoned(future)))
         del future  # it may hold an error whose traceback refers to this frame
+    try:
+        await job.waiter
+    except asyncio.CancelledError:
+        job.is_skipped = may_skip
+        if not job.is_finished:
+            job.waiter = loop.create_future()
+            await wait_for_abandoned(job.waiter)
+        raise
+    else:
+        if job.error is None:
+            return job.result
+        raise job.error
+    finally:
+        job.result = job.error = None  # a traceback may refer to the job

@@ -100,13 +100,18 @@ class SteppedLoop(asyncio.SelectorEventLoop):
                     lambda job: (callback(job), self.is_closed() or self.call_soon_threadsafe(finish))
                 )
 
-            if isinstance(executor, ThreadPoolExecutor):  # the thread keeps the outcome until it drops `work`
+            # The thread keeps the outcome until it drops `work`. A runner of `ThreadPool` has no outcome.
+            if (
+                isinstance(executor, ThreadPoolExecutor)
+                and getattr(args[0], "__self__", None) is not executor
+            ):
                 unfinished += 1
                 work.marker = set()  # it is freed after the arguments
                 weakref.finalize(work.marker, lambda: self.is_closed() or self.call_soon_threadsafe(finish))
             job.add_done_callback = add_counted_callback
             add_counted_callback(lambda job: None)
-            self.call_soon(delattr, job, "add_done_callback")  # a cycle would keep the result alive
+            # A cycle would keep the result alive. A pool thread may submit a job too.
+            self.call_soon_threadsafe(delattr, job, "add_done_callback")
             return job
 
         return submit_and_count

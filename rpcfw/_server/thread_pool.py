@@ -1,0 +1,158 @@
+"""Hands work to threads, and its outcome back to the event loop, in batches.
+
+Waking a thread or the loop costs more than a short handler, so a thread takes job after job, and the loop collects all
+finished jobs at once. Nothing waits for a batch to fill. This module knows nothing about calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, ParamSpec, TypeVar
+
+from rpcfw._core.runtime.exits import EXITS, ordinary
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Job:
+    """A function that runs in a thread. Only `call` and `run` may be called outside the event loop.
+
+    Attributes:
+        waiter: Completes when the job has finished. If it is cancelled before that, it may be replaced.
+        is_skipped: Set this to skip the function unless it has started.
+        error: The exception that the function has raised.
+    """
+
+    __slots__ = ("_work", "error", "is_finished", "is_skipped", "result", "waiter")
+
+    def __init__(self, work: Callable[[], Any], waiter: asyncio.Future[None]) -> None:
+        self._work, self.waiter = work, waiter
+        self.is_finished = self.is_skipped = False
+        self.result: Any = None
+        self.error: BaseException | None = None
+
+    def call(self) -> Any:
+        """Return the function's result. It raises no exception that a future would treat specially."""
+        try:
+            return None if self.is_skipped else self._work()
+        except EXITS as error:
+            raise ordinary(error) from error
+
+    def run(self) -> None:
+        """Call the function, and keep its outcome."""
+        try:
+            self.result = self.call()
+        except BaseException as error:
+            self.error = error
+
+    def finish(self, future: asyncio.Future[Any] | None = None) -> None:
+        """Wake the waiter. If another executor has run `call`, pass its future."""
+        self.is_finished = True
+        if future is not None and future.cancelled():
+            self.waiter.cancel()
+        elif future is not None:
+            self.error = future.exception()
+            self.result = future.result() if self.error is None else None
+        if not self.waiter.done():
+            self.waiter.set_result(None)
+
+
+class ThreadPool(ThreadPoolExecutor):
+    """A thread pool that also runs jobs for one event loop, in the order in which they were started.
+
+    Attributes:
+        loop: The loop that may call `start`, or None.
+    """
+
+    # A runner is an ordinary work item that runs jobs until none is left. While jobs are queued, at least one spare
+    # runner has been submitted and has not begun, so a job that blocks cannot hold up the others. Threads share only
+    # containers whose operations are atomic, and a race can only add a runner that finds nothing to do.
+
+    def __init__(self, size: int | None, name: str, loop: asyncio.AbstractEventLoop | None) -> None:
+        super().__init__(size, thread_name_prefix=name)
+        self.loop = loop
+        self._queued = collections.deque[Job]()
+        self._finished = collections.deque[Job]()
+        self._spares: list[None] = []
+        self._runners: list[None] = []
+        self._others = set[Future[Any]]()
+        self._is_notified = self._is_shut_down = False
+
+    def start(self, job: Job) -> None:
+        """Queue a job. Raises RuntimeError if the pool has shut down or cannot start a thread."""
+        if self._is_shut_down:
+            raise RuntimeError("cannot schedule new futures after shutdown")
+        self._queued.append(job)
+        if len(self._spares) <= len(self._runners):
+            try:
+                self._add_spares()
+            except RuntimeError:
+                job.is_skipped = True
+                raise
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        """Submit work that is not a job. Until it has finished, runners give way to it after each job."""
+        future = super().submit(fn, *args, **kwargs)
+        self._others.add(future)
+        future.add_done_callback(self._others.discard)
+        return future
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """Stop accepting work. With `cancel_futures`, cancel the waiters of the jobs that have not begun."""
+        self._is_shut_down = True
+        with contextlib.suppress(IndexError):
+            while cancel_futures:
+                job = self._queued.popleft()
+                job.is_finished = True
+                with contextlib.suppress(RuntimeError):  # the loop is closed
+                    job.waiter.get_loop().call_soon_threadsafe(job.waiter.cancel)
+        super().shutdown(wait, cancel_futures=cancel_futures)
+
+    def _add_spares(self) -> None:
+        """Submit a spare for each runner, so that the number of threads doubles quickly if jobs block."""
+        while len(self._spares) < min(len(self._queued), len(self._runners) or 1):
+            self._spares.append(None)
+            try:
+                super().submit(self._run)
+            except BaseException:
+                self._spares.clear()
+                raise
+
+    def _run(self) -> None:
+        queued, spares, runners = self._queued, self._spares, self._runners
+        runners.append(None)
+        del spares[-1:]
+        try:
+            while True:
+                try:
+                    job = queued.popleft()
+                except IndexError:
+                    return
+                if queued and len(spares) < len(runners):
+                    with contextlib.suppress(RuntimeError):  # this runner continues alone
+                        self._add_spares()
+                job.run()
+                self._finished.append(job)
+                del job
+                if not self._is_notified:
+                    self._notify()
+                if self._others and spares:
+                    return
+        finally:
+            runners.pop()
+
+    def _notify(self) -> None:
+        assert self.loop is not None
+        self._is_notified = True
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            self.loop.call_soon_threadsafe(self._collect)
+
+    def _collect(self) -> None:
+        self._is_notified = False
+        while self._finished:
+            self._finished.popleft().finish()
