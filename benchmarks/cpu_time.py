@@ -68,6 +68,7 @@ _STOCK = (
     {"pygrpc-native": "grpc_calls:pygrpc_native_server", "grpc.aio": "grpc_calls:grpc_aio_server"},
 )
 _CLIENTS = ("grpc_calls:rpcfw_client", {"grpc.aio": "grpc_calls:grpc_aio_client"})
+_PLAIN = {"Async handler": "sync_calls:plain"}
 
 COMPARISONS = {
     "json-get": _http("get", is_pydantic=False),
@@ -87,6 +88,8 @@ COMPARISONS = {
         "gRPC", "Stock client, echo of 1 MiB", *_STOCK, workload=Workload.ECHO, in_flight=1
     ),
     "grpc-client": Comparison("gRPC", "The client's CPU time, 64 calls in flight", *_CLIENTS, 0.25, "client"),
+    "sync-handler": Comparison("sync", "Sync handler", "sync_calls:handler", _PLAIN, 7),
+    "sync-dependency": Comparison("sync", "Sync dependency", "sync_calls:dependency", _PLAIN, 7),
 }
 
 

@@ -27,12 +27,13 @@ _IN_FLIGHT = 64
 _COLLECTED = re.compile(r"Collected : (\d+)")
 _VALGRIND = ("valgrind", "--tool=callgrind", "--instr-atstart=no")
 _PATIENCE = (
-    ("rpcfw._protocols.native.client.requests", "QUIET_S"),
-    ("rpcfw._protocols.grpc.client.connection", "QUIET_S"),
-    ("rpcfw._client.cluster.silence", "_PUNCTUAL_S"),
-    ("rpcfw._protocols.dispatcher.connection_set", "_CHECK_INTERVAL_S"),
+    ("rpcfw._protocols.native.client.requests", "QUIET_S", 1e9),
+    ("rpcfw._protocols.grpc.client.connection", "QUIET_S", 1e9),
+    ("rpcfw._client.cluster.silence", "_PUNCTUAL_S", 1e9),
+    ("rpcfw._protocols.dispatcher.connection_set", "_CHECK_INTERVAL_S", 1e9),
+    ("rpcfw._server.watchdog", "_CHECKS_PER_THRESHOLD", 1e-6),
 )
-"""Durations after which calls take another path, or a periodic check runs. Under valgrind they would always pass."""
+"""Settings that stop timers from firing, because valgrind makes each call take about 50 times as long."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -195,9 +196,9 @@ async def _call(name: str, count: str, *addresses: str) -> None:
 def _run_side(role: str, *arguments: str) -> None:
     import uvloop
 
-    for module, name in _PATIENCE:
+    for module, name, value in _PATIENCE:
         with contextlib.suppress(ImportError):
-            setattr(importlib.import_module(module), name, 1e9)
+            setattr(importlib.import_module(module), name, value)
     uvloop.run((_serve if role == "serve" else _call)(*arguments))
 
 
