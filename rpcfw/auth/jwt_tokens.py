@@ -213,7 +213,10 @@ class JwtTokens(TokenVerifier):
 
     def _recall(self, call: Call) -> Principal | None:
         """Return the caller if a cached token is all that identifies it. None means that the full check must run."""
-        credentials = credentials_of(call, self.scheme)
+        try:
+            credentials = credentials_of(call, self.scheme)
+        except RpcError:  # a public method accepts invalid metadata
+            return None
         known = self._known.get(credentials.digest)
         if known is None or credentials.on_behalf_of is not None or wall_clock() >= known.expires_at:
             return None

@@ -147,8 +147,8 @@ class AccessLog(Observer):
             "request_bytes": seen.request_bytes,
             "reply_bytes": seen.reply_bytes,
         }
-        if math.isfinite(seen.call.deadline):
-            fields["deadline_ms"] = round((seen.call.deadline - seen.began_at) * 1e6) / 1000
+        if seen.call.deadline != math.inf:
+            fields["deadline_ms"] = round((seen.call.deadline - seen.began_at) * 1000, 3)
         if seen.items_sent or seen.items_received:
             fields |= {"items_sent": seen.items_sent, "items_received": seen.items_received}
         if seen.refused:

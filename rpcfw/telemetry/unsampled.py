@@ -13,11 +13,12 @@ import re
 import sys
 from typing import Any
 
-from opentelemetry import baggage, propagate, trace
-from opentelemetry.context import Context
+from opentelemetry import propagate
+from opentelemetry.baggage.propagation import W3CBaggagePropagator
 from opentelemetry.propagators.composite import CompositePropagator
-from opentelemetry.propagators.textmap import DefaultGetter, TextMapPropagator
+from opentelemetry.propagators.textmap import TextMapPropagator
 from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from rpcfw._core.metadata import pack_metadata
 
@@ -66,47 +67,31 @@ class UnsampledSpan(NonRecordingSpan):
 def follows_parent(tracer: Any) -> bool:
     """Return whether a tracer only generates a span ID for the child of an unsampled span."""
     sdk = sys.modules.get("opentelemetry.sdk.trace")
+    if sdk is None or type(tracer) is not sdk.Tracer:
+        return False
+    sampling, sampler = sdk.sampling, tracer.sampler
     return (
-        sdk is not None
-        and type(tracer) is sdk.Tracer
-        and type(tracer.sampler) in (sdk.sampling.ParentBased, sdk.sampling.ParentBasedTraceIdRatio)
-        and tracer.sampler.get_description().endswith(_DROPS_CHILDREN)
+        type(sampler) in (sampling.ParentBased, sampling.ParentBasedTraceIdRatio)
+        and _parts(sampler)[1:] == _parts(sampling.DEFAULT_ON)[1:]  # the samplers after the root's
+        and sampler.get_description().endswith(_DROPS_CHILDREN)
         and not os.environ.get("OTEL_PYTHON_SDK_INTERNAL_METRICS_ENABLED")  # these count dropped spans
     )
 
 
-class _RecordingGetter(DefaultGetter):
-    def __init__(self) -> None:
-        self.read: list[str] = []
-
-    def get(self, carrier: Any, key: str) -> Any:
-        self.read.append(key)
-        return super().get(carrier, key)
-
-    def keys(self, carrier: Any) -> Any:
-        self.read += carrier
-        return super().keys(carrier)
-
-
 def is_default(propagator: TextMapPropagator) -> bool:
-    """Return whether a propagator reads and writes W3C Trace Context and Baggage, and nothing else."""
-    # A composite propagator does not expose its members, so this tests its behaviour.
-    sent = {"traceparent": f"00-{'ab' * 16}-{'cd' * 8}-00", "tracestate": "a=1", "baggage": "b=2"}
-    getter, written = _RecordingGetter(), dict[str, str]()
-    try:
-        if type(propagator) is not CompositePropagator or propagator.fields != set(sent):
-            return False
-        context = propagator.extract(sent, Context(), getter)
-        propagator.inject(written, context)
-    except Exception:
-        return False
-    expected = baggage.set_baggage(
-        "b", "2", trace.set_span_in_context(trace.get_current_span(context), Context())
+    """Return whether a propagator consists of exactly W3C Trace Context and Baggage."""
+    parts = _parts(propagator) if type(propagator) is CompositePropagator else []
+    members = parts[0] if len(parts) == 1 and isinstance(parts[0], list | tuple) else ()
+    return [*map(type, members)] == [TraceContextTextMapPropagator, W3CBaggagePropagator] and not any(
+        map(_parts, members)  # an instance's own methods
     )
-    return getter.read == list(sent) and context == expected and written == sent
+
+
+def _parts(composite: object) -> list[Any]:
+    """Return the values of an object's attributes. If OpenTelemetry stores others, the defaults are not recognized."""
+    return [*getattr(composite, "__dict__", {}).values()]
 
 
 _initial = propagate.get_global_textmap()
-_is_configured = os.environ.get("OTEL_PROPAGATORS", "") not in ("", "tracecontext,baggage")
-DEFAULT_PROPAGATOR = _initial if not _is_configured and is_default(_initial) else None
+DEFAULT_PROPAGATOR = _initial if is_default(_initial) else None
 """The global propagator at the time of import, if it is the default. Any propagator that is set later is always run."""

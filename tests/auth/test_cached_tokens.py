@@ -112,3 +112,12 @@ async def test_a_cached_token_can_be_revoked_by_a_subclass_or_another_authentica
     if place == "authenticators":
         login.authenticators = (check, tokens)
     assert (await outcome_of(handler, "buy", {"authorization": f"Bearer {token}"}))[1] == "revoked"
+
+
+async def test_a_public_method_accepts_invalid_metadata_each_time():
+    handler = Login(JwtTokens(SECRETS[0], **RULES))(name_caller)
+    for _ in range(2):
+        call = rpcfw.Call(
+            METHODS["browse"], (), metadata_bytes=b"\x81\xa1n\x01", exchange=types.SimpleNamespace()
+        )
+        assert not (await handler(call)).name

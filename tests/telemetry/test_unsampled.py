@@ -15,6 +15,7 @@ from opentelemetry import baggage, context, trace
 from opentelemetry.baggage.propagation import W3CBaggagePropagator
 from opentelemetry.propagators.composite import CompositePropagator
 from opentelemetry.sdk.resources import Resource
+from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.id_generator import RandomIdGenerator
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ALWAYS_ON, ParentBased, Sampler, TraceIdRatioBased
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
@@ -25,7 +26,7 @@ from rpcfw.auth import BearerToken
 from rpcfw.limiter import RetryBudget
 from rpcfw.middleware import Hedge, Retry
 from rpcfw.telemetry import Tracing
-from rpcfw.telemetry.unsampled import is_default
+from rpcfw.telemetry.unsampled import follows_parent, is_default
 from tests.protocols.calls.place import Place
 from tests.seed import seeded_rng
 from tests.telemetry.conftest import Metrics, Spans
@@ -212,11 +213,36 @@ class InjectsMore(W3CBaggagePropagator):
         carrier["request-id"] = "r1"
 
 
+class InjectsSometimes(W3CBaggagePropagator):
+    tenant = None
+
+    def inject(self, carrier: Any, context: Any = None, setter: Any = None) -> None:
+        super().inject(carrier, baggage.set_baggage("tenant", self.tenant) if self.tenant else context)
+
+
+class Wrapping(Sampler):
+    def should_sample(self, *arguments: Any) -> Any:
+        return ALWAYS_ON.should_sample(*arguments)
+
+    def get_description(self) -> str:
+        return ALWAYS_OFF.get_description()
+
+
+def test_a_sampler_is_not_recognized_by_its_description() -> None:
+    def follows(**delegates: Sampler) -> bool:
+        return follows_parent(TracerProvider(ParentBased(Wrapping(), **delegates)).get_tracer("test"))
+
+    assert follows()
+    assert not follows(remote_parent_not_sampled=Wrapping())
+    assert not follows(local_parent_not_sampled=Wrapping())
+
+
 def test_only_the_default_propagator_is_recognized() -> None:
     w3c, bag = TraceContextTextMapPropagator(), W3CBaggagePropagator()
     assert is_default(CompositePropagator([w3c, bag]))
     for members in ([], [w3c], [bag], [w3c, bag, ExtractsOnly()], [w3c, SetsValue()], [w3c, InjectsMore()]):
         assert not is_default(CompositePropagator(members))
+    assert not is_default(CompositePropagator([w3c, InjectsSometimes()]))
 
 
 LATE_PROVIDER = """

@@ -348,12 +348,10 @@ class _ExtendedReader(_ModelReader):
 def _has_plain_default(schema: Any, shape: Shape) -> bool:
     """Return whether decoding a field's default results in the same value, without running a user's validator."""
     default, factory = schema.get("default"), schema.get("default_factory")
-    if default is None and factory is None:
-        return True
-    if isinstance(shape.validate, _AfterValidator):
+    if _without_user_code(shape) != shape:  # a validator may also raise PydanticUseDefault
         return False
     if factory is not None:
-        return factory in (list, dict) or (shape.item is None and _without_user_code(shape) == shape)
+        return factory in (list, dict) or shape.item is None
     is_scalar = type(default) in _SCALARS or isinstance(default, enum.Enum)
     return is_scalar or (type(default) in (list, dict) and not default)
 

@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import msgspec
 import pytest
 from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, create_model, model_validator
+from pydantic_core import PydanticUseDefault
 
 from rpcfw._core.codec import plan, plan_of
 from rpcfw._core.codec.encoders import encode_value
@@ -187,3 +188,17 @@ def test_corrupt_messages_have_the_same_outcome(value, monkeypatch):
         outcomes = [outcome_of(decode, bytes(data)) for decode in (codec.decode, pure)]
         is_malformed = all(each[0] in (msgspec.DecodeError, UnicodeDecodeError) for each in outcomes)
         assert is_malformed or outcomes[0] == outcomes[1], bytes(data)
+
+
+def test_a_validator_runs_once_if_another_selects_the_default():
+    def use_default(_):
+        raise PydanticUseDefault
+
+    seen = []
+    model = create_model(
+        "Noted",
+        key=(Annotated[str, AfterValidator(lambda key: seen.append(key) or key)], ...),
+        note=(Annotated[str, AfterValidator(use_default)] | None, None),
+    )
+    assert plan_of(model).decode(encode_value({"key": "a", "note": ""})).note is None
+    assert seen == ["a"]
