@@ -65,7 +65,8 @@ def planned(*arguments: str) -> list[str]:
 def test_make_prepares_the_environment_before_using_it(target: str) -> None:
     *preparation, command = planned(target)
     assert ".ci/environment.py" in preparation[-1]
-    assert command.startswith(".venv/bin/")
+    folder = preparation[-1].split()[-1] if target == "bench" else ".venv"  # one for each version of Python
+    assert command.startswith(f"{folder}/bin/")
 
 
 def test_make_test_needs_no_servers_and_installs_only_the_test_extra() -> None:
