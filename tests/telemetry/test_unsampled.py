@@ -262,3 +262,28 @@ print(tracing.skips_served(unsampled))
 @pytest.mark.parametrize(("sampler", "skips"), [("DEFAULT_ON", b"True"), ("ALWAYS_ON", b"False")])
 def test_a_global_provider_that_is_set_later_decides(sampler: str, skips: bytes) -> None:
     assert subprocess.check_output([sys.executable, "-c", LATE_PROVIDER % sampler]).strip() == skips
+
+
+async def test_a_call_that_a_server_passes_on_keeps_its_trace() -> None:
+    class Audit(rpcfw.Observer):
+        def end(self, seen: Any, token: Any) -> None: ...
+
+    @rpcfw.service("shop.Parent")
+    class Parent:
+        async def get(self) -> str:
+            return str(rpcfw.current_call().metadata["traceparent"])
+
+    async def forward(call: rpcfw.Call) -> Any:
+        return f"{trace.get_current_span().get_span_context().trace_id:032x} {await upstream.handler(call)}"
+
+    tracing = Tracing(TracerProvider(), sample_ratio=0)
+    async with (
+        rpcfw.serve(Parent(), listen="tcp://127.0.0.1:0") as back,
+        rpcfw.connect(back.endpoint, observers=[tracing, Audit()]) as upstream,
+        rpcfw.serve(
+            Parent(), listen="tcp://127.0.0.1:0", middleware=[lambda _: forward], observers=[tracing]
+        ) as front,
+        rpcfw.connect(front.endpoint) as client,
+    ):
+        own, sent = (await client.stub(Parent).get()).split()
+    assert own in sent

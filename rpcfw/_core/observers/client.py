@@ -71,7 +71,7 @@ class ClientObservers:
                 handler, observed_attempts(handler, self._notified, peer), self._forwarder
             )
         if not self._all_skip:
-            return observed_attempts(handler, with_skipping(self._notified), peer)
+            return observed_attempts(handler, _with_skipping(self._notified), peer)
         observed = observed_attempts(handler, self._notified, peer)
         return handler if observed is handler else _Attempts(handler, observed)
 
@@ -83,10 +83,10 @@ class ClientObservers:
         elif self._all_skip:
             observed = _unless_skipped(handler, observed_calls(handler, self._notified), self._skip)
         elif self._notified:
-            observed = observed_calls(handler, with_skipping(self._notified))
+            observed = observed_calls(handler, _with_skipping(self._notified))
         if self._counting is None:
             return observed
-        everyone = with_skipping([self._counting, *self._timing, *self._notified])
+        everyone = _with_skipping([self._counting, *self._timing, *self._notified])
         counting = _Counting(self._counting, self._timing, observed_calls(handler, everyone))
         top = counting.around(observed)
         if calls is not None:
@@ -133,6 +133,11 @@ class _Attempts(RetryableHandler):
     def attempt(self, call: Call, recover: Recover | None = None) -> Awaitable[Any]:
         """Make one attempt at a call and report it to the observers."""
         return (self._unobserved if call.traffic is None else self._observed)(call, recover)
+
+
+def _with_skipping(observers: Sequence[Observer]) -> list[Observer]:
+    """Return `with_skipping` for a client. A `Forwarder` would mistake a call that a server passes on for its own."""
+    return [each if isinstance(each, Forwarder) else with_skipping([each])[0] for each in observers]
 
 
 def _unless_forwarded(handler: Handler, observed: Handler, forwarder: Forwarder) -> Handler:
