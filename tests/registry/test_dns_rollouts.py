@@ -143,3 +143,25 @@ async def test_closing_ends_a_lookup_that_swallows_its_cancellation() -> None:
     async with asyncio.timeout(30):
         await registry.close()
     await asyncio.gather(watching, return_exceptions=True)
+
+
+async def test_closing_waits_for_a_lookup_whose_last_watcher_has_left() -> None:
+    started, finished = asyncio.Event(), asyncio.Event()
+
+    class Lingering(Planned):
+        async def targets(self, name: str) -> DnsAnswer:
+            started.set()
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+            for _ in range(50):  # the next query
+                await asyncio.sleep(0)
+            finished.set()
+            return DnsAnswer(())
+
+    registry = DnsRegistry("_shop._tcp.test", lookup=Lingering())
+    watching = asyncio.ensure_future(anext(registry.watch("shop.Orders"), None))
+    await started.wait()
+    watching.cancel()
+    await asyncio.wait([watching])
+    await registry.close()
+    assert finished.is_set()

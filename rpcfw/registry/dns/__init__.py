@@ -76,6 +76,7 @@ class DnsRegistry:
         self._rng = rng
         self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
         self._followed: dict[str, _Followed] = {}
+        self._stopping: set[asyncio.Task[None]] = set()
         self.problem = ""
 
     @classmethod
@@ -157,7 +158,7 @@ class DnsRegistry:
         self._followed.clear()
         for task in tasks:
             task.cancel()
-        if tasks:
+        if tasks := [*tasks, *self._stopping]:
             await asyncio.wait(tasks)
 
     # Lookups
@@ -180,6 +181,8 @@ class DnsRegistry:
         followed = self._followed.pop(name, None)
         if followed is not None and followed.task is not None:
             followed.task.cancel()
+            self._stopping.add(followed.task)
+            followed.task.add_done_callback(self._stopping.discard)
             self._set_problem(followed, "")
 
     async def _follow(self, followed: _Followed) -> None:
