@@ -68,7 +68,7 @@ demo-consensus: env-test ## a replicated store (NODES=3) whose leader is killed 
 demo-transactions: env-test ## the shop in each transaction scheme, with killed servers and a lost reply
 	@$(RUN) examples.transactions.demo $(ARGS)
 
-bench: bench-programs bench-env ## compare rpcfw with other frameworks in 15 minutes (QUICK=1, COMPARE=old.json, RESULTS=new.json; Django-Bolt requires PYTHON=python3.12 or later)
+bench: bench-programs bench-env ## compare rpcfw with other frameworks in 17 minutes (QUICK=1, COMPARE=old.json, RESULTS=new.json; Django-Bolt requires PYTHON=python3.12 or later)
 	@$(BENCH_ENV)/bin/python -m benchmarks --json $(RESULTS) $(PUBLISH) $(if $(QUICK),--quick) $(if $(COMPARE),--compare $(COMPARE)) $(ARGS)
 bench-consensus: env-test env-bench ## replicated writes per second with rpcfw.raft and with PySyncObj
 	@$(RUN) benchmarks.consensus $(ARGS)

@@ -81,7 +81,7 @@ def all_figures(results: Results) -> str:
     return (
         "# Benchmark results\n\n"
         "This file is generated from `latest.json`. The [manual](../../docs/internals/benchmarks.md) describes the\n"
-        f"method, and `others/` has the results of other machines.\n\n{heading(results)}\n\n{tables}\n"
+        f"method.\n\n{heading(results)}\n\n{tables}\n"
     )
 
 

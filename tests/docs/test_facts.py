@@ -205,7 +205,7 @@ def test_the_figures_of_the_page_of_benchmarks_are_those_of_the_committed_result
         results.with_name("README.md").read_text("utf-8"),
     ), "python -m benchmarks.page benchmarks/results/latest.json docs/internals/benchmarks.md"
     plots_of_page = re.findall(r"\]\(\.\./(images/benchmark-[\w-]+\.svg)\)", text)
-    assert len(plots_of_page) == 5
+    assert len(plots_of_page) == 6
     for name in plots_of_page:
         assert f"rpcfw benchmark of {found.date}:" in (ROOT / "docs" / name).read_text(encoding="utf-8"), name
 
@@ -287,14 +287,11 @@ def test_every_page_is_two_clicks_from_the_readme() -> None:
 
 def test_the_readme_has_the_measured_speed() -> None:
     text = " ".join((ROOT / "README.md").read_text(encoding="utf-8").split())
-    over_grpc, over_any = [], []
-    for path in [ROOT / "benchmarks/results/latest.json", *ROOT.glob("benchmarks/results/others/*.json")]:
-        results = load(path)
-        ours, grpc = (results.cell(Workload.GET_ORDER, 64, name) for name in ("rpcfw", "grpc.aio"))
-        over_grpc.append(results.ratio(ours, grpc))
-        over_any += [results.ratio(ours, peer) for peer in results.peers(Workload.GET_ORDER, 64)]
-    assert f"at least {int(min(over_grpc))} times as many calls per second as grpc.aio" in text
-    assert f"at least {int(min(over_any))} times as many as the fastest other library" in text
+    results = load(ROOT / "benchmarks/results/latest.json")
+    ours, grpc = (results.cell(Workload.GET_ORDER, 64, name) for name in ("rpcfw", "grpc.aio"))
+    over_any = min(results.ratio(ours, peer) for peer in results.peers(Workload.GET_ORDER, 64))
+    assert f"made {round(results.ratio(ours, grpc))} times as many calls per second as grpc.aio" in text
+    assert f"and {round(over_any)} times as many as the fastest other library measured" in text
 
 
 def test_the_readme_is_short() -> None:
