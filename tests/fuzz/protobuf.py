@@ -290,7 +290,8 @@ def main():
     parser.add_argument("--leaks", action="store_true", help="fail if memory grows with the messages")
     options = parser.parse_args()
     generator, counts, blocks = Generator(random.Random(options.seed)), collections.Counter(), []
-    codecs = codecs_of(generator, max(50, options.messages // 1000))
+    # Each type fills caches in Python when it first has some error, so a search for leaks uses few types.
+    codecs = codecs_of(generator, 50 if options.leaks else max(50, options.messages // 1000))
     for tenth in range(1, 11):
         counts += fuzz(generator, codecs, options.messages // 10)
         gc.collect()
