@@ -39,6 +39,34 @@ _check_range = msgspec.msgpack.Encoder(enc_hook=_fields_of_model).encode
 """Raises OverflowError if a value has an integer that the other formats cannot carry. It runs no serializers."""
 
 
+def _parser(declared: Any, is_arguments: bool) -> Callable[[bytes], Any]:
+    """Return the parser for a type. A lone model reads the text itself, which saves decoding and encoding it again."""
+    if _reads_json(declared):
+        return json_validator(declared.__pydantic_validator__)
+    fields = msgspec.structs.fields(declared) if is_arguments else ()
+    if len(fields) != 1 or not fields[0].required or not _reads_json(fields[0].type):
+        return decoder_of(declared, JSON)
+    name, model = fields[0].encode_name, fields[0].type
+    split = msgspec.json.Decoder(
+        msgspec.defstruct("Text", [("text", msgspec.Raw)], rename={"text": name})
+    ).decode
+    validate = json_validator(model.__pydantic_validator__)
+
+    def parse(data: bytes) -> Any:
+        text = bytes(split(data).text)
+        try:
+            return declared(validate(text))
+        except (ValueError, TypeError) as error:  # as for an error in a hook
+            short = abridged(error)
+            raise msgspec.ValidationError(f"{short} - at `$.{name}`") from short
+
+    return parse
+
+
+def _reads_json(declared: Any) -> bool:
+    return sort_of(declared) == "model" and not holds_unknown(declared)
+
+
 def json_decoder(plan: Plan) -> Callable[[bytes], Any]:
     """Return a function that parses and validates JSON as the type of `plan`. The function raises MessageError.
 
@@ -48,9 +76,7 @@ def json_decoder(plan: Plan) -> Callable[[bytes], Any]:
     declared, is_arguments = plan.type, isinstance(plan, ArgumentsPlan)
     parts = [field.type for field in fields_of(declared)] if is_arguments else [declared]
     check_representable(declared)
-    parse = decoder_of(declared, JSON)
-    if sort_of(declared) == "model" and not holds_unknown(declared):
-        parse = json_validator(declared.__pydantic_validator__)
+    parse = _parser(declared, is_arguments)
     parse, literals = checking_copies(declared, parse), Literals(declared)
     rewrite = literals.before
     costs, has_secrets = cost_model(declared), any(map(holds_secrets, parts))
