@@ -87,7 +87,7 @@ def _tracing() -> list[Any]:
 
 def _sdk_sampling() -> list[Any]:
     sampling = _imported("opentelemetry.sdk.trace.sampling")
-    sampler = sampling.ParentBased(sampling.TraceIdRatioBased(0.01))
+    sampler = sampling.ParentBasedTraceIdRatio(0.01)
     provider = _imported("opentelemetry.sdk.trace").TracerProvider(sampler=sampler)
     return [_imported("rpcfw.telemetry").Tracing(provider)]
 

@@ -12,7 +12,7 @@ import copy
 from typing import Any
 
 import msgspec
-from opentelemetry import baggage, propagate, trace
+from opentelemetry import baggage, trace
 from opentelemetry.context import Context, attach, get_current
 from opentelemetry.propagators.textmap import TextMapPropagator
 from opentelemetry.trace import (
@@ -39,12 +39,13 @@ from rpcfw.errors import Code, RpcError
 from rpcfw.telemetry.outcomes import OK, SCHEMA_URL, SYSTEM, declared_name, error_type
 from rpcfw.telemetry.targets import Attributes, peer_of, service_of, target_of
 from rpcfw.telemetry.unsampled import (
-    DEFAULT_PROPAGATOR,
     INHERITED_FLAGS,
     UNSAMPLED_PARENT,
     UnsampledSpan,
     follows_parent,
+    global_propagator,
     traceparent_entry,
+    w3c_propagator,
 )
 
 _NO_CONTEXT = Context()
@@ -163,12 +164,12 @@ class Tracing(Observer):
             carrier = {name: value for name, value in seen.call.metadata.items() if isinstance(value, str)}
         except RpcError:  # malformed metadata
             return Context()
-        return (self._propagator or propagate.get_global_textmap()).extract(carrier, Context())
+        return (self._propagator or global_propagator()).extract(carrier, Context())
 
     def _inject(self, seen: ObservedCall) -> None:
         """Inject the current trace context into the metadata of an outgoing call attempt."""
         carrier: Any = {}
-        (self._propagator or propagate.get_global_textmap()).inject(carrier, get_current())
+        (self._propagator or global_propagator()).inject(carrier, get_current())
         if not carrier:
             return
         written = {name.lower(): value for name, value in carrier.items()}
@@ -219,13 +220,14 @@ class Tracing(Observer):
 class _QuickTracing(Tracing, Forwarder):
     """The `Tracing` of one server or client, which handles most unsampled calls without `begin` and `end`.
 
-    That requires the default propagator, and a trace without `tracestate` and `baggage`.
+    That requires a known propagator, and a trace without `tracestate` and `baggage`.
     """
 
     def __init__(self, tracing: Tracing) -> None:
         vars(self).update(vars(tracing))
         # The random number for the next new trace. It is only used up by a decision that takes effect.
         self._next_draw = self._rng.random()
+        self._w3c = w3c_propagator(self._propagator)
         self._sampler: object = None
         self._follows = False
 
@@ -240,7 +242,7 @@ class _QuickTracing(Tracing, Forwarder):
 
     def skips_served(self, metadata: bytes) -> bool:
         """Return whether an incoming call is not sampled. If so, its span is now the current one."""
-        if (self._propagator or propagate.get_global_textmap()) is not DEFAULT_PROPAGATOR:
+        if (self._propagator or global_propagator()) is not self._w3c:
             return False
         carrier = unpack_metadata(metadata) if metadata else {}
         if "tracestate" in carrier or "baggage" in carrier:
@@ -259,7 +261,7 @@ class _QuickTracing(Tracing, Forwarder):
 
     def new_entry(self) -> bytes:
         """Return the `traceparent` for an outgoing call if it is known not to be sampled, or else ``b""``."""
-        if (self._propagator or propagate.get_global_textmap()) is not DEFAULT_PROPAGATOR:
+        if (self._propagator or global_propagator()) is not self._w3c:
             return b""
         if context := get_current():
             if baggage.get_all(context):
@@ -294,7 +296,7 @@ class _QuickTracing(Tracing, Forwarder):
             and seen.side is Side.CLIENT
             and len(seen.observers.each) == 1  # other observers need the attempt's peer and sizes
             and seen.call.method.kind is CallKind.UNARY
-            and (self._propagator or propagate.get_global_textmap()) is DEFAULT_PROPAGATOR
+            and (self._propagator or global_propagator()) is self._w3c
         ):
             own = span.get_span_context()
             if own.is_valid and not (

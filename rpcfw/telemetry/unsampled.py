@@ -8,14 +8,13 @@ cost more than the call. Anything that is not recognized here is left to OpenTel
 # pyright: reportMissingImports=false
 from __future__ import annotations
 
+import importlib
 import os
 import re
 import sys
+from collections.abc import Callable
 from typing import Any
 
-from opentelemetry import propagate
-from opentelemetry.baggage.propagation import W3CBaggagePropagator
-from opentelemetry.propagators.composite import CompositePropagator
 from opentelemetry.propagators.textmap import TextMapPropagator
 from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
@@ -29,10 +28,15 @@ INHERITED_FLAGS: int = getattr(TraceFlags, "RANDOM_TRACE_ID", 0)
 
 _TRACEPARENT_CHARS = 55
 _ENTRY_HEAD = pack_metadata({"traceparent": "0" * _TRACEPARENT_CHARS})[:-_TRACEPARENT_CHARS]
-_DROPS_CHILDREN = (
-    ",remoteParentSampled:AlwaysOnSampler,remoteParentNotSampled:AlwaysOffSampler"
-    ",localParentSampled:AlwaysOnSampler,localParentNotSampled:AlwaysOffSampler}"
-)
+
+# OpenTelemetry has no API to list the members of its global propagator. They are only known to be W3C Trace Context
+# and Baggage if no other code has had a chance to change them.
+_is_default = "opentelemetry.propagate" not in sys.modules and not os.environ.get("OTEL_PROPAGATORS")
+global_propagator: Callable[[], TextMapPropagator] = importlib.import_module(
+    "opentelemetry.propagate"
+).get_global_textmap
+DEFAULT_PROPAGATOR = global_propagator() if _is_default else None
+"""The global propagator at the time of import, if it is known to be the default."""
 
 
 def traceparent_entry(trace_id: int, span_id: int, flags: int) -> bytes:
@@ -70,28 +74,15 @@ def follows_parent(tracer: Any) -> bool:
     if sdk is None or type(tracer) is not sdk.Tracer:
         return False
     sampling, sampler = sdk.sampling, tracer.sampler
-    return (
-        type(sampler) in (sampling.ParentBased, sampling.ParentBasedTraceIdRatio)
-        and _parts(sampler)[1:] == _parts(sampling.DEFAULT_ON)[1:]  # the samplers after the root's
-        and sampler.get_description().endswith(_DROPS_CHILDREN)
-        and not os.environ.get("OTEL_PYTHON_SDK_INTERNAL_METRICS_ENABLED")  # these count dropped spans
+    # The samplers inside any other `ParentBased` are private.
+    is_known = type(sampler) is sampling.ParentBasedTraceIdRatio or any(
+        sampler is each for each in (sampling.DEFAULT_ON, sampling.DEFAULT_OFF)
     )
+    return is_known and not os.environ.get(
+        "OTEL_PYTHON_SDK_INTERNAL_METRICS_ENABLED"
+    )  # these count dropped spans
 
 
-def is_default(propagator: TextMapPropagator) -> bool:
-    """Return whether a propagator consists of exactly W3C Trace Context and Baggage."""
-    parts = _parts(propagator) if type(propagator) is CompositePropagator else []
-    members = parts[0] if len(parts) == 1 and isinstance(parts[0], list | tuple) else ()
-    return [*map(type, members)] == [TraceContextTextMapPropagator, W3CBaggagePropagator] and not any(
-        map(_parts, members)  # an instance's own methods
-    )
-
-
-def _parts(composite: object) -> list[Any]:
-    """Return the values of an object's attributes. If OpenTelemetry stores others, the defaults are not recognized."""
-    return [*getattr(composite, "__dict__", {}).values()]
-
-
-_initial = propagate.get_global_textmap()
-DEFAULT_PROPAGATOR = _initial if is_default(_initial) else None
-"""The global propagator at the time of import, if it is the default. Any propagator that is set later is always run."""
+def w3c_propagator(given: TextMapPropagator | None) -> TextMapPropagator | None:
+    """Return the propagator, given or global, that is known to follow W3C Trace Context and to do nothing else."""
+    return given if type(given) is TraceContextTextMapPropagator else DEFAULT_PROPAGATOR

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import itertools
+import os
 import random
 import subprocess
 import sys
@@ -11,13 +13,22 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from opentelemetry import baggage, context, trace
+from opentelemetry import baggage, context, propagate, trace
 from opentelemetry.baggage.propagation import W3CBaggagePropagator
 from opentelemetry.propagators.composite import CompositePropagator
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.id_generator import RandomIdGenerator
-from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ALWAYS_ON, ParentBased, Sampler, TraceIdRatioBased
+from opentelemetry.sdk.trace.sampling import (
+    ALWAYS_OFF,
+    ALWAYS_ON,
+    DEFAULT_OFF,
+    DEFAULT_ON,
+    ParentBased,
+    ParentBasedTraceIdRatio,
+    Sampler,
+    TraceIdRatioBased,
+)
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 import rpcfw
@@ -26,10 +37,16 @@ from rpcfw.auth import BearerToken
 from rpcfw.limiter import RetryBudget
 from rpcfw.middleware import Hedge, Retry
 from rpcfw.telemetry import Tracing
-from rpcfw.telemetry.unsampled import follows_parent, is_default
+from rpcfw.telemetry.unsampled import follows_parent
 from tests.protocols.calls.place import Place
 from tests.seed import seeded_rng
 from tests.telemetry.conftest import Metrics, Spans
+
+
+@pytest.fixture(autouse=True)
+def default_propagator(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Take the shortcuts even if another test module has imported OpenTelemetry first."""
+    monkeypatch.setattr("rpcfw.telemetry.unsampled.DEFAULT_PROPAGATOR", propagate.get_global_textmap())
 
 
 class General(Tracing):
@@ -45,8 +62,10 @@ class Inverted(ParentBased):
 
 
 SAMPLERS = {
-    "default": ParentBased(ALWAYS_ON),
-    "ratio": ParentBased(TraceIdRatioBased(0.3)),
+    "default": DEFAULT_ON,
+    "off": DEFAULT_OFF,
+    "ratio": ParentBasedTraceIdRatio(0.3),
+    "composed": ParentBased(TraceIdRatioBased(0.3)),
     "without parent": TraceIdRatioBased(0.5),
     "remote": ParentBased(ALWAYS_OFF, remote_parent_not_sampled=ALWAYS_ON),
     "local": ParentBased(ALWAYS_OFF, local_parent_not_sampled=ALWAYS_ON),
@@ -159,12 +178,14 @@ async def test_shortcuts_agree_with_opentelemetry(
     assert quick == general
 
 
+@pytest.mark.parametrize("given", [None, TraceContextTextMapPropagator()])
 async def test_unsampled_calls_do_not_run_the_default_propagator(
-    place: Place, spans: Spans, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    place: Place, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, given: Any
 ) -> None:
+    spans = Spans(sampler=DEFAULT_ON)
     monkeypatch.delattr(TraceContextTextMapPropagator, "inject")
     monkeypatch.setattr(TraceContextTextMapPropagator, "extract", None)
-    witness, observers = Witness(spans), [Tracing(spans.provider, sample_ratio=0.0)]
+    witness, observers = Witness(spans), [Tracing(spans.provider, propagator=given, sample_ratio=0.0)]
     stub = place.connect(await place.serve(witness, observers=observers), observers=observers).stub(Witness)
     for _ in range(3):
         await stub.go()
@@ -232,17 +253,45 @@ def test_a_sampler_is_not_recognized_by_its_description() -> None:
     def follows(**delegates: Sampler) -> bool:
         return follows_parent(TracerProvider(ParentBased(Wrapping(), **delegates)).get_tracer("test"))
 
-    assert follows()
+    assert follows_parent(TracerProvider().get_tracer("test"))
     assert not follows(remote_parent_not_sampled=Wrapping())
     assert not follows(local_parent_not_sampled=Wrapping())
 
 
-def test_only_the_default_propagator_is_recognized() -> None:
+def test_a_custom_propagator_is_never_skipped() -> None:
+    def skips(propagator: Any) -> bool:
+        tracing = Tracing(TracerProvider(), propagator=propagator, sample_ratio=0).attach(None)
+        return contextvars.copy_context().run(tracing.skips_served, b"")
+
     w3c, bag = TraceContextTextMapPropagator(), W3CBaggagePropagator()
-    assert is_default(CompositePropagator([w3c, bag]))
-    for members in ([], [w3c], [bag], [w3c, bag, ExtractsOnly()], [w3c, SetsValue()], [w3c, InjectsMore()]):
-        assert not is_default(CompositePropagator(members))
-    assert not is_default(CompositePropagator([w3c, InjectsSometimes()]))
+    assert skips(w3c)
+    assert not skips(type("Subclass", (TraceContextTextMapPropagator,), {})())
+    for members in ([], [bag], [w3c, bag, ExtractsOnly()], [w3c, SetsValue()], [w3c, InjectsMore()]):
+        assert not skips(CompositePropagator(members))
+    assert not skips(CompositePropagator([w3c, InjectsSometimes()]))
+
+
+REPLACE = "from opentelemetry import propagate as p; p.set_global_textmap(type(p.get_global_textmap())([]))"
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "variable", "skips"),
+    [
+        ("", "", "", b"True"),
+        (REPLACE, "", "", b"False"),
+        ("", REPLACE, "", b"False"),
+        ("", "", "baggage", b"False"),
+    ],
+)
+def test_only_the_default_global_propagator_is_skipped(
+    before: str, after: str, variable: str, skips: bytes
+) -> None:
+    program = (
+        f"import opentelemetry.sdk.trace\n{before}\nfrom rpcfw.telemetry import Tracing\n{after}\n"
+        "print(Tracing(sample_ratio=0).attach(None).skips_served(b''))"
+    )
+    environment = {**os.environ, "OTEL_PROPAGATORS": variable} if variable else None
+    assert subprocess.check_output([sys.executable, "-c", program], env=environment).strip() == skips
 
 
 LATE_PROVIDER = """
