@@ -78,9 +78,12 @@ def checking_copies(declared: Any, parse: Callable[[bytes], Any]) -> Callable[[b
     def parse_checked(data: bytes) -> Any:
         if len(data) > unchecked and copies * _copy_price(data) > MIN_DECODED_BYTES:
             try:
-                check_prices(
-                    model.prices(json.loads(data), lambda row: _copy_price(json.dumps(row).encode()))
-                )
+                message = json.loads(data)
+                check_prices(model.prices(message, lambda row: _copy_price(json.dumps(row).encode())))
+                if _recount(message) != _counts(_structure(data)):
+                    # A repeated key hides values from `message`, but pydantic validates them.
+                    check_prices([copies * _copy_price(data)])
+                del message
             except ContainersError as error:
                 raise MessageTooLarge(str(error)) from None
             except ValueError as error:

@@ -1,0 +1,69 @@
+"""A model argument in JSON has the same outcome whether or not the method has other parameters."""
+
+import json
+from decimal import Decimal
+from typing import Any
+
+import pydantic
+import pytest
+
+from rpcfw._core.codec import MessageError, plan_of, plan_of_arguments
+from rpcfw._core.codec.json_reader import json_decoder
+from rpcfw._core.interface import REQUIRED
+from tests.seed import seeded_rng
+
+
+class Payment(pydantic.BaseModel):
+    amount: float = 1.0
+    count: int = 0
+    price: Decimal = Decimal(0)
+    note: str = ""
+    extra: Any = None
+
+
+LITERALS = [
+    *b"1 -0 1.10 2.0 1e2 1e999 -1E999 null true [1e999] {} NaN 18446744073709551616".split(),
+    *(b"9" * digits + end for digits in (18, 400) for end in (b"", b".5")),
+    *(b'"%b"' % text for text in (b"tea", b"1.5", b"\xff", "é".encode(), rb"\ud800", rb"\u00e9")),
+]
+
+
+def decoder(model, *others):
+    return json_decoder(plan_of_arguments("arguments", [("payment", model, REQUIRED), *others], REQUIRED))
+
+
+def outcome(decode, body):
+    try:
+        return repr(decode(body)[0])
+    except MessageError as error:
+        return str(error)
+
+
+def test_a_lone_model_is_read_like_one_of_several_arguments():
+    rng, lone, several = seeded_rng(), decoder(Payment), decoder(Payment, ("other", int, 0))
+    members = [[(name, literal)] for name in Payment.model_fields for literal in LITERALS]
+    members += [
+        [(name, rng.choice(LITERALS[:3])) for name in rng.sample([*Payment.model_fields], 3)]
+        for _ in range(50)
+    ]
+    for pairs in members:
+        body = b'{"payment":{%b}}' % b",".join(b'"%b":%b' % (name.encode(), text) for name, text in pairs)
+        assert outcome(lone, body) == outcome(several, body), body
+
+
+Row = pydantic.create_model("Row", **{f"field{number}": (int, ...) for number in range(50)})
+
+
+class Table(pydantic.BaseModel, str_strip_whitespace=True):
+    """The errors for missing fields of this model copy their input."""
+
+    rows: dict[str, Row]
+    extra: pydantic.JsonValue = None
+
+
+def test_a_repeated_key_does_not_hide_the_price_of_a_value():
+    decode, row = json_decoder(plan_of(Table)), json.dumps(dict.fromkeys(Row.model_fields, 1))
+    padded = json.dumps({"padding": [1.5] * 150_000, **json.loads(row)})
+    assert decode(f'{{"rows":{{"a":{padded}}}}}'.encode()).rows["a"].field0 == 1
+    with pytest.raises(MessageError, match="max_decoded_bytes"):
+        decode(f'{{"rows":{{"a":{json.dumps({"padding": [1.5] * 150_000})},"a":{row}}}}}'.encode())
