@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
-from opentelemetry.sdk.trace.sampling import ParentBased, TraceIdRatioBased
+from opentelemetry.sdk.trace.sampling import ParentBasedTraceIdRatio
 
 import rpcfw
 from benchmarks.ours.orders import Variant
@@ -24,7 +24,7 @@ class _Nowhere(SpanExporter):
 
 def tracer_provider(ratio: float = 1.0) -> TracerProvider:
     """Return a provider that samples this share of new traces, and discards their spans in batches."""
-    provider = TracerProvider(sampler=ParentBased(TraceIdRatioBased(ratio)))
+    provider = TracerProvider(sampler=ParentBasedTraceIdRatio(ratio))
     provider.add_span_processor(BatchSpanProcessor(_Nowhere()))
     return provider
 
@@ -59,13 +59,13 @@ SUBJECTS: dict[str, Subject] = {
     "off": Observed("off", "no observers"),
     "metrics": Observed("metrics", "PrometheusMetrics()", lambda: [PrometheusMetrics()]),
     "traces": Observed(
-        "traces, 1 %", "Tracing(), TraceIdRatioBased(0.01)", lambda: [Tracing(tracer_provider(0.01))]
+        "traces, 1 %", "Tracing(), ParentBasedTraceIdRatio(0.01)", lambda: [Tracing(tracer_provider(0.01))]
     ),
     "all": Observed("traces, all", "Tracing()", lambda: [Tracing(tracer_provider())]),
     "log": Observed("access log, 1 %", "AccessLog(sample_ratio=0.01)", _sampled_log),
     "both": Observed(
         "metrics and traces, 1 %",
-        "PrometheusMetrics(), Tracing(), TraceIdRatioBased(0.01)",
+        "PrometheusMetrics(), Tracing(), ParentBasedTraceIdRatio(0.01)",
         lambda: [PrometheusMetrics(), Tracing(tracer_provider(0.01))],
     ),
 }

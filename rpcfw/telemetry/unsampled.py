@@ -78,9 +78,8 @@ def follows_parent(tracer: Any) -> bool:
     is_known = type(sampler) is sampling.ParentBasedTraceIdRatio or any(
         sampler is each for each in (sampling.DEFAULT_ON, sampling.DEFAULT_OFF)
     )
-    return is_known and not os.environ.get(
-        "OTEL_PYTHON_SDK_INTERNAL_METRICS_ENABLED"
-    )  # these count dropped spans
+    counts_dropped_spans = os.environ.get("OTEL_PYTHON_SDK_INTERNAL_METRICS_ENABLED")
+    return is_known and not counts_dropped_spans
 
 
 def w3c_propagator(given: TextMapPropagator | None) -> TextMapPropagator | None:
