@@ -29,7 +29,6 @@ from rpcfw._core.hints.shape import sort_of
 _LONG_NUMBER = b"0" * 19
 """An integer with fewer digits than this always fits in 64 bits."""
 _MAX_EXPLAINED_BYTES = 1 << 20
-_SHORT_BYTES = 2048
 
 
 def _fields_of_model(value: Any) -> Any:
@@ -38,39 +37,6 @@ def _fields_of_model(value: Any) -> Any:
 
 _check_range = msgspec.msgpack.Encoder(enc_hook=_fields_of_model).encode
 """Raises OverflowError if a value has an integer that the other formats cannot carry. It runs no serializers."""
-
-
-def _parser(declared: Any, is_arguments: bool) -> Callable[[bytes], Any]:
-    """Return the parser for a type. A lone model reads short text itself, which saves decoding and encoding it."""
-    if _reads_json(declared):
-        return json_validator(declared.__pydantic_validator__)
-    fields, general = msgspec.structs.fields(declared) if is_arguments else (), decoder_of(declared, JSON)
-    if len(fields) != 1 or not fields[0].required or not _reads_json(fields[0].type):
-        return general
-    name, validate = fields[0].encode_name, json_validator(fields[0].type.__pydantic_validator__)
-    split = msgspec.json.Decoder(
-        msgspec.defstruct("Text", [("text", msgspec.Raw)], rename={"text": name})
-    ).decode
-
-    def parse(data: bytes) -> Any:
-        # Pydantic reads a float that is out of range as infinity, and its errors for invalid UTF-8 quote the text.
-        if len(data) > _SHORT_BYTES or not data.isascii():
-            return general(data)
-        coarse = data.translate(COARSE)
-        if coarse.find(b"0e") >= 0 or coarse.find(_LONG_NUMBER) >= 0 or data.find(b"\\u") >= 0:
-            return general(data)
-        text = bytes(split(data).text)
-        try:
-            return declared(validate(text))
-        except (ValueError, TypeError) as error:  # as for an error in a hook
-            short = abridged(error)
-            raise msgspec.ValidationError(f"{short} - at `$.{name}`") from short
-
-    return parse
-
-
-def _reads_json(declared: Any) -> bool:
-    return sort_of(declared) == "model" and not holds_unknown(declared)
 
 
 def json_decoder(plan: Plan) -> Callable[[bytes], Any]:
@@ -82,7 +48,9 @@ def json_decoder(plan: Plan) -> Callable[[bytes], Any]:
     declared, is_arguments = plan.type, isinstance(plan, ArgumentsPlan)
     parts = [field.type for field in fields_of(declared)] if is_arguments else [declared]
     check_representable(declared)
-    parse = _parser(declared, is_arguments)
+    parse = decoder_of(declared, JSON)
+    if sort_of(declared) == "model" and not holds_unknown(declared):
+        parse = json_validator(declared.__pydantic_validator__)
     parse, literals = checking_copies(declared, parse), Literals(declared)
     rewrite = literals.before
     costs, has_secrets = cost_model(declared), any(map(holds_secrets, parts))
