@@ -2,7 +2,7 @@
 
 import json
 from decimal import Decimal
-from typing import Any
+from typing import Any, Literal
 
 import pydantic
 import pytest
@@ -19,6 +19,10 @@ class Payment(pydantic.BaseModel):
     price: Decimal = Decimal(0)
     note: str = ""
     extra: Any = None
+
+    @pydantic.model_validator(mode="after")
+    def forget_to_return(self):
+        return None if self.note == "tea" else self
 
 
 LITERALS = [
@@ -63,7 +67,29 @@ class Table(pydantic.BaseModel, str_strip_whitespace=True):
 
 def test_a_repeated_key_does_not_hide_the_price_of_a_value():
     decode, row = json_decoder(plan_of(Table)), json.dumps(dict.fromkeys(Row.model_fields, 1))
-    padded = json.dumps({"padding": [1.5] * 150_000, **json.loads(row)})
+    padded = json.dumps({"padding": [1.5] * 150_000, **json.loads(row)}, separators=(",", ":"))
     assert decode(f'{{"rows":{{"a":{padded}}}}}'.encode()).rows["a"].field0 == 1
     with pytest.raises(MessageError, match="max_decoded_bytes"):
         decode(f'{{"rows":{{"a":{json.dumps({"padding": [1.5] * 150_000})},"a":{row}}}}}'.encode())
+    assert decode(f'{{"rows":{{}},"rows":{{"a":{padded}}}}}'.encode()).rows["a"].field0 == 1
+
+
+class And(pydantic.BaseModel):
+    op: Literal["and"] = "and"
+    parts: "dict[str, And | Or]" = {}
+
+
+class Or(pydantic.BaseModel):
+    op: Literal["or"] = "or"
+    parts: "dict[str, And | Or]" = {}
+
+
+def test_a_repeated_key_does_not_hide_the_depth_of_a_recursive_union():
+    def nested(levels, inner):
+        return b'{"parts":{"a":' * levels + inner + b"}}" * levels
+
+    And.model_rebuild()
+    decode = json_decoder(plan_of(And))
+    assert decode(nested(11, b"{}")).parts
+    with pytest.raises(MessageError, match="max_decoded_bytes"):
+        decode(nested(10, b'{"parts":{"a":%b,"a":{}}}' % nested(6, b"{}")))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import array
 import itertools
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import msgspec
@@ -75,15 +75,17 @@ def checking_copies(declared: Any, parse: Callable[[bytes], Any]) -> Callable[[b
     copies = most_json_copies(declared) * (MAX_DEPTH if model.root.is_recursive else 1)
     unchecked = MIN_DECODED_BYTES // max(1, copies * _copy_price(b"["))
 
+    def prices(message: Any, data: bytes) -> Iterator[int]:
+        yield from model.prices(message, lambda row: _copy_price(json.dumps(row).encode()))
+        if _recount(message) != _counts(
+            _structure(data)
+        ):  # pydantic validates the values that a repeated key hides
+            yield copies * max(0, _copy_price(data) - _copy_price(msgspec.json.encode(message)))
+
     def parse_checked(data: bytes) -> Any:
         if len(data) > unchecked and copies * _copy_price(data) > MIN_DECODED_BYTES:
             try:
-                message = json.loads(data)
-                check_prices(model.prices(message, lambda row: _copy_price(json.dumps(row).encode())))
-                if _recount(message) != _counts(_structure(data)):
-                    # A repeated key hides values from `message`, but pydantic validates them.
-                    check_prices([copies * _copy_price(data)])
-                del message
+                check_prices(prices(json.loads(data), data))
             except ContainersError as error:
                 raise MessageTooLarge(str(error)) from None
             except ValueError as error:
