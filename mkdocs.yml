@@ -69,6 +69,7 @@ nav:
       - guide/grpc-clients.md
       - guide/grpc-gateway.md
       - guide/protobuf.md
+      - guide/mcp.md
       - guide/authentication.md
       - guide/tls.md
       - guide/compression.md

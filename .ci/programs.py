@@ -44,6 +44,9 @@ NPM_PACKAGES = [
     "@connectrpc/connect-web@2.3.2",
     "@grpc/grpc-js@1.14.7",
     "@grpc/proto-loader@0.8.1",
+    "@modelcontextprotocol/client@2.6.0",
+    "@modelcontextprotocol/conformance@0.1.16",
+    "@modelcontextprotocol/sdk@1.32.3",
     "esbuild@0.25.12",
     "openapi-fetch@0.17.0",
     "openapi-typescript@7.13.0",
@@ -55,6 +58,8 @@ CONDA_PACKAGES = ["grpcurl=1.9.3", "kubernetes-server=1.34"]
 """The programs from conda-forge that the tests use, as ``name=version``."""
 GLIBC_PACKAGES = ["sysroot_linux-64=2.39", "libstdcxx"]
 """The libraries for protobuf's conformance runner, which requires a newer glibc than Debian 12 has."""
+NODE_PACKAGES = ["nodejs=22"]
+"""The Node.js for MCP's conformance suite, which requires a newer one than Debian 12 has."""
 PYPI_PACKAGES = ["openapi-python-client==0.29.1"]
 """The Python programs whose requirements conflict with those of rpcfw."""
 GRPC_VERSION = "1.51.1"
@@ -153,6 +158,7 @@ def main(group: str) -> None:
         conda = "micromamba create --yes --quiet --channel conda-forge --prefix"
         install_tools(TOOLS / "conda", conda.split(), CONDA_PACKAGES)
         install_tools(TOOLS / "glibc", conda.split(), GLIBC_PACKAGES)
+        install_tools(TOOLS / "node", conda.split(), NODE_PACKAGES)
         pip = f'{shlex.quote(sys.executable)} -m venv "$0" && "$0/bin/pip" install --quiet "$@"'
         install_tools(TOOLS / "pypi", ["sh", "-c", pip], PYPI_PACKAGES)
         install_grpc_interop(TOOLS / "grpc")

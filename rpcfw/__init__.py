@@ -18,6 +18,7 @@ from rpcfw import _aliases, _imports
 if TYPE_CHECKING:
     from rpcfw import grpc as grpc
     from rpcfw import http as http
+    from rpcfw import mcp as mcp
     from rpcfw import naming as naming
     from rpcfw import raft as raft
     from rpcfw._client.client import Client, connect
@@ -227,7 +228,7 @@ def __getattr__(name: str) -> Any:
         _load()
     if name in globals():
         return globals()[name]
-    if name in ("grpc", "http", "naming", "raft"):
+    if name in ("grpc", "http", "mcp", "naming", "raft"):
         return _keeper.load(f"rpcfw.{name}")[0]
     if name == "lookup":
         return _keeper.load("rpcfw.naming")[0].lookup

@@ -54,7 +54,7 @@ class AsgiApp:
             await self._follow_lifespan(receive, send)
         elif scope["type"] == "http":
             server, http = await self._started()
-            await AsgiExchange(scope).run(http.handle, receive, send, server.limits)
+            await AsgiExchange(scope).run(http.application(), receive, send, server.limits)
         else:
             await send({"type": "websocket.close"})
 

@@ -152,6 +152,8 @@ class ServerTable(_Table):
     http_listen: str | None = None
     grpc: bool = False
     grpc_listen: str | None = None
+    mcp: bool = False
+    mcp_listen: str | None = None
     cors_origins: _Words = []
     allowed_hosts: _Words = []
     cors_credentials: bool = False

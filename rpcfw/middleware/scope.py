@@ -57,12 +57,16 @@ class _Scoped:
         self.scoped = middleware
         self._chosen = chosen
 
+    def scoped_at(self, method: MethodSpec) -> Sequence[Middleware]:
+        """Return the inner middleware if it applies to `method`, or else nothing."""
+        return self.scoped if self._chosen(method) else ()
+
     def handles_at(self, method: MethodSpec) -> Sequence[type[Marker]]:
         """Return the `Marker` classes that the wrapped middleware handles.
 
         The result is empty if the middleware does not apply to `method`.
         """
-        return [kind for wrap in self.scoped if self._chosen(method) for kind in getattr(wrap, "handles", ())]
+        return [kind for wrap in self.scoped_at(method) for kind in getattr(wrap, "handles", ())]
 
     def __call__(self, handler: Handler) -> Handler:
         wrapped, chosen = chain(self.scoped, handler), self._chosen

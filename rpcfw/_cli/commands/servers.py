@@ -54,18 +54,25 @@ def run(  # noqa: PLR0913  # one parameter per option
         str | None,
         typer.Option(metavar="ADDRESS", help="Serve gRPC on a separate address, such as 127.0.0.1:50051."),
     ] = None,
+    mcp: Annotated[
+        bool, typer.Option("--mcp", help="Also serve the methods marked as tools to AI agents, at /mcp.")
+    ] = False,
+    mcp_listen: Annotated[
+        str | None,
+        typer.Option(metavar="ADDRESS", help="Serve MCP on a separate address, such as 127.0.0.1:8080."),
+    ] = None,
     cors_origin: Annotated[
         list[str] | None,
         typer.Option(
             metavar="ORIGIN",
-            help="Allow browser calls from this origin; may be repeated. Implies --http without --grpc.",
+            help="Allow browser calls from this origin; may be repeated. Implies --http without --grpc or --mcp.",
         ),
     ] = None,
     allowed_host: Annotated[
         list[str] | None,
         typer.Option(
             metavar="NAME",
-            help="Accept this name in the Host header; may be repeated. Implies --http without --grpc.",
+            help="Accept this name in the Host header; may be repeated. Implies --http without --grpc or --mcp.",
         ),
     ] = None,
     cors_credentials: Annotated[
@@ -79,7 +86,9 @@ def run(  # noqa: PLR0913  # one parameter per option
     ] = None,
     expose: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME", help="Limit HTTP and gRPC to this service or method; may be repeated."),
+        typer.Option(
+            metavar="NAME", help="Limit HTTP, gRPC and MCP to this service or method; may be repeated."
+        ),
     ] = None,
     rest_only: Annotated[
         bool, typer.Option("--rest-only", help="Serve REST routes, but not POST /Service/method.")
@@ -240,6 +249,8 @@ def run(  # noqa: PLR0913  # one parameter per option
             "http_listen": http_listen,
             "grpc": grpc or None,
             "grpc_listen": grpc_listen,
+            "mcp": mcp or None,
+            "mcp_listen": mcp_listen,
             "cors_origins": cors_origin or None,
             "allowed_hosts": allowed_host or None,
             "cors_credentials": cors_credentials or None,

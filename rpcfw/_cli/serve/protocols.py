@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from rpcfw import Server
     from rpcfw._protocols.http.listening import HttpProtocol
 
-_TITLES = {"http": "HTTP", "grpc": "gRPC"}
+_TITLES = {"http": "HTTP", "grpc": "gRPC", "mcp": "MCP"}
 _OPTIONS = {
     "listen": "--{}-listen",
     "cors_origins": "--cors-origin",
@@ -28,7 +28,7 @@ _OPTIONS = {
     "rest_only": "--rest-only",
     "proto_json": "--proto-json",
 }
-"""The command-line option for each argument of `Http` and `Grpc`."""
+"""The command-line option for each argument of `Http`, `Grpc` and `Mcp`."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -36,12 +36,14 @@ class ProtocolOptions:
     """The protocol options of `rpcfw run`, as plain data that can be passed to a worker process.
 
     Attributes:
-        http: Whether to serve HTTP. `http_listen` implies this, and so do the browser options without gRPC.
+        http: Whether to serve HTTP. `http_listen` implies this, and so do the browser options without another protocol.
         http_listen: A separate address for HTTP, or None to share the server's ports.
         cors_origins: The origins that may call the server from a browser.
         allowed_hosts: Additional names to accept in the Host header.
         grpc: Whether to serve gRPC. `grpc_listen` implies this.
         grpc_listen: A separate address for gRPC, or None to share the server's ports.
+        mcp: Whether to serve MCP. `mcp_listen` implies this.
+        mcp_listen: A separate address for MCP, or None to share the server's ports.
 
     The other attributes are the arguments of `Http` with the same names.
     """
@@ -57,6 +59,8 @@ class ProtocolOptions:
     expose: Sequence[str] | None = None
     rest_only: bool = False
     proto_json: bool = False
+    mcp: bool = False
+    mcp_listen: str | None = None
 
     def apply(self, server: Server, target: str) -> None:
         """Add the selected protocols to a server, unless it already has them.
@@ -95,14 +99,17 @@ class ProtocolOptions:
         given |= {} if self.expose is None else {"expose": self.expose}  # an empty list exposes nothing
         has_grpc = self.grpc or self.grpc_listen is not None
         has_http = self.http or self.http_listen is not None
-        has_http = has_http or (not has_grpc and bool(self.cors_origins or self.allowed_hosts))
+        has_mcp = self.mcp or self.mcp_listen is not None
+        has_other = has_grpc or has_mcp
+        has_http = has_http or (not has_other and bool(self.cors_origins or self.allowed_hosts))
         shared = {key: value for key, value in given.items() if key not in ("rest_only", "proto_json")}
-        if not has_http and (unused := [key for key in given if not has_grpc or key not in shared]):
+        if not has_http and (unused := [key for key in given if not has_other or key not in shared]):
             needed = "--http or --grpc" if unused[0] in shared else "--http"
             raise CommandError(f"{_OPTIONS[unused[0]]} requires {needed}", Exit.USAGE)
         protocols = [
             ("http", has_http, self.http_listen, given),
             ("grpc", has_grpc, self.grpc_listen, shared),
+            ("mcp", has_mcp, self.mcp_listen, shared),
         ]
         return {
             name: arguments if listen is None else {"listen": listen, **arguments}
@@ -116,6 +123,10 @@ def _class_of(name: str) -> type[HttpProtocol]:
         from rpcfw.http import Http
 
         return Http
+    if name == "mcp":
+        from rpcfw.mcp import Mcp
+
+        return Mcp
     try:
         from rpcfw.grpc import Grpc
     except ImportError as error:

@@ -39,9 +39,13 @@ def hint_of(server: Server) -> str:
         from rpcfw._cli.serve.http_hint import http_hint
         from rpcfw._protocols.http.listening import HttpProtocol
         from rpcfw.http import Http
+        from rpcfw.mcp import Mcp
 
         for protocol in server.protocols:
-            if isinstance(protocol, HttpProtocol) and protocol.endpoints:
+            if isinstance(protocol, Mcp):
+                urls = [url + protocol.path * url.startswith("http") for url in protocol.endpoints]
+                lines += [f"MCP: {', '.join(urls)}", f"tools: {', '.join(protocol.tools)}"]
+            elif isinstance(protocol, HttpProtocol) and protocol.endpoints:
                 options = tls if protocol.listen is None else tls_options([str(protocol.listen)])
                 hint: Any = http_hint if isinstance(protocol, Http) else _grpc_hint
                 lines += hint(

@@ -71,7 +71,7 @@ class Gateway:
                 if operation.form:
                     multipart_module(method.path)
                 try:
-                    self._codecs[operation] = _codec_class(operation)(operation, method, by_type)
+                    self._codecs[operation] = codec_class(operation)(operation, method, by_type)
                 except TypeError as error:
                     if operation.is_proto:
                         raise
@@ -236,7 +236,8 @@ class Gateway:
         return chosen
 
 
-def _codec_class(operation: Operation) -> type[OperationCodec]:
+def codec_class(operation: Operation) -> type[OperationCodec]:
+    """Return the class of the codec for an operation."""
     if not (operation.rule or operation.method.marker(ProtoDescriptors)):
         return OperationCodec
     from rpcfw._protocols.http.transcoding.codec import CheckedCodec, ProtoCodec

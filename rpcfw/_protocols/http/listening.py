@@ -6,7 +6,7 @@ import abc
 import asyncio
 import contextlib
 import ipaddress
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from rpcfw._core.endpoint import Endpoint, plain_url
 from rpcfw._core.interface import MethodSpec, ServiceSpec
@@ -14,7 +14,7 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher import Dispatcher
 from rpcfw._protocols.dispatcher.host import BuiltinProtocol, Host
 from rpcfw._protocols.http.connection import Http1Connection, HttpSettings
-from rpcfw._protocols.http.exchange import Exchange
+from rpcfw._protocols.http.exchange import Application, Exchange
 from rpcfw._protocols.http.policies.exposure import exposed_specs
 from rpcfw._protocols.http.policies.proxies import TrustedProxies
 from rpcfw.health import HEALTH
@@ -59,14 +59,20 @@ class HttpProtocol(BuiltinProtocol):
             endpoints = self._host.endpoints() if hasattr(self, "_host") else []
         return [_url_of(endpoint, self.schemes) for endpoint in endpoints if endpoint.scheme != "udp"]
 
+    @property
+    def paths(self) -> Collection[str]:
+        """The paths that this protocol serves on a port that it shares, if it only serves fixed paths."""
+        return ()
+
     def attach(self, host: Host) -> None:
         """Store the resources of the server that uses this protocol."""
         self._host, self._listener, self._settings = host, None, {}
         self._specs = exposed_specs(host.specs, self._expose)
         for other in self._on_same_ports():
             if (self._expose is None) != (other._expose is None):
+                names = " and ".join(sorted([type(self).__name__, type(other).__name__], reverse=True))
                 raise ValueError(
-                    "Http and Grpc share a port, so callers could use one to reach the methods that the other hides; "
+                    f"{names} share a port, so callers could use one to reach the methods that the other hides; "
                     "pass expose= to both, or give one its own address"
                 )
             self._proxies, other._proxies = self._proxies or other._proxies, other._proxies or self._proxies
@@ -84,6 +90,11 @@ class HttpProtocol(BuiltinProtocol):
     def handle(self, exchange: Exchange) -> None:
         """Handle an HTTP request."""
 
+    def application(self) -> Application:
+        """Return a function that passes each request to this protocol, or to another one that has its path."""
+        owners = {path: other for other in self._on_same_ports() for path in other.paths}
+        return (lambda exchange: owners.get(exchange.path, self).handle(exchange)) if owners else self.handle
+
     def http1(self, endpoint: Endpoint) -> asyncio.BufferedProtocol:
         """Return the asyncio protocol for a new HTTP/1.1 connection to an endpoint."""
         return Http1Connection(self.settings(endpoint))
@@ -93,7 +104,7 @@ class HttpProtocol(BuiltinProtocol):
         if endpoint not in self._settings:
             host = self._host
             self._settings[endpoint] = HttpSettings(
-                self.handle,
+                self.application(),
                 host.connections,
                 host.limits,
                 host.dispatcher.settings.max_metadata_bytes,

@@ -50,6 +50,8 @@ class Replicated(Marker, schema_name=REPLICATED, middleware="rpcfw.raft.serve(..
 class Reads(Marker):
     """Marks a method that does not change the state."""
 
+    _is_read = True  # an MCP tool with this marker is read-only
+
 
 def reads(function: F) -> F:
     """Mark a method of a replicated service as a linearizable read. It must not change the state."""

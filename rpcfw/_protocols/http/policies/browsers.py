@@ -47,8 +47,16 @@ class BrowserPolicy:
         ).fullmatch
         self._allows_host = functools.lru_cache(maxsize=16)(self._check_host)
 
-    def allows(self, exchange: Exchange) -> bool:
-        """Return whether the application should handle a request. If not, a response has already been sent."""
+    def with_defaults(self, other: BrowserPolicy) -> BrowserPolicy:
+        """Return a policy that takes the origins and the hosts from another one, unless this one has its own."""
+        cors = self if self._origins else other
+        return BrowserPolicy([*cors._origins], [*(self._hosts or other._hosts)], cors._credentials)
+
+    def allows(self, exchange: Exchange, checks_every_origin: bool = False) -> bool:
+        """Return whether the application should handle a request. If not, a response has already been sent.
+
+        With `checks_every_origin`, an origin that is not listed must be an allowed host, even on a public address.
+        """
         headers = exchange.headers
         if self not in exchange.memo:
             if (exchange.is_loopback or self._hosts) and not self._allows_host(
@@ -67,7 +75,12 @@ class BrowserPolicy:
         origin = headers.get("origin", "null").lower()
         is_preflight = exchange.method == "OPTIONS" and "access-control-request-method" in headers
         is_open, is_listed = "*" in self._origins, self._is_listed(origin)
-        if not is_listed and (not is_open if is_preflight else _is_forged(exchange, origin, is_open)):
+        is_denied = not is_open if is_preflight else _is_forged(exchange, origin, is_open)
+        if checks_every_origin and "origin" in headers and not is_open:
+            host = origin.partition("://")[2]
+            is_own = host == headers.get("host", "").lower() and self._allows_host(host)
+            is_denied |= not (is_own or exchange.parent_allows(origin, "cookie" in headers))
+        if is_denied and not is_listed:
             fix = "add it to Http(cors_origins=[...]) or pass --cors-origin"
             send_error(exchange, HttpError(403, f"the origin {origin!r:.100} is not allowed; {fix}"))
             return False

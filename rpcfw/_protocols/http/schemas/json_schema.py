@@ -153,7 +153,7 @@ class Schemas:
         """Return a reference to the definition of a protobuf message or enum. See `proto_schema`."""
         return self.define(descriptor, "serialization", build)
 
-    def resolve(self, document: Json) -> tuple[Json, Json]:
+    def resolve(self, document: Json, prefix: str = "#/components/schemas/") -> tuple[Json, Json]:
         """Name the definitions. Return a copy of `document` with valid references, and the definitions by name.
 
         Equal definitions are merged. If a class differs between requests and responses, its names end in ``-Input``
@@ -171,7 +171,7 @@ class Schemas:
                 suffix = ("-Input" if "validation" in used else "-Output") if is_split else ""
                 unique = unique_name(name + suffix, taken)
                 chosen[unique] = self._definitions[group[0]].schema
-                names |= dict.fromkeys(group, f"#/components/schemas/{unique}")
+                names |= dict.fromkeys(group, prefix + unique)
         titles = collections.Counter(schema.get("title", name) for name, schema in chosen.items())
         for name, schema in chosen.items():  # generators name their classes by title
             if titles[schema.get("title")] > 1:

@@ -1,0 +1,120 @@
+"""Tells clients where to get a token (RFC 9728), and selects the tools that a caller may use."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Final
+from urllib.parse import quote, urlsplit
+
+import msgspec
+
+from rpcfw._core.call import Call
+from rpcfw._core.interface import MethodSpec
+from rpcfw._protocols.http.errors import JSON_HEADERS, HttpError, send_error
+from rpcfw._protocols.http.exchange import Exchange
+from rpcfw._protocols.mcp.tools import Tool
+from rpcfw.auth.login import Login
+from rpcfw.errors import Code, RpcError
+
+_WELL_KNOWN: Final = "/.well-known/oauth-protected-resource"
+_URL: Final = re.compile(r"https?://[\w.:\[\]-]+(/[\w.~%/:@+=-]*)?", re.ASCII)
+_SCOPE: Final = re.compile(r"[!#-\[\]-~]+")
+
+
+class ProtectedResource:
+    """The MCP endpoint as an OAuth resource. See `Mcp` for the arguments.
+
+    Attributes:
+        paths: The paths at which clients look for the metadata.
+    """
+
+    def __init__(self, path: str, url: str | None, servers: Sequence[str], scopes: Sequence[str]) -> None:
+        _check([] if url is None else [url], "url", _URL, "https://shop.example/mcp")
+        _check(servers, "authorization_servers", _URL, "https://login.shop.example")
+        _check(scopes, "scopes", _SCOPE, "orders:read")
+        self._path, self._url, self._given, self._scopes = path, url, [*servers], [*scopes]
+        self.paths = {_WELL_KNOWN, _WELL_KNOWN + path, _WELL_KNOWN + urlsplit(url or "").path.rstrip("/")}
+        self._servers: list[str] = []
+        self._middleware: Sequence[Any] = ()
+
+    def attach(self, middleware: Sequence[Any], methods: Iterable[MethodSpec]) -> None:
+        """Find the issuers of the tokens that a server accepts. Raises ValueError if an option has no effect."""
+        self._middleware = middleware
+        logins = [login for method in methods for login in _logins(middleware, method)]
+        verifiers = [each for login in logins for each in getattr(login, "authenticators", ())]
+        issuers = [issuer for each in verifiers for issuer in getattr(each, "_issuers", None) or ()]
+        self._servers = self._given or [*filter(_URL.fullmatch, dict.fromkeys(issuers))]
+        if (self._given or self._scopes) and not logins:
+            raise ValueError(
+                "Mcp has authorization_servers or scopes, but no tool checks tokens; add Login(...)"
+            )
+        if self._scopes and not self._servers:
+            raise ValueError(
+                "Mcp has scopes, but the tokens' issuer is not a URL; pass authorization_servers=[...]"
+            )
+
+    def serve(self, exchange: Exchange) -> None:
+        """Respond to a request for the metadata."""
+        if not self._servers or exchange.method not in ("GET", "HEAD"):
+            send_error(exchange, HttpError(404, "this server names no OAuth authorization server"))
+            return
+        document = {
+            "resource": self._url or f"{self._origin(exchange)}{quote(exchange.root_path)}{self._path}",
+            "authorization_servers": self._servers,
+            "bearer_methods_supported": ["header"],
+        } | ({"scopes_supported": self._scopes} if self._scopes else {})
+        exchange.respond(200, JSON_HEADERS, msgspec.json.encode(document))
+
+    def challenge(self, exchange: Exchange, status: int, method: MethodSpec | None) -> str:
+        """Return the WWW-Authenticate header for a response with status 401 or 403."""
+        fields = {"error": "invalid_token"} if status == 401 and "authorization" in exchange.headers else {}
+        if status == 403 and method is not None:
+            logins = [each for each in _logins(self._middleware, method) if isinstance(each, Login)]
+            needed = [
+                {*roles} & {*self._scopes} for each in logins for roles in each._find_roles(method) or ()
+            ]
+            if scope := " ".join(
+                dict.fromkeys(min(roles, key=self._scopes.index) for roles in needed if roles)
+            ):
+                fields = {"error": "insufficient_scope", "scope": scope}
+        if self._servers:
+            root = quote(exchange.root_path)  # a mounted application only receives the paths below it
+            path = urlsplit(self._url).path.rstrip("/") if self._url and not root else self._path
+            fields["resource_metadata"] = f"{self._origin(exchange)}{root}{_WELL_KNOWN}{path}"
+        return ("Bearer " + ", ".join(f'{name}="{value}"' for name, value in fields.items())).rstrip()
+
+    def _origin(self, exchange: Exchange) -> str:
+        if self._url:
+            return "://".join(urlsplit(self._url)[:2])
+        host = quote(exchange.headers.get("host", "localhost"), ":[]")
+        return f"{exchange.forwarded_scheme or exchange.scheme}://{host}"
+
+    async def allows(self, call: Call, tool: Tool) -> bool:
+        """Return whether the caller of a listing may use a tool. Raises RpcError if its credentials are not valid."""
+        try:
+            for login in _logins(self._middleware, tool.spec):
+                await login.admit(msgspec.structs.replace(call, method=tool.spec))
+        except RpcError as error:
+            is_anonymous = error.code is Code.UNAUTHENTICATED and "authorization" not in call.metadata
+            if error.code is not Code.PERMISSION_DENIED and not is_anonymous:
+                raise
+            return False
+        return True
+
+
+def _logins(middleware: Sequence[Any], method: MethodSpec) -> Iterator[Any]:
+    """Yield the authentication middleware that applies to a method."""
+    for wrap in middleware:
+        if hasattr(wrap, "scoped_at"):
+            yield from _logins(wrap.scoped_at(method), method)
+        elif callable(getattr(wrap, "admit", None)):
+            yield wrap
+
+
+def _check(values: Sequence[str], name: str, pattern: re.Pattern[str], example: str) -> None:
+    if isinstance(values, str):
+        raise TypeError(f"{name} must be a list; use {name}=[{values!r}]")
+    for value in values:
+        if not isinstance(value, str) or not pattern.fullmatch(value):
+            raise ValueError(f"invalid value {value!r} in {name}; expected a value such as {example!r}")

@@ -1,0 +1,247 @@
+"""`McpCall` reads a JSON-RPC request, passes it to the dispatcher, and writes the response.
+
+A request that does not call a tool reveals as much as reflection, so it runs as a call of the reflection service.
+"""
+
+# pyright: reportGeneralTypeIssues=false
+# Pyright puts the base's keyword-only fields before those of McpCall, but msgspec puts them last.
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections.abc import Awaitable, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from rpcfw._core.call import Call
+from rpcfw._protocols.dispatcher import ServedMethod
+from rpcfw._protocols.dispatcher.result_error import no_stream_error
+from rpcfw._protocols.http.calls import LARGE_BYTES, HttpCall
+from rpcfw._protocols.http.encodings import EVENT_STREAM, negotiate
+from rpcfw._protocols.http.errors import error_response
+from rpcfw._protocols.http.exchange import Headers
+from rpcfw._protocols.http.headers import TIMEOUT, metadata_of, timeout_of
+from rpcfw._protocols.http.schemas.json_schema import Json
+from rpcfw._protocols.mcp import messages
+from rpcfw._protocols.mcp.authorization import ProtectedResource
+from rpcfw._protocols.mcp.messages import ProtocolError, Request, encode_message
+from rpcfw._protocols.mcp.tools import Tool
+from rpcfw.errors import Code, RpcError
+
+_CACHING: Final = {"ttlMs": 60_000, "cacheScope": "private"}
+_PROGRESS_BYTES: Final = 1024
+"""A progress notification shows an item up to this size."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Catalog:
+    """The tools of a server by name, and its description for clients."""
+
+    tools: Mapping[str, Tool]
+    resource: ProtectedResource
+    server_info: Json
+    instructions: str
+
+
+class McpCall(HttpCall, eq=False, kw_only=True):
+    """A request to the MCP endpoint. Until its body names a tool, `codec` is that of the reflection service."""
+
+    catalog: Catalog
+    request: Request = msgspec.field(default_factory=lambda: Request("2.0", ""))
+    tool: Tool | None = None
+
+    # The request
+
+    def reject(self, method: ServedMethod | str, error: RpcError) -> None:
+        """Reject the request before its handler starts."""
+        super().reject(self.exchange.path if self.tool is None else method, error)
+
+    def _dispatch(self) -> None:
+        try:
+            self._parse()
+            if self.request.id is msgspec.UNSET:  # without sessions, no notification has an effect
+                self.finish()
+                self.exchange.respond(202, (), b"")
+                return
+            messages.check_headers(self.request, self.exchange.headers)
+            self._route()
+        except RpcError as error:
+            self.reject(self.codec.method, error)
+        else:
+            super()._dispatch()
+
+    def _parse(self) -> None:
+        body, self.body = bytes(self.body), b""
+        try:
+            request = self.request = messages.read_request(body)
+        except ProtocolError:
+            self.request.id = messages.id_of(body)
+            raise
+        # The parsed arguments are a view of the body, which must not be kept while the handler runs.
+        self.body, request.params.arguments = bytes(request.params.arguments), msgspec.Raw()
+        if request.id is msgspec.UNSET and not request.method.startswith("notifications/"):
+            raise ProtocolError(
+                messages.INVALID_REQUEST, f"a request for {request.method!r:.100} needs an id"
+            )
+
+    def _route(self) -> None:
+        request, headers, meta = self.request, self.exchange.headers, self.request.params.meta
+        others = ("server/discover",) if request.is_current else ("initialize", "ping")
+        if request.method == "tools/call":
+            if (tool := self.catalog.tools.get(request.params.name)) is None:
+                problem = f"unknown tool {request.params.name!r:.200}; see tools/list"
+                raise ProtocolError(messages.INVALID_PARAMS, problem, 200, code=Code.UNIMPLEMENTED)
+            self.tool, self.codec = tool, tool.codec
+        elif request.method not in ("tools/list", *others):
+            status = (
+                404 if request.is_current else 200
+            )  # to earlier clients, 404 means that their session has ended
+            raise ProtocolError(messages.METHOD_NOT_FOUND, f"unknown method {request.method!r:.100}", status)
+        self.timeout_s = (
+            timeout_of(headers[TIMEOUT]) if TIMEOUT in headers else self.codec.method.spec.timeout_s
+        )
+        context = {"traceparent": meta.traceparent, "tracestate": meta.tracestate, "baggage": meta.baggage}
+        if context := {name: value for name, value in context.items() if value}:
+            kept = {
+                name: value for name, value in headers.items() if name != "tracestate" or not meta.traceparent
+            }
+            self.metadata = metadata_of(kept | context, self.dispatcher.settings.max_metadata_bytes)
+
+    def _read(self, method: ServedMethod) -> tuple[Any, ...]:
+        if self.tool is None or self.body == b"null":
+            self.body = b"{}"
+        else:
+            self.tool.check_names(bytes(self.body))
+        return super()._read(method)
+
+    # The response
+
+    def _set_response(self, status: int | None, headers: Headers) -> None:
+        super()._set_response(None, [pair for pair in headers if not pair[0].startswith("content-")])
+
+    def _add_headers(self, headers: Headers) -> None:
+        super()._add_headers([pair for pair in headers if not pair[0].startswith("content-")])
+
+    def _prefer_raw(self, content_type: str | None) -> None:
+        """Do nothing, because a result is always JSON."""
+
+    def announce_stream(self) -> None:
+        """Do nothing, because a client receives the items of a stream as one result."""
+
+    def _encode(self, value: Any) -> bytes:
+        return self.codec.encode(value)
+
+    def reply(self, method: ServedMethod, result: Any, /) -> Awaitable[None]:
+        """Send the result of a tool, or the answer to another request."""
+        if self.tool is None:
+            return self._describe(method)
+        if method.spec.kind.streams_out:
+            return self._collect(self.tool, method, result)
+        return self._respond(self.tool.result(self.prepared_body(method, result) or self._encode(result)))
+
+    async def _describe(self, method: ServedMethod) -> None:
+        catalog, asked, version = self.catalog, self.request.method, self.request.params.version
+        result: Json = {"capabilities": {"tools": {}}}
+        result |= {"instructions": catalog.instructions} if catalog.instructions else {}
+        if asked == "tools/list":
+            call = Call(method.spec, (), self.deadline, self.metadata, None, self)
+            tools = [
+                each.listed for each in catalog.tools.values() if await catalog.resource.allows(call, each)
+            ]
+            result = {"tools": tools}
+        elif asked == "initialize":
+            version = version if version in messages.EARLIER else messages.EARLIER[0]
+            result |= {"protocolVersion": version, "serverInfo": catalog.server_info}
+        else:
+            result = {} if asked == "ping" else {"supportedVersions": messages.VERSIONS, **result}
+        await self._respond(result | _CACHING if self.request.is_current else result)
+
+    async def _collect(self, tool: Tool, method: ServedMethod, stream: Any) -> None:
+        """Send the items of a stream as one result, and report each as progress if the client has asked for that."""
+        if not hasattr(stream, "__aiter__"):
+            raise no_stream_error(method.codec, method.written, stream)
+        data, count, max_bytes = bytearray(), 0, self.dispatcher.settings.max_message_bytes
+        try:
+            async for item in stream:
+                if self.cancelled:  # the handler has suppressed its cancellation
+                    raise asyncio.CancelledError
+                encoded, count = self._encode(item), count + 1
+                data += b"," + encoded
+                if count > tool.max_items or len(data) > max_bytes:
+                    limit = f"{tool.max_items:,} items" if count > tool.max_items else f"{max_bytes:,} bytes"
+                    problem = f"{method.path} was stopped, because its result exceeds {limit}; ask for less"
+                    raise RpcError(Code.RESOURCE_EXHAUSTED, problem)
+                if len(data) >= LARGE_BYTES and len(data) > self.held:
+                    self.dispatcher.hold(self, len(data) - self.held)
+                self.sent(0, 1)
+                self._report_progress(count, encoded)
+                await self.exchange.drain()
+                await asyncio.sleep(0)
+        finally:
+            if (close := getattr(stream, "aclose", None)) is not None:
+                await close()
+        await self._respond(tool.result(b"[%b]" % bytes(data[1:])))
+
+    def _report_progress(self, count: int, item: bytes) -> None:
+        token = self.request.params.meta.progress_token
+        if token is None or not negotiate(self.exchange.headers.get("accept", ""), (EVENT_STREAM,)):
+            return
+        if not self.exchange.started:  # not before the first item, so that earlier errors keep their status
+            self.media_type = EVENT_STREAM
+            self._keep_alive()
+        params = {"progressToken": token, "progress": count}
+        if len(item) <= _PROGRESS_BYTES:
+            params["message"] = msgspec.json.decode(item) if item[:1] == b'"' else item.decode()
+        self.exchange.write(_event(encode_message(method="notifications/progress", params=params)))
+
+    async def _respond(self, result: Json) -> None:
+        body = self._with_result(result)
+        if not self.exchange.started:
+            await self._send(body, is_none=False)
+            return
+        self.sent(len(body))
+        self._end_stream(_event(body))
+
+    def _with_result(self, result: Json) -> bytes:
+        if self.request.is_current:
+            meta = {f"{messages.PREFIX}serverInfo": self.catalog.server_info}
+            result = {"resultType": "complete", **result, "_meta": meta}
+        return encode_message(id=self.request.id, result=result)
+
+    def _error_response(self, method: ServedMethod | None, error: Exception) -> tuple[int, Headers, bytes]:
+        """Return a tool error for the model, unless the request is invalid or the client must authenticate."""
+        status, headers, body = error_response(
+            error, method.codec if method else None, dev=self.dispatcher.dev
+        )
+        headers = [pair for pair in headers if pair[0] != "www-authenticate"]
+        # Clients repeat a request after 401 and 403, so a call whose handler has started must not return them.
+        is_denied = status in (401, 403) and getattr(error, "executed", None) is False
+        if self.tool is not None and not is_denied:
+            return (
+                200,
+                headers,
+                self._with_result({"content": [{"type": "text", "text": body.decode()}], "isError": True}),
+            )
+        if status in (401, 403):
+            challenge = self.catalog.resource.challenge(
+                self.exchange, status, self.tool.spec if self.tool else None
+            )
+            headers.append(("www-authenticate", challenge))
+        data = msgspec.json.decode(body)
+        described = {"code": status, "message": data.pop("message"), "data": data}
+        if isinstance(error, ProtocolError):
+            described |= {"code": error.number, "data": error.data or data}
+        return status, headers, encode_message(id=self.request.id, error=described)
+
+    def _send_error(self, method: ServedMethod | None, error: Exception) -> None:
+        if self.exchange.started:
+            self._end_stream(_event(self._error_response(method, error)[2]))
+        else:
+            super()._send_error(method, error)
+
+
+def _event(message: bytes) -> bytes:
+    # JSON has line breaks only as whitespace, for example in a `msgspec.Raw` result.
+    return b"event: message\ndata: %b\n\n" % message.translate(None, b"\r\n")

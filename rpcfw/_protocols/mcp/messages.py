@@ -1,0 +1,134 @@
+"""The JSON-RPC messages of MCP, and the checks of a request against its HTTP headers.
+
+Since revision 2026-07-28, each request names its revision. Clients of earlier revisions send ``initialize`` first.
+"""
+
+from __future__ import annotations
+
+import base64
+import codecs
+import contextlib
+from collections.abc import Mapping
+from typing import Any, Final, Literal
+
+import msgspec
+
+from rpcfw._protocols.http.errors import HttpError
+from rpcfw.errors import Code
+
+CURRENT: Final = "2026-07-28"
+EARLIER: Final = ("2025-11-25", "2025-06-18", "2025-03-26")
+VERSIONS: Final = (CURRENT, *EARLIER)
+PREFIX: Final = "io.modelcontextprotocol/"
+
+PARSE_ERROR, INVALID_REQUEST, METHOD_NOT_FOUND, INVALID_PARAMS = -32700, -32600, -32601, -32602
+HEADER_MISMATCH, UNSUPPORTED_VERSION = -32020, -32022
+
+
+class ProtocolError(HttpError):
+    """An error in a request that is reported as a JSON-RPC error, rather than to the model."""
+
+    def __init__(
+        self, number: int, message: str, status: int = 400, data: Any = None, code: Code | None = None
+    ) -> None:
+        super().__init__(status, message)
+        self.number, self.data, self.code = number, data, code or self.code
+
+
+class _Capabilities(msgspec.Struct):
+    """A client's capabilities. No tool depends on them."""
+
+
+class Meta(msgspec.Struct):
+    """The entries of ``_meta`` that the server uses."""
+
+    version: str | None = msgspec.field(default=None, name=f"{PREFIX}protocolVersion")
+    capabilities: _Capabilities | None = msgspec.field(default=None, name=f"{PREFIX}clientCapabilities")
+    progress_token: str | int | float | None = msgspec.field(default=None, name="progressToken")
+    traceparent: str | None = None
+    tracestate: str | None = None
+    baggage: str | None = None
+
+
+class Params(msgspec.Struct):
+    """The parameters of all supported methods."""
+
+    name: str = ""
+    arguments: msgspec.Raw = msgspec.Raw(b"{}")
+    version: str = msgspec.field(default="", name="protocolVersion")
+    meta: Meta = msgspec.field(default_factory=Meta, name="_meta")
+
+
+class Request(msgspec.Struct):
+    """A request, or a notification if it has no ID."""
+
+    jsonrpc: Literal["2.0"]
+    method: str
+    id: str | int | msgspec.UnsetType = msgspec.UNSET
+    params: Params = msgspec.field(default_factory=Params)
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the request follows revision 2026-07-28."""
+        return self.params.meta.version == CURRENT
+
+
+class _Identified(msgspec.Struct):
+    id: str | int
+
+
+_decode: Final = msgspec.json.Decoder(Request).decode
+
+
+def read_request(body: bytes) -> Request:
+    """Parse a request, except for the arguments of a tool. Raises ProtocolError."""
+    try:
+        return _decode(body.removeprefix(codecs.BOM_UTF8))
+    except msgspec.ValidationError as error:
+        number = INVALID_PARAMS if "`$.params" in str(error) else INVALID_REQUEST
+        raise ProtocolError(number, f"expected a single JSON-RPC request ({error!s:.200})") from None
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ProtocolError(PARSE_ERROR, f"invalid JSON ({error!s:.200})") from None
+
+
+def id_of(body: bytes) -> Any:
+    """Return the ID of an invalid request, or UNSET if it cannot be read."""
+    with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return msgspec.json.decode(body, type=_Identified).id
+    return msgspec.UNSET
+
+
+def check_headers(request: Request, headers: Mapping[str, str]) -> None:
+    """Raise ProtocolError if a request's revision is not supported, or if its headers contradict its body."""
+    meta, header = request.params.meta, headers.get("mcp-protocol-version")
+    is_current = CURRENT in (meta.version, header)
+    if is_current and None in (meta.version, meta.capabilities):
+        raise ProtocolError(
+            INVALID_PARAMS, f"_meta must have {PREFIX}protocolVersion and {PREFIX}clientCapabilities"
+        )
+    name = request.params.name if request.method == "tools/call" else None
+    mirrored = {"MCP-Protocol-Version": meta.version, "Mcp-Method": request.method, "Mcp-Name": name}
+    for key, value in mirrored.items():
+        given = headers.get(key.lower())
+        if value is not None and (is_current or given is not None) and _unescaped(given) != value:
+            raise ProtocolError(
+                HEADER_MISMATCH, f"the header {key} must be {value!r:.100}, got {given!r:.100}"
+            )
+    version = meta.version or (None if request.method == "initialize" else header)
+    if version not in (None, *VERSIONS):
+        data = {"supported": VERSIONS, "requested": version}
+        raise ProtocolError(UNSUPPORTED_VERSION, f"unsupported protocol version {version!r:.40}", data=data)
+
+
+def _unescaped(header: str | None) -> str | None:
+    if header and header.startswith("=?base64?") and header.endswith("?="):
+        with contextlib.suppress(ValueError):
+            return base64.b64decode(header[9:-2], validate=True).decode()
+    return header
+
+
+def encode_message(**members: Any) -> bytes:
+    """Encode a JSON-RPC message without the members that are UNSET."""
+    return msgspec.json.encode(
+        {"jsonrpc": "2.0"} | {name: value for name, value in members.items() if value is not msgspec.UNSET}
+    )

@@ -1,0 +1,187 @@
+"""`Mcp`, the server protocol that serves marked methods as tools."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Collection, Sequence
+
+from rpcfw._core.checks.arguments import check_instance
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.interface import MethodSpec
+from rpcfw._core.reflection import REFLECTION
+from rpcfw._protocols.dispatcher import Dispatcher
+from rpcfw._protocols.dispatcher.host import Host
+from rpcfw._protocols.http.calls import body_too_large
+from rpcfw._protocols.http.codec import OperationCodec
+from rpcfw._protocols.http.encodings import JSON, parse_content_type
+from rpcfw._protocols.http.errors import HttpError, send_error
+from rpcfw._protocols.http.exchange import Exchange
+from rpcfw._protocols.http.headers import metadata_of
+from rpcfw._protocols.http.listening import HttpProtocol
+from rpcfw._protocols.http.operations import Route, operations_of
+from rpcfw._protocols.http.policies.browsers import BrowserPolicy
+from rpcfw._protocols.http.protocol import Http
+from rpcfw._protocols.mcp.authorization import ProtectedResource
+from rpcfw._protocols.mcp.calls import Catalog, McpCall
+from rpcfw._protocols.mcp.markers import ToolMarker
+from rpcfw._protocols.mcp.tools import Tool
+from rpcfw.errors import InterfaceError, RpcError
+
+
+class Mcp(HttpProtocol):
+    """A server protocol that lets AI agents call the methods marked with `tool`, at ``POST /mcp``.
+
+    The server's middleware, limits, observers and graceful shutdown apply to these calls too.
+
+    Args:
+        listen: A separate address for MCP, such as ``"127.0.0.1:8080"``. By default, MCP shares the server's own ports.
+        path: The path of the endpoint.
+        name: The name of the server for clients. Defaults to the names of the services that have tools.
+        instructions: Advice for the model about all tools. Clients show it to anyone who may list tools.
+        url: The URL at which clients reach the endpoint, for OAuth. By default, it follows from each request.
+        authorization_servers: The URLs from which clients get tokens. Defaults to the issuers of `JwtTokens`.
+        scopes: The OAuth scopes that clients request.
+        cors_origins: The origins that may call the endpoint from a browser. Defaults to those of `Http`.
+        allowed_hosts: The names to accept in the Host header. Defaults to those of `Http`.
+        cors_credentials: Whether the origins in `cors_origins` may send cookies.
+        expose: The services and methods whose tools to serve. See `Http`.
+        trusted_proxies: The proxies that may report the caller's address and scheme. See `Http`.
+
+    Raises:
+        InterfaceError: No method is marked, or a marked method cannot be a tool. Raised when the server is created.
+
+    Example:
+        ```python
+        server = rpcfw.serve(Shop(), listen="tcp://127.0.0.1:7000", protocols=[rpcfw.mcp.Mcp()])
+        ```
+    """
+
+    def __init__(  # noqa: PLR0913  # independent options
+        self,
+        listen: str | Endpoint | None = None,
+        *,
+        path: str = "/mcp",
+        name: str = "",
+        instructions: str = "",
+        url: str | None = None,
+        authorization_servers: Sequence[str] = (),
+        scopes: Sequence[str] = (),
+        cors_origins: Sequence[str] = (),
+        allowed_hosts: Sequence[str] = (),
+        cors_credentials: bool = False,
+        expose: Sequence[str | type] | None = None,
+        trusted_proxies: Sequence[str] = (),
+    ) -> None:
+        super().__init__(listen, expose, trusted_proxies)
+        if not isinstance(path, str) or not re.fullmatch(r"(/[\w.~-]+)+", path, re.ASCII):
+            raise ValueError(f"invalid path {path!r}; expected a value such as '/mcp'")
+        check_instance(name, "name", str, '"shop"')
+        check_instance(instructions, "instructions", str, '"Prices are in cents."')
+        self.path, self._name, self._instructions = path, name, instructions
+        self._resource = ProtectedResource(path, url, authorization_servers, scopes)
+        self._policy = self._own_policy = BrowserPolicy(cors_origins, allowed_hosts, cors_credentials)
+        self._catalog: Catalog
+
+    @property
+    def paths(self) -> Collection[str]:
+        """The paths that this protocol serves on a port that it shares."""
+        return {self.path, f"{self.path}/", *self._resource.paths}
+
+    @property
+    def tools(self) -> Sequence[str]:
+        """The names of the tools. Available once the server has been created."""
+        return [*self._catalog.tools]
+
+    def attach(self, host: Host) -> None:
+        """Build the tools of a server. Raises InterfaceError if there is none, or if one is invalid."""
+        super().attach(host)
+        tools: dict[str, Tool] = {}
+        for spec in (method for service in self._specs for method in service.methods.values()):
+            if (marker := self._marker_of(spec)) is not None:
+                tool = Tool(host.dispatcher.methods[spec.path], marker)
+                if (other := tools.setdefault(tool.name, tool)) is not tool:
+                    problem = f"{other.spec.path} and {spec.path} are both the tool {tool.name!r}"
+                    raise InterfaceError(f"{problem}; rename one with {marker!r}(name=...)")
+        if not tools:
+            exposed = "" if self._expose is None else " exposed"
+            raise InterfaceError(
+                f"MCP has no tools to serve; mark at least one{exposed} method with @rpcfw.mcp.tool"
+            )
+        self._resource.attach(host.middleware, [tool.spec for tool in tools.values()])
+        services = [
+            each for each in self._specs if any(tool.spec.service == each.name for tool in tools.values())
+        ]
+        server_info = {
+            "name": self._name or ", ".join(each.name for each in services),
+            "version": ", ".join(dict.fromkeys(each.version for each in services if each.version)) or "0",
+        }
+        self._catalog = Catalog(tools, self._resource, server_info, self._instructions)
+        reflection = host.dispatcher.methods[f"{REFLECTION}/list"]
+        self._reflection = OperationCodec(next(operations_of(reflection.spec)), reflection, {})
+
+    def _marker_of(self, method: MethodSpec) -> ToolMarker | None:
+        return method.marker(ToolMarker)
+
+    async def start(self, dispatcher: Dispatcher, /) -> None:
+        """Start listening. Raises ValueError if another protocol on the same port has the endpoint's path."""
+        for other in self._on_same_ports():
+            taken = [*other.paths] if other is not self else []
+            if isinstance(other, Http):
+                self._policy = self._own_policy.with_defaults(other.policy)
+                specs = [each.spec for each in dispatcher.methods.values() if other.exposes(each.spec)]
+                taken += [route.path for spec in specs for route in spec.markers if isinstance(route, Route)]
+            if {self.path, f"{self.path}/"} & {*taken}:
+                raise ValueError(f"the path {self.path} is already in use; pass another one as Mcp(path=...)")
+        await super().start(dispatcher)
+
+    def accept(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol | None:
+        """Return an HTTP/1.1 connection, unless `Http` or `Grpc` shares the ports and passes on the requests."""
+        is_alone = all(other.paths for other in self._on_same_ports())
+        return self.http1(endpoint) if is_alone and self._is_request(first) else None
+
+    def handle(self, exchange: Exchange) -> None:
+        """Handle an HTTP request."""
+        if self._proxies is not None:
+            self._proxies.apply(exchange)
+        if not self._policy.allows(exchange, checks_every_origin=True):
+            return
+        if exchange.path in self._resource.paths:
+            self._resource.serve(exchange)
+        elif exchange.path.removesuffix("/") != self.path:
+            problem = f"no route for {exchange.path!r:.200}; the MCP endpoint is {self.path}, and --http serves JSON"
+            send_error(exchange, HttpError(404, problem))
+        elif exchange.method == "POST":
+            self._call(exchange)
+        else:  # earlier clients try to open a stream with GET
+            problem = f"{exchange.method} is not allowed for MCP; use POST"
+            send_error(exchange, HttpError(405, problem, [("allow", "POST")]))
+
+    def _call(self, exchange: Exchange) -> None:
+        dispatcher, headers = self._host.dispatcher, exchange.headers
+        limits, coding = dispatcher.settings, headers.get("content-encoding", "").lower()
+        is_gzip = coding in ("gzip", "x-gzip")
+        call = McpCall(
+            exchange,
+            dispatcher,
+            b"",
+            self._reflection,
+            (),
+            (JSON, ""),
+            JSON,
+            is_gzip,
+            None,
+            catalog=self._catalog,
+        )
+        try:
+            call.metadata = metadata_of(headers, limits.max_metadata_bytes)
+            if parse_content_type(headers.get("content-type", "")) not in ((JSON, ""), (JSON, "utf-8")):
+                raise HttpError(415, f"MCP requires UTF-8 and the header 'Content-Type: {JSON}'")
+            if not is_gzip and coding not in ("", "identity"):
+                raise HttpError(415, f"unsupported Content-Encoding {coding!r:.40}; use gzip")
+            if int(headers.get("content-length", 0)) > limits.max_message_bytes:
+                raise body_too_large(limits.max_message_bytes)
+        except RpcError as error:
+            call.reject(exchange.path, error)
+        else:
+            call.begin()

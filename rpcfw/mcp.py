@@ -1,0 +1,15 @@
+"""Serve methods as tools for AI agents, over the Model Context Protocol (MCP).
+
+Example:
+    ```python
+    server = rpcfw.serve(Greeter(), protocols=[rpcfw.mcp.Mcp()])
+    ```
+"""
+
+from rpcfw._imports import _keeper
+from rpcfw._protocols.mcp.markers import tool
+from rpcfw._protocols.mcp.protocol import Mcp
+
+__all__ = ["Mcp", "tool"]
+
+_keeper.keep(__name__)

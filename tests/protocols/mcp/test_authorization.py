@@ -1,0 +1,136 @@
+"""A caller only sees the tools that it may call, and learns where to get a token."""
+
+import time
+
+import jwt
+import pytest
+
+import rpcfw
+from rpcfw.auth import JwtTokens, Login, public, requires
+from rpcfw.mcp import Mcp, tool
+from rpcfw.middleware import only_for
+from tests.protocols.http.raw import serving
+from tests.protocols.mcp.raw import EARLIER, error_of, message, tool_call
+
+SECRET, ISSUER = "s" * 32, "https://login.shop.example"
+METADATA = "/.well-known/oauth-protected-resource/mcp"
+
+
+@rpcfw.service
+@tool
+class Orders:
+    @public
+    async def hours(self) -> None: ...
+
+    async def get(self) -> None: ...
+
+    @requires("admin", "orders:write")
+    async def refund(self) -> None: ...
+
+    async def relay(self) -> None:
+        raise rpcfw.RpcError(rpcfw.Code.UNAUTHENTICATED, "the bank has rejected our token", executed=False)
+
+
+def login(issuer=ISSUER, **options):
+    return Login(
+        JwtTokens(SECRET, algorithms=["HS256"], issuer=issuer, audience=None, roles="scope"), **options
+    )
+
+
+def bearer(scope="", valid_s=600):
+    claims = {"sub": "ada", "iss": ISSUER, "scope": scope, "exp": time.time() + valid_s}
+    return {"authorization": f"Bearer {jwt.encode(claims, SECRET)}"}
+
+
+LOGINS = {
+    "everywhere": login,
+    "public reflection": lambda: login(rules={rpcfw.Reflection: public}),
+    "scoped": lambda: only_for(Orders, login()),
+}
+
+
+@pytest.mark.parametrize("name", LOGINS)
+async def test_the_list_has_exactly_the_tools_that_the_caller_may_call(name):
+    async with serving(Orders(), http=Mcp(), middleware=[LOGINS[name]()]) as site:
+        for headers, count in [(bearer("admin"), 4), (bearer(), 3), ({}, 1)]:
+            names = ("hours", "get", "refund", "relay")
+            allowed = [
+                each for each in names if (await site.ask(*tool_call(each, {}, headers))).status == 200
+            ]
+            assert len(allowed) == count
+            response = await site.ask(*message("tools/list", {}, headers))
+            if name == "everywhere" and not headers:
+                assert response.status == 401
+            else:
+                assert [each["name"] for each in response.json()["result"]["tools"]] == allowed
+        assert (await site.ask(*message("tools/list", {}, bearer(valid_s=-60)))).status == 401
+
+
+@pytest.mark.parametrize(
+    "sent",
+    [
+        message("server/discover"),
+        message("initialize", version=EARLIER),
+        tool_call("get"),
+        tool_call("get", {"other": 1}),
+        tool_call("unknown"),
+    ],
+)
+async def test_an_anonymous_caller_only_learns_where_to_get_a_token(sent):
+    async with serving(Orders(), http=Mcp(scopes=["orders:read"]), middleware=[login()]) as site:
+        response = await site.ask(*sent)
+        assert (response.status, error_of(response.json())["code"]) == (401, "UNAUTHENTICATED")
+        assert (
+            response.headers["www-authenticate"] == f'Bearer resource_metadata="http://localhost{METADATA}"'
+        )
+        assert (await site.ask(f"GET {METADATA}")).json() == {
+            "resource": "http://localhost/mcp",
+            "authorization_servers": [ISSUER],
+            "bearer_methods_supported": ["header"],
+            "scopes_supported": ["orders:read"],
+        }
+
+
+async def test_a_missing_scope_is_named():
+    mcp = Mcp(url="https://shop.example/v1/mcp", scopes=["orders:read", "orders:write"])
+    path = "/.well-known/oauth-protected-resource/v1/mcp"
+    async with serving(Orders(), http=mcp, middleware=[login()]) as site:
+        response = await site.ask(*tool_call("refund", {}, bearer()))
+        assert (await site.ask(f"GET {path}")).json()["resource"] == "https://shop.example/v1/mcp"
+    assert response.status == 403
+    assert response.headers["www-authenticate"] == (
+        f'Bearer error="insufficient_scope", scope="orders:write", resource_metadata="https://shop.example{path}"'
+    )
+
+
+async def test_an_error_from_a_handler_does_not_make_the_client_repeat_the_call():
+    async with serving(Orders(), http=Mcp(), middleware=[login()]) as site:
+        response = await site.ask(*tool_call("relay", {}, bearer()))
+    assert (response.status, response.json()["result"]["isError"]) == (200, True)
+    assert "www-authenticate" not in response.headers
+
+
+async def test_the_host_header_stays_text_in_a_challenge():
+    async with serving(Orders(), http=Mcp(), middleware=[login()]) as site:
+        response = await site.ask(*tool_call("get", {}, {"host": 'a";scope="admin'}))
+    assert response.headers["www-authenticate"].startswith(
+        'Bearer resource_metadata="http://a%22%3Bscope%3D%22admin/'
+    )
+
+
+async def test_without_an_issuer_there_is_no_metadata():
+    async with serving(Orders(), http=Mcp(), middleware=[login("website")]) as site:
+        assert (await site.ask(*tool_call("get"))).headers["www-authenticate"] == "Bearer"
+        assert (await site.ask(f"GET {METADATA}")).status == 404
+    with pytest.raises(ValueError, match="pass authorization_servers"):
+        rpcfw.serve(Orders(), middleware=[login("website")], protocols=[Mcp(scopes=["read"])])
+
+
+def test_oauth_options_require_a_login():
+    @rpcfw.service
+    class Open:
+        @tool
+        async def get(self) -> None: ...
+
+    with pytest.raises(ValueError, match="no tool checks tokens"):
+        rpcfw.serve(Open(), protocols=[Mcp(authorization_servers=[ISSUER])])
