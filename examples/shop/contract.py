@@ -1,8 +1,8 @@
 """The interfaces and messages of the shop's services.
 
 Prices are in cents. Out-of-range values are rejected before a method runs. All methods are idempotent, so clients retry
-automatically if a reply is lost. The catalog and the cart also have REST routes. Only the cart calls the payment
-service.
+automatically if a reply is lost. The catalog and the cart also have REST routes, and tools for AI agents. Only the
+cart calls the payment service.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Annotated, Protocol
 from pydantic import Field
 
 import rpcfw
-from rpcfw import Code, http
+from rpcfw import Code, http, mcp
 from rpcfw.auth import public, requires
 
 Cents = Annotated[int, Field(ge=0, le=10**12)]
@@ -83,6 +83,7 @@ class CardDeclined(rpcfw.ServiceError, code=Code.FAILED_PRECONDITION, http_statu
 class Catalog(Protocol):
     """The product catalog."""
 
+    @mcp.tool
     @http.get("/products")
     @public
     @rpcfw.idempotent
@@ -90,6 +91,7 @@ class Catalog(Protocol):
         """Return the products whose names contain every word of `text`, cheapest first."""
         ...
 
+    @mcp.tool
     @http.get("/products/{sku}")
     @public
     @rpcfw.method(idempotent=True, raises=[UnknownProduct])
@@ -97,6 +99,7 @@ class Catalog(Protocol):
         """Return the product with the given SKU."""
         ...
 
+    @mcp.tool
     @http.put("/products/{sku}/price", body="*")
     @requires("staff")
     @rpcfw.method(idempotent=True, raises=[UnknownProduct])
@@ -104,6 +107,7 @@ class Catalog(Protocol):
         """Change the price of a product."""
         ...
 
+    @mcp.tool
     @http.get("/products/{sku}/prices")
     @requires("customer")
     @rpcfw.method(idempotent=True, raises=[UnknownProduct])
@@ -124,18 +128,21 @@ class Catalog(Protocol):
 class Cart(Protocol):
     """The authenticated customer's cart and orders."""
 
+    @mcp.tool(name="show_cart")
     @http.get("/cart")
     @rpcfw.idempotent
     async def contents(self) -> list[Line]:
         """Return the contents of the cart."""
         ...
 
+    @mcp.tool(name="set_quantity")
     @http.put("/cart/{sku}", body="*")
     @rpcfw.method(idempotent=True, raises=[UnknownProduct])
     async def put(self, sku: str, quantity: Quantity = 1) -> list[Line]:
         """Set the quantity of a product and return the updated cart. A quantity of 0 removes the product."""
         ...
 
+    @mcp.tool
     @http.post("/orders", status=201)
     @rpcfw.method(idempotent=True, raises=[NothingToOrder])
     async def place_order(self) -> Order:

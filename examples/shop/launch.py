@@ -26,7 +26,7 @@ class RunningShop:
 
     Attributes:
         url: URL of the web application.
-        apis: the base URL of each service that serves HTTP.
+        apis: the base URL of each service that serves HTTP, and MCP at ``/mcp``.
         registry: URL of the service registry.
         metrics: URLs of the services' metrics endpoints.
         folder: the directory that contains the databases and logs.
@@ -63,7 +63,7 @@ async def launched(folder: Path, cors_origins: Sequence[str] = ()) -> AsyncItera
         options = (
             f"--workers {WORKERS} --listen tcp://127.0.0.1:0 --metrics 127.0.0.1:0 --register {registry}"
         )
-        http = " --http" + "".join(f" --cors-origin {origin}" for origin in cors_origins)
+        http = " --http --mcp" + "".join(f" --cors-origin {origin}" for origin in cors_origins)
         services = {}
         for name in SERVICES:
             arguments = f"run examples.shop.{name}:create {options}{http if name in HTTP_SERVICES else ''}"
