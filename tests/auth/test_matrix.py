@@ -135,6 +135,8 @@ def caller_class(request):
 @pytest.mark.parametrize("name", FOREIGN_CALLS)
 async def test_a_foreign_call_runs_only_with_a_sufficient_token(caller_class, name):
     (method, options, expected), shop = FOREIGN_CALLS[name], Orders()
+    if (caller_class, name) == (CALLERS["mcp"], "client stream"):  # it cannot be a tool
+        expected = FOREIGN_CALLS["unknown method"][2]
     async with (
         rpcfw.serve(shop, middleware=[static_login()], protocols=[caller_class.protocol()]) as server,
         caller_class(server.endpoint) as caller,

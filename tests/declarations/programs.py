@@ -6,7 +6,7 @@ import textwrap
 PRELUDE = """
 import abc, asyncio, functools, inspect, os, threading
 from typing import Annotated, Protocol
-import msgspec, pydantic, rpcfw, rpcfw.grpc, rpcfw.http, rpcfw.raft
+import msgspec, pydantic, rpcfw, rpcfw.grpc, rpcfw.http, rpcfw.mcp, rpcfw.raft
 from rpcfw import transactions as tx
 from rpcfw.auth import public, requires
 

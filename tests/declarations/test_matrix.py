@@ -22,8 +22,10 @@ from rpcfw.http import Http
 from rpcfw.middleware import Retry
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
 from tests.declarations.programs import PLACEMENTS, Method
+from tests.protocols.mcp import raw as mcp
 
-PROTOCOLS = ("tcp", "http", "grpc")
+PROTOCOLS = ("tcp", "http", "grpc", "mcp")
+WITHOUT_STUB = ("http", "mcp")
 VISIBLE = {"concrete", "protocol", "abstract base", "skeleton", "both"}
 """The placements that a stub can see."""
 HIDDEN = PLACEMENTS.keys() - VISIBLE
@@ -43,6 +45,11 @@ class Caller:
         if self.protocol == "http":
             response = await self.web.post(f"/Api/{name}", json={"amount": -5})
             return response.json()["code"] if response.is_error else response.json()
+        if self.protocol == "mcp":
+            path, body, headers = mcp.tool_call(name if name == "marked" else f"Api.{name}", {"amount": -5})
+            message = (await self.web.post(path, content=body, headers=headers)).json()
+            error = mcp.error_of(message)
+            return error["code"] if error else message["result"]["structuredContent"]["result"]
         try:
             return await self.stub.run(-5) if hasattr(self.stub, "run") else "UNIMPLEMENTED"
         except rpcfw.RpcError as error:
@@ -65,20 +72,24 @@ def is_routed(verb):
     return check
 
 
+async def is_tool(caller):
+    assert await caller.outcome("marked" if caller.protocol == "mcp" else "run") == "ran"
+
+
 async def is_retried(caller):
     caller.module.calls.clear()
-    assert await caller.outcome() == ("UNAVAILABLE" if caller.protocol == "http" else "ran")
+    assert await caller.outcome() == ("UNAVAILABLE" if caller.protocol in WITHOUT_STUB else "ran")
 
 
 async def is_enlisted(caller):
-    """A step is rejected outside a transaction, and stubs know that it is one."""
-    assert await caller.outcome() == "FAILED_PRECONDITION"
+    """A step is rejected outside a transaction, and stubs know that it is one. It cannot be a tool."""
+    assert await caller.outcome() == ("UNIMPLEMENTED" if caller.protocol == "mcp" else "FAILED_PRECONDITION")
     assert rpcfw.spec_of(caller.module.Api).methods["run"].markers
 
 
 async def is_one_way(caller):
     """The error of the method does not reach a stub. HTTP callers always wait for the outcome."""
-    assert await caller.outcome() == ("ABORTED" if caller.protocol == "http" else None)
+    assert await caller.outcome() == ("ABORTED" if caller.protocol in WITHOUT_STUB else None)
 
 
 @dataclasses.dataclass
@@ -164,6 +175,7 @@ ROWS = {
         for verb in ("get", "post", "put", "patch", "delete")
     },
     "Route": Row(Method("@rpcfw.http.Route('PUT', '/amounts/{amount}')"), is_routed("put")),
+    "tool": Row(Method("@rpcfw.mcp.tool(name='marked')"), is_tool),
     "Marker": needs("@Audited()", r"pass middleware=\[Audit"),
     "step": Row(Method("@tx.step(external=True)"), is_enlisted, warnings=HIDDEN - BASE),
     "reservation": Row(Method("@tx.reservation(external=True)"), is_enlisted, warnings=HIDDEN - BASE),
@@ -226,7 +238,7 @@ def server_of(name, placement, folder):
     if "@tx." in row.method.decorator:
         serve = tx.Transactions("test", SqlAlchemyStore(f"sqlite:///{folder}/steps.db")).serve
     login = Login(lambda call: Principal(row.user))
-    return module, serve(module.Service(), middleware=[login], protocols=[Http(), Grpc()])
+    return module, serve(module.Service(), middleware=[login], protocols=[Http(), Grpc(), mcp.EveryMethod()])
 
 
 @pytest.mark.parametrize("placement", PLACEMENTS)
@@ -257,7 +269,7 @@ async def test_a_declaration_takes_effect_or_is_reported(name, placement, tmp_pa
         assert rpcfw.http.openapi(module.Service())["paths"]
         for protocol in PROTOCOLS:
             stub = None
-            if protocol != "http":
+            if protocol not in WITHOUT_STUB:
                 client = rpcfw.connect(f"{protocol}://{address}", timeout_s=None, middleware=[Retry()])
                 stub = (await stack.enter_async_context(client)).stub(module.Api)
             await row.check(Caller(protocol, module, stub, web))

@@ -24,10 +24,11 @@ import httpx
 import rpcfw
 from examples.ports import free_port
 from rpcfw.middleware import IdempotencyCache, RedisIdempotencyStore
+from tests.protocols.mcp import raw as mcp
 from tests.registry.servers import Redis, owned
 from tests.seed import SEED
 
-PROTOCOLS = ("tcp", "grpc", "http")
+PROTOCOLS = ("tcp", "grpc", "http", "mcp")
 CALLERS = 24
 UNKNOWN, FAILED = "unknown", "failed"
 
@@ -37,6 +38,7 @@ class Payments:
     def __init__(self, ledger: Path) -> None:
         self._ledger = os.open(ledger, os.O_WRONLY | os.O_APPEND)
 
+    @rpcfw.mcp.tool
     async def charge(self, order: int, crash: bool) -> str:
         receipt = uuid.uuid4().hex
         os.write(self._ledger, f"{order} {receipt}\n".encode())
@@ -61,7 +63,7 @@ async def running(folder: Path, store: str) -> AsyncIterator[int]:
     with (folder / f"{port}.log").open("wb") as log:
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "rpcfw", "run", "tests.faults.idempotency:create_server"),
-            *("--workers", "2", "--http", "--grpc", "--listen", f"tcp://127.0.0.1:{port}"),
+            *("--workers", "2", "--http", "--grpc", "--mcp", "--listen", f"tcp://127.0.0.1:{port}"),
             cwd=Path(__file__).parents[2],
             env={**os.environ, "FOLDER": str(folder), "STORE": store},
             stdout=log,
@@ -79,6 +81,18 @@ async def running(folder: Path, store: str) -> AsyncIterator[int]:
         await process.wait()
 
 
+class McpClient(httpx.AsyncClient):
+    async def charge(self, arguments: dict[str, Any], key: str) -> str:
+        path, body, headers = mcp.tool_call("charge", arguments, {"Idempotency-Key": key})
+        message = (await self.post(path, content=body, headers=headers)).json()
+        if (error := mcp.error_of(message)) is None:
+            return str(message["result"]["structuredContent"]["result"])
+        if error["details"].get("outcome") == UNKNOWN:
+            return UNKNOWN
+        assert error["code"] == "UNAVAILABLE", error
+        return FAILED
+
+
 async def attempt(client: Any, order: int, crash: bool) -> str:
     """Send one call, and return its receipt, `UNKNOWN`, or `FAILED` if the server could not be reached."""
     key = f"order-{order}"
@@ -87,6 +101,8 @@ async def attempt(client: Any, order: int, crash: bool) -> str:
             stub = rpcfw.with_options(client.stub(Payments), metadata={":key": key})
             return str(await stub.charge(order, crash))
         body = {"order": order, "crash": crash}
+        if isinstance(client, McpClient):
+            return await client.charge(body, key)
         response = await client.post("/faults.Payments/charge", json=body, headers={"Idempotency-Key": key})
     except httpx.TransportError:
         return FAILED
@@ -106,8 +122,9 @@ async def attempt(client: Any, order: int, crash: bool) -> str:
 
 def connect(protocol: str, port: int) -> Any:
     url = f"{protocol}://127.0.0.1:{port}"
-    if protocol == "http":
-        return httpx.AsyncClient(base_url=url, timeout=30, trust_env=False, verify=False)
+    if protocol in ("http", "mcp"):
+        cls = McpClient if protocol == "mcp" else httpx.AsyncClient
+        return cls(base_url=f"http://127.0.0.1:{port}", timeout=30, trust_env=False, verify=False)
     return rpcfw.connect(url, timeout_s=30)
 
 
@@ -133,7 +150,9 @@ async def run(keys: int, kills: int, *, shared: bool = True) -> tuple[Counter[st
                 for protocol in PROTOCOLS
             }
             for order in orders:
-                await asyncio.gather(*(send(clients, each, order) for each in rng.sample(PROTOCOLS, 3)))
+                await asyncio.gather(
+                    *(send(clients, each, order) for each in rng.sample(PROTOCOLS, len(PROTOCOLS)))
+                )
                 await send(clients, rng.choice(PROTOCOLS), order)
 
     with owned(Redis()) as redis:

@@ -34,6 +34,7 @@ from rpcfw.http import Http
 from tests.protocols.calls.rawpeer import SERVICE, RawPeer
 from tests.protocols.grpc.raw import Peer, framed
 from tests.protocols.http.raw import Connection
+from tests.protocols.mcp import raw as mcp
 
 CAP_BYTES = 800 << 20
 ROOT = pathlib.Path(__file__).parents[2]
@@ -229,7 +230,7 @@ HELD = Shape(record("Sets", 14, set[str], default_factory=set), {}, 60_000, in_m
 """A request within the limits, whose objects stay in memory like those of a call that is still running."""
 
 SHAPES = INVALID | AMPLIFYING | ORDINARY | BORDERLINE | {"held": HELD}
-PROTOCOLS = ("native", "json", "gzip", "msgpack", "query", "ndjson", "grpc", "connect")
+PROTOCOLS = ("native", "json", "gzip", "msgpack", "query", "ndjson", "mcp", "grpc", "connect")
 
 
 def methods_of(name, shape):
@@ -298,6 +299,12 @@ class Server:
             return reply.code, urllib.parse.unquote(
                 {**reply.headers, **reply.trailers}.get("grpc-message", "")
             )
+        if protocol == "mcp":
+            reply = await self._http(
+                *mcp.tool_call(f"{SERVICE}.{name}", msgspec.json.encode({"batch": batch}))
+            )
+            error = mcp.error_of(reply.json())
+            return (error["code"], error["message"]) if error else ("OK", "")
         path, body, headers = f"/{SERVICE}/{name}", msgspec.json.encode({"batch": batch}), {}
         if protocol == "gzip":
             body, headers = gzip.compress(body, 1), {"content-encoding": "gzip"}
@@ -349,7 +356,9 @@ async def serve(names):
     resource.setrlimit(resource.RLIMIT_DATA, (CAP_BYTES, CAP_BYTES))
     logging.disable(logging.WARNING)
     service = service_of(names)()
-    async with rpcfw.serve(service, listen="tcp://127.0.0.1:0", protocols=[Http(), Grpc()]) as server:
+    async with rpcfw.serve(
+        service, listen="tcp://127.0.0.1:0", protocols=[Http(), Grpc(), mcp.EveryMethod()]
+    ) as server:
         print(server.endpoint, flush=True)
         await asyncio.to_thread(os.read, 0, 1)  # until the parent exits
 

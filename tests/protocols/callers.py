@@ -14,6 +14,7 @@ from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from tests.protocols.grpc.raw import GRPC, Peer, codec_of, framed, unframed
 from tests.protocols.http.raw import Connection
+from tests.protocols.mcp import raw as mcp
 
 
 class DeclaredError(Exception):
@@ -131,4 +132,32 @@ class GrpcCaller:
         return result
 
 
-CALLERS = {"http": HttpCaller, "grpc": GrpcCaller}
+class McpCaller(HttpCaller):
+    """Calls methods as MCP tools. Its protocol serves every method that can be a tool. See `HttpCaller`."""
+
+    protocol = mcp.EveryMethod
+
+    async def call(
+        self, method, arguments=None, *, items=None, metadata=None, timeout_s=None, reply_metadata=None
+    ):
+        """Call a method like `HttpCaller.call`. A method that takes `items` is not a tool."""
+        spec = rpcfw.spec_of(method[0]).methods[method[1]]
+        data = json.dumps(arguments or {}, default=lambda data: base64.b64encode(data).decode())
+        headers = {"rpcfw-timeout": timeout_s, **(metadata or {})}
+        self._connections.append(connection := await Connection.open(*self._address))
+        try:
+            response = await connection.ask(*mcp.tool_call(mcp.name_of(spec), data.encode(), headers))
+        finally:
+            connection.close()
+        if reply_metadata is not None:
+            reply_metadata.update(response.headers)
+        if (error := mcp.error_of(response.json())) is None:
+            structured = response.json()["result"]["structuredContent"]
+            return structured["result"] if [*structured] == ["result"] else structured
+        if error["reason"] != error["code"]:
+            raise DeclaredError(error["reason"], error["details"])
+        executed = response.headers.get("rpcfw-executed") != "false"
+        raise rpcfw.RpcError(rpcfw.Code[error["code"]], error["message"], executed=executed)
+
+
+CALLERS = {"http": HttpCaller, "grpc": GrpcCaller, "mcp": McpCaller}

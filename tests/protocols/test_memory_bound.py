@@ -14,6 +14,7 @@ async def test_an_amplifying_request_is_rejected_and_the_server_survives(protoco
         "gzip",
         "msgpack",
         "ndjson",
+        "mcp",
     ):  # they share their decoders with JSON and the native protocol
         names = ["wide_model", "wide_struct", "enum"]
     expected = "RESOURCE_EXHAUSTED" if protocol in ("grpc", "connect") else "INVALID_ARGUMENT"

@@ -1,7 +1,7 @@
 """Sends generated values of generated types over every protocol, and reports each kind of failure.
 
-An example is one value in one sender form. It makes 15 calls: five positions over three protocols. Four consecutive
-examples share their types. Set RPCFW_CORE=plain to test the pure-Python core.
+An example is one value in one sender form. It makes 19 calls: five positions over three protocols, and four over MCP.
+Four consecutive examples share their types. Set RPCFW_CORE=plain to test the pure-Python core.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Report:
         self.outcomes[trip.outcome] += 1
         self.differences.update(trip.differences)
         for kind, detail in trip.faults:
-            failure, example = self.failures[f"{trip.protocol}: {kind}"], trip.example
+            failure, example = self.failures[f"{trip.via or trip.protocol}: {kind}"], trip.example
             failure.numbers.add(example.number)
             failure.settings |= {trip.position, example.form}
             if len(source := example.source()) < failure.smallest[0]:

@@ -18,6 +18,7 @@ from rpcfw._core.codec.instances import is_fragile_union
 from rpcfw._core.codec.pydantic_types import nested_types
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
+from tests.protocols.mcp import raw as mcp
 from tests.values.differences import permitted_rejections
 from tests.values.json_values import NotJsonError, write_request
 from tests.values.oracle import Trip, check_hooks, comparable, compare, compare_json
@@ -86,14 +87,16 @@ def _summary(error):
 
 
 class Peers:
-    """A server with its three clients."""
+    """A server with a client for each protocol."""
 
     @classmethod
     async def start(cls, stack, programs, log):
         self, http = cls(), Http()
         side.set("server")  # the server's tasks and callbacks inherit it
         services = [program.module.Values() for program in programs]
-        serving = rpcfw.serve(*services, listen="tcp://127.0.0.1:0", protocols=[http, Grpc()])
+        serving = rpcfw.serve(
+            *services, listen="tcp://127.0.0.1:0", protocols=[http, Grpc(), mcp.EveryMethod()]
+        )
         address = f"127.0.0.1:{(await stack.enter_async_context(serving)).endpoint.port}"
         side.set("client")
         self.log, self.clients, self.schemas, self.references = log, {}, {}, {}
@@ -103,6 +106,9 @@ class Peers:
         self.web = await stack.enter_async_context(aiohttp.ClientSession(f"http://{address}"))
         async with self.web.get("/openapi.json", raise_for_status=True) as response:
             self.document = await response.json()
+        self.tools = {
+            each["name"]: each for each in (await self._ask(*mcp.message("tools/list")))["result"]["tools"]
+        }
         return self
 
     async def send(self, example):
@@ -113,11 +119,17 @@ class Peers:
         root, trips = Place(program.shape, _evaluate(program.module.expected)), []
         for position in POSITIONS:
             native = Trip(example, "native", position)
-            for trip in (native, Trip(example, "gRPC", position), Trip(example, "JSON", position)):
+            calls = [(native, self._call), (Trip(example, "gRPC", position), self._call)]
+            calls.append((Trip(example, "JSON", position), self._call_json))
+            if (
+                position != "upload"
+            ):  # a tool has the same JSON and the same differences, but cannot take a stream
+                calls.append((Trip(example, "JSON", position, via="MCP"), self._call_tool))
+            for trip, call in calls:
                 mailbox.outgoing = _evaluate(program.module.sent)
                 mailbox.received, mailbox.hook_calls, self.log.lines = [], [], []
                 try:
-                    await (self._call_json if trip.protocol == "JSON" else self._call)(trip, root)
+                    await call(trip, root)
                 except NotJsonError:
                     trip.outcome = "skipped"
                 except (rpcfw.RpcError, rpcfw.InterfaceError, RejectedError) as error:
@@ -185,13 +197,44 @@ class Peers:
         if position == "result" and root.shape.kind in MODELS and example.form != "unrelated":
             await self._check_fastapi(trip, root, documents[0])
 
+    async def _ask(self, path, body, headers):
+        async with self.web.post(path, data=body, headers=headers) as response:
+            return await response.json()
+
+    async def _call_tool(self, trip, root):
+        example, position, arguments = trip.example, trip.position, b"{}"
+        tool = self.tools.get(f"program{example.program.number}.Values.{position}")
+        if tool is None:
+            assert f"/program{example.program.number}.Values/{position}" not in self.document["paths"]
+            raise NotJsonError
+        if trip.is_json_request:
+            if example.form == "unrelated":
+                raise NotJsonError
+            arguments = b'{"payload":%s}' % write_request(root, random.Random(f"{example.number} {position}"))
+            trip.request = arguments.decode()
+        message = await self._ask(*mcp.tool_call(tool["name"], arguments))
+        if (failure := mcp.error_of(message)) is not None:
+            if position != "error" or not failure["reason"].startswith("FAILED"):
+                raise RejectedError(f"{failure['code']}: {failure['message']}")
+            _judge_arrival(trip, root, [failure["details"]["payload"]], compare_json)
+        elif trip.is_request:
+            _judge_arrival(trip, root, mailbox.received, compare)
+            self._check_schema(trip, {"schema": tool["inputSchema"]}, json.loads(arguments))
+        else:
+            structured = message["result"]["structuredContent"]
+            is_wrapped = [*tool["outputSchema"].get("properties", ())] == ["result"]
+            result = structured["result"] if is_wrapped else structured
+            _judge_arrival(trip, root, result if position == "download" else [result], compare_json)
+            if trip.differences.isdisjoint(("json-nan-in-model", "json-number-in-model")):
+                self._check_schema(trip, {"schema": tool["outputSchema"]}, structured)  # clients enforce it
+
     def _check_schema(self, trip, content, data):
-        key = trip.example.program, trip.position
+        key = trip.example.program, trip.position, trip.via
         if key not in self.schemas:
             schema = {**content["schema"], "components": self.document.get("components", {})}
             self.schemas[key] = jsonschema.Draft202012Validator(schema)
         if error := jsonschema.exceptions.best_match(self.schemas[key].iter_errors(data)):
-            kind = f"the body violates `{error.validator}` in the OpenAPI document"
+            kind = f"the body violates `{error.validator}` in its schema"
             trip.fail(kind, f"{error.json_path}: {error.message}")
 
     async def _check_fastapi(self, trip, root, data):

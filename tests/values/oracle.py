@@ -29,6 +29,7 @@ class Trip:
     outcome: str = "arrived"
     reason: str = ""  # of a rejection
     request: str = ""  # the JSON body
+    via: str = ""  # the protocol that carries the JSON, if it is not plain HTTP
 
     @property
     def is_request(self):

@@ -1,4 +1,4 @@
-"""Generated values of generated types have the same meaning over the native protocol, HTTP and gRPC.
+"""Generated values of generated types have the same meaning over the native protocol, HTTP, gRPC and MCP.
 
 For a longer run, or to replay an example, use `python -m tests.values`.
 """
