@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+import functools
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
@@ -11,10 +13,12 @@ import msgspec
 
 from rpcfw._core.call import Call
 from rpcfw._core.interface import MethodSpec
+from rpcfw._core.principal import Principal
 from rpcfw._protocols.http.errors import JSON_HEADERS, HttpError, send_error
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.mcp.tools import Tool
 from rpcfw.auth.login import Login
+from rpcfw.auth.rules import AccessRule, missing_role
 from rpcfw.errors import Code, RpcError
 
 _WELL_KNOWN: Final = "/.well-known/oauth-protected-resource"
@@ -90,17 +94,52 @@ class ProtectedResource:
         host = quote(exchange.headers.get("host", "localhost"), ":[]")
         return f"{exchange.forwarded_scheme or exchange.scheme}://{host}"
 
-    async def allows(self, call: Call, tool: Tool) -> bool:
-        """Return whether the caller of a listing may use a tool. Raises RpcError if its credentials are not valid."""
-        try:
-            for login in _logins(self._middleware, tool.spec):
-                await login.admit(msgspec.structs.replace(call, method=tool.spec))
-        except RpcError as error:
-            is_anonymous = error.code is Code.UNAUTHENTICATED and "authorization" not in call.metadata
-            if error.code is not Code.PERMISSION_DENIED and not is_anonymous:
-                raise
-            return False
-        return True
+    async def allowed(self, call: Call, tools: Iterable[Tool]) -> list[Tool]:
+        """Return the tools that the caller of a listing may use. Raises RpcError if it should authenticate."""
+        applied = _logins(self._middleware, call.method) if call.principal.name else ()
+        callers: dict[int, Principal | RpcError] = dict.fromkeys(map(id, applied), call.principal)
+        found, missing = [], None
+        for tool in tools:
+            try:
+                for login in _logins(self._middleware, tool.spec):
+                    await self._admit(login, call, tool.spec, callers)
+                found.append(tool)
+            except RpcError as error:
+                if error.code is Code.UNAUTHENTICATED:
+                    missing = error
+                elif error.code is not Code.PERMISSION_DENIED:
+                    raise
+        if missing is not None and (not found or ("authorization" in call.metadata and not _knows(callers))):
+            raise missing
+        return found
+
+    async def _admit(
+        self, login: Any, call: Call, method: MethodSpec, callers: dict[int, Principal | RpcError]
+    ) -> None:
+        """Raise RpcError if a middleware would reject a call of a method. Each `Login` authenticates only once."""
+        if getattr(login.admit, "__func__", None) is not Login.admit:
+            await login.admit(msgspec.structs.replace(call, method=method))
+        elif (needed := login._find_roles(method)) is not None:
+            if id(login) not in callers:
+                try:
+                    callers[id(login)] = await login.admit(
+                        msgspec.structs.replace(call, method=_without_roles(method))
+                    )
+                except RpcError as error:
+                    callers[id(login)] = error
+            if isinstance(caller := callers[id(login)], RpcError):
+                raise caller
+            for roles in filter(caller.roles.isdisjoint, needed):
+                raise missing_role(method.path, roles, caller)
+
+
+@functools.lru_cache(maxsize=4096)
+def _without_roles(method: MethodSpec) -> MethodSpec:
+    return dataclasses.replace(method, markers=(AccessRule(),))
+
+
+def _knows(callers: dict[int, Principal | RpcError]) -> bool:
+    return any(isinstance(each, Principal) for each in callers.values())
 
 
 def _logins(middleware: Sequence[Any], method: MethodSpec) -> Iterator[Any]:

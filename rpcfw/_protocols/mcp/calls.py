@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import secrets
 from collections.abc import Awaitable, Mapping
 from typing import Any, Final
 
 import msgspec
 
-from rpcfw._core.call import Call
+from rpcfw._core.call import current_call
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.result_error import no_stream_error
 from rpcfw._protocols.http.calls import LARGE_BYTES, HttpCall
@@ -31,18 +32,25 @@ from rpcfw._protocols.mcp.tools import Tool
 from rpcfw.errors import Code, RpcError
 
 _CACHING: Final = {"ttlMs": 60_000, "cacheScope": "private"}
+_SESSION: Final = "mcp-session-id"
+"""Earlier clients repeat this random value, which only serves to find the call that they cancel."""
 _PROGRESS_BYTES: Final = 1024
 """A progress notification shows an item up to this size."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Catalog:
-    """The tools of a server by name, and its description for clients."""
+    """The tools of a server by name, and its description for clients.
+
+    Attributes:
+        running: The calls of earlier clients, by session and request ID.
+    """
 
     tools: Mapping[str, Tool]
     resource: ProtectedResource
     server_info: Json
     instructions: str
+    running: dict[tuple[str, object], McpCall] = dataclasses.field(default_factory=dict)
 
 
 class McpCall(HttpCall, eq=False, kw_only=True):
@@ -61,9 +69,8 @@ class McpCall(HttpCall, eq=False, kw_only=True):
     def _dispatch(self) -> None:
         try:
             self._parse()
-            if self.request.id is msgspec.UNSET:  # without sessions, no notification has an effect
-                self.finish()
-                self.exchange.respond(202, (), b"")
+            if self.request.id is msgspec.UNSET:
+                self._notify()
                 return
             messages.check_headers(self.request, self.exchange.headers)
             self._route()
@@ -71,6 +78,22 @@ class McpCall(HttpCall, eq=False, kw_only=True):
             self.reject(self.codec.method, error)
         else:
             super()._dispatch()
+
+    def _key(self, request_id: object) -> tuple[str, object]:
+        return self.exchange.headers.get(_SESSION, ""), request_id
+
+    def _notify(self) -> None:
+        call = self.catalog.running.get(self._key(self.request.params.request_id))
+        if call is not None and self.request.method == "notifications/cancelled":
+            self.dispatcher.cancel(call)
+        self.finish()
+        self.exchange.respond(202, (), b"")
+
+    def finish(self) -> None:
+        """Release the call's resources."""
+        if self.catalog.running.get(key := self._key(self.request.id)) is self:
+            del self.catalog.running[key]
+        super().finish()
 
     def _parse(self) -> None:
         body, self.body = bytes(self.body), b""
@@ -94,6 +117,8 @@ class McpCall(HttpCall, eq=False, kw_only=True):
                 problem = f"unknown tool {request.params.name!r:.200}; see tools/list"
                 raise ProtocolError(messages.INVALID_PARAMS, problem, 200, code=Code.UNIMPLEMENTED)
             self.tool, self.codec = tool, tool.codec
+            if headers.get(_SESSION) and not tool.spec.oneway:
+                self.catalog.running[self._key(request.id)] = self
         elif request.method not in ("tools/list", *others):
             status = (
                 404 if request.is_current else 200
@@ -136,24 +161,22 @@ class McpCall(HttpCall, eq=False, kw_only=True):
     def reply(self, method: ServedMethod, result: Any, /) -> Awaitable[None]:
         """Send the result of a tool, or the answer to another request."""
         if self.tool is None:
-            return self._describe(method)
+            return self._describe()
         if method.spec.kind.streams_out:
             return self._collect(self.tool, method, result)
         return self._respond(self.tool.result(self.prepared_body(method, result) or self._encode(result)))
 
-    async def _describe(self, method: ServedMethod) -> None:
+    async def _describe(self) -> None:
         catalog, asked, version = self.catalog, self.request.method, self.request.params.version
         result: Json = {"capabilities": {"tools": {}}}
         result |= {"instructions": catalog.instructions} if catalog.instructions else {}
         if asked == "tools/list":
-            call = Call(method.spec, (), self.deadline, self.metadata, None, self)
-            tools = [
-                each.listed for each in catalog.tools.values() if await catalog.resource.allows(call, each)
-            ]
-            result = {"tools": tools}
+            tools = await catalog.resource.allowed(current_call(), catalog.tools.values())
+            result = {"tools": [each.listed for each in tools]}
         elif asked == "initialize":
             version = version if version in messages.EARLIER else messages.EARLIER[0]
             result |= {"protocolVersion": version, "serverInfo": catalog.server_info}
+            self._add_headers([(_SESSION, secrets.token_hex(16))])
         else:
             result = {} if asked == "ping" else {"supportedVersions": messages.VERSIONS, **result}
         await self._respond(result | _CACHING if self.request.is_current else result)

@@ -36,6 +36,15 @@ class ToolMarker(Marker):
         if type(self.max_items) is not int or self.max_items < 1:
             raise InterfaceError(f"{self!r}: max_items must be a positive integer, got {self.max_items!r}")
 
+    def __call__(self, marked: F, /) -> F:
+        if isinstance(
+            marked, type
+        ):  # it would also expose the methods of subclasses and of other base classes
+            raise InterfaceError(
+                f"{self!r} cannot be applied to the class {marked.__name__}; mark each method"
+            )
+        return super().__call__(marked)
+
     def __repr__(self) -> str:
         return "@rpcfw.mcp.tool"
 
@@ -62,7 +71,7 @@ def tool(
     """Make a method a tool of the server's `Mcp` protocol. Its docstring tells the model what the tool does.
 
     Args:
-        function: The method. If you decorate a class, below ``@rpcfw.service``, all of its methods become tools.
+        function: The method.
         name: The name of the tool. Defaults to the name of the method.
         read_only: Whether to tell clients that the tool changes nothing. Defaults to True for a method with a GET route
             or ``@rpcfw.raft.reads``.

@@ -9,7 +9,7 @@ import base64
 import codecs
 import contextlib
 from collections.abc import Mapping
-from typing import Any, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
@@ -35,6 +35,9 @@ class ProtocolError(HttpError):
         self.number, self.data, self.code = number, data, code or self.code
 
 
+_Token = Annotated[str, msgspec.Meta(max_length=256)]
+
+
 class _Capabilities(msgspec.Struct):
     """A client's capabilities. No tool depends on them."""
 
@@ -44,7 +47,7 @@ class Meta(msgspec.Struct):
 
     version: str | None = msgspec.field(default=None, name=f"{PREFIX}protocolVersion")
     capabilities: _Capabilities | None = msgspec.field(default=None, name=f"{PREFIX}clientCapabilities")
-    progress_token: str | int | float | None = msgspec.field(default=None, name="progressToken")
+    progress_token: _Token | int | float | None = msgspec.field(default=None, name="progressToken")
     traceparent: str | None = None
     tracestate: str | None = None
     baggage: str | None = None
@@ -56,6 +59,7 @@ class Params(msgspec.Struct):
     name: str = ""
     arguments: msgspec.Raw = msgspec.Raw(b"{}")
     version: str = msgspec.field(default="", name="protocolVersion")
+    request_id: _Token | int | None = msgspec.field(default=None, name="requestId")
     meta: Meta = msgspec.field(default_factory=Meta, name="_meta")
 
 
@@ -64,7 +68,7 @@ class Request(msgspec.Struct):
 
     jsonrpc: Literal["2.0"]
     method: str
-    id: str | int | msgspec.UnsetType = msgspec.UNSET
+    id: _Token | int | msgspec.UnsetType = msgspec.UNSET
     params: Params = msgspec.field(default_factory=Params)
 
     @property

@@ -125,10 +125,11 @@ class Mcp(HttpProtocol):
 
     async def start(self, dispatcher: Dispatcher, /) -> None:
         """Start listening. Raises ValueError if another protocol on the same port has the endpoint's path."""
+        for http in (each for each in self._host.protocols if isinstance(each, Http)):
+            self._policy = self._own_policy.with_defaults(http.policy)
         for other in self._on_same_ports():
             taken = [*other.paths] if other is not self else []
             if isinstance(other, Http):
-                self._policy = self._own_policy.with_defaults(other.policy)
                 specs = [each.spec for each in dispatcher.methods.values() if other.exposes(each.spec)]
                 taken += [route.path for spec in specs for route in spec.markers if isinstance(route, Route)]
             if {self.path, f"{self.path}/"} & {*taken}:

@@ -18,7 +18,8 @@ from rpcfw.errors import InterfaceError
 
 _DIALECT: Final = "https://json-schema.org/draft/2020-12/schema"
 _DEFINITIONS: Final = "#/$defs/"
-_DATA: Final = ("const", "enum", "default", "examples")
+_KEPT: Final = ("$ref", "type", "required", "const", "enum", "title", "description", "contentEncoding")
+_SUBSCHEMAS: Final = ("items", "prefixItems", "additionalProperties", "anyOf", "oneOf", "allOf")
 
 
 class Tool:
@@ -56,7 +57,7 @@ class Tool:
             each.name: schemas.field(each.type, each.default, "validation") for each in operation.in_body
         }
         inputs = object_of(properties, [each.name for each in operation.in_body if each.default is REQUIRED])
-        output, self._is_wrapped = _output_schema(spec, self.max_items)
+        output, self._is_wrapped = _output_schema(spec)
         self.listed: Json = {
             "name": self.name,
             "description": spec.doc or spec.path,
@@ -100,12 +101,12 @@ def _resolved(schemas: Schemas, root: Json) -> Json:
     return {**root, "$defs": definitions} if definitions else root
 
 
-def _output_schema(spec: MethodSpec, max_items: int) -> tuple[Json, bool]:
+def _output_schema(spec: MethodSpec) -> tuple[Json, bool]:
     """Return the schema of a method's result, and whether it is wrapped. Before 2026-07-28, it must be an object."""
-    schemas = Schemas()
+    schemas = Schemas(guesses_serializers=False)
     result = schemas.of(spec.result, "serialization")
     if spec.kind.streams_out:
-        result = {"type": "array", "items": result, "maxItems": max_items}
+        result = {"type": "array", "items": result}
     whole = _resolved(schemas, result)
     if (reference := whole.pop("$ref", None)) is not None:
         name, definitions = reference.removeprefix(_DEFINITIONS), whole["$defs"]
@@ -117,16 +118,16 @@ def _output_schema(spec: MethodSpec, max_items: int) -> tuple[Json, bool]:
 
 
 def _portable(schema: Any) -> Any:
-    """Remove the keywords with which clients would reject a valid result, after the method has already run.
+    """Reduce a schema to its structure, because clients validate a result after the method has already run.
 
-    They assert formats, so a naive datetime would fail, and they compile patterns as JavaScript.
+    Constraints describe the input, so a default, a masked secret or a naive datetime can violate them.
     """
     if not isinstance(schema, dict):
         return [*map(_portable, schema)] if isinstance(schema, list) else schema
-    kept = {}
+    kept = {key: value for key, value in schema.items() if key in _KEPT}
     for key, value in schema.items():
         if key in ("properties", "$defs"):
             kept[key] = {name: _portable(part) for name, part in value.items()}
-        elif key not in ("format", "pattern", "patternProperties"):
-            kept[key] = value if key in _DATA else _portable(value)
+        elif key in _SUBSCHEMAS and not (key == "additionalProperties" and value is False):
+            kept["anyOf" if key == "oneOf" else key] = _portable(value)
     return kept

@@ -6,7 +6,7 @@ import jwt
 import pytest
 
 import rpcfw
-from rpcfw.auth import JwtTokens, Login, public, requires
+from rpcfw.auth import JwtTokens, Login, Principal, public, requires
 from rpcfw.mcp import Mcp, tool
 from rpcfw.middleware import only_for
 from tests.protocols.http.raw import serving
@@ -17,16 +17,19 @@ METADATA = "/.well-known/oauth-protected-resource/mcp"
 
 
 @rpcfw.service
-@tool
 class Orders:
     @public
+    @tool
     async def hours(self) -> None: ...
 
+    @tool
     async def get(self) -> None: ...
 
     @requires("admin", "orders:write")
+    @tool
     async def refund(self) -> None: ...
 
+    @tool
     async def relay(self) -> None:
         raise rpcfw.RpcError(rpcfw.Code.UNAUTHENTICATED, "the bank has rejected our token", executed=False)
 
@@ -134,3 +137,27 @@ def test_oauth_options_require_a_login():
 
     with pytest.raises(ValueError, match="no tool checks tokens"):
         rpcfw.serve(Open(), protocols=[Mcp(authorization_servers=[ISSUER])])
+
+
+@pytest.mark.parametrize("is_scoped", [False, True])
+async def test_a_listing_authenticates_once_with_the_metadata_of_earlier_middleware(is_scoped):
+    checked = []
+
+    def translate(handler):
+        return lambda call: handler(call.with_metadata({"user": call.metadata["x-api-key"]}))
+
+    def authenticate(call):
+        checked.append(call.metadata["user"])
+        return Principal(checked[-1])
+
+    check = only_for(Orders, Login(authenticate)) if is_scoped else Login(authenticate)
+    async with serving(Orders(), http=Mcp(), middleware=[translate, check]) as site:
+        response = await site.ask(*message("tools/list", {}, {"x-api-key": "ada"}))
+    assert [each["name"] for each in response.json()["result"]["tools"]] == ["hours", "get", "relay"]
+    assert checked == ["ada"]
+
+
+async def test_an_anonymous_caller_without_any_tool_is_asked_for_a_token():
+    async with serving(Orders(), http=Mcp(expose=["Orders/get"]), middleware=[LOGINS["scoped"]()]) as site:
+        response = await site.ask(*message("tools/list"))
+    assert (response.status, METADATA in response.headers["www-authenticate"]) == (401, True)

@@ -33,19 +33,22 @@ class address:  # the suite expects this name
 
 
 @rpcfw.service
-@tool
 class Fixtures:
+    @tool
     async def test_simple_text(self) -> str:
         return "This is a simple text response for testing."
 
+    @tool
     async def test_error_handling(self) -> str:
         raise rpcfw.RpcError(rpcfw.Code.ABORTED, "This tool intentionally returns an error for testing")
 
+    @tool
     async def test_tool_with_progress(self) -> AsyncIterator[int]:
         for percent in (0, 50, 100):
             yield percent
             await asyncio.sleep(0.05)
 
+    @tool
     async def json_schema_2020_12_tool(self, name: str, address: address) -> None: ...
 
 

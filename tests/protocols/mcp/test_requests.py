@@ -72,7 +72,6 @@ async def test_an_earlier_client_initializes_without_a_session(asked, chosen):
     async with serving(Jobs(), http=Mcp()) as site:
         response = await site.ask(*message("initialize", {"protocolVersion": asked}, version=asked))
         assert response.json()["result"]["protocolVersion"] == chosen
-        assert "mcp-session-id" not in response.headers
         notified = await site.ask("/mcp", {"jsonrpc": "2.0", "method": "notifications/initialized"})
         assert (notified.status, notified.body) == (202, b"")
         assert (await site.ask(*message("ping", version=chosen))).json() == {
@@ -91,6 +90,7 @@ INVALID = {  # the request, and the status, code and ID of the response
     "no ID": (("/mcp", CALL), 400, -32600, None),
     "null ID": (("/mcp", {**CALL, "id": None}), 400, -32600, None),
     "name": (message("tools/call", {"name": 5}), 400, -32602, 7),
+    "token": (tool_call("metadata", meta={"progressToken": "x" * 1000}), 400, -32602, 7),
     "method": (message("prompts/list"), 404, -32601, 7),
     "earlier method": (message("prompts/list", version=EARLIER), 200, -32601, 7),
     "version": (tool_call("metadata", version="2099-01-01"), 400, -32022, 7),
@@ -218,11 +218,13 @@ async def test_a_web_page_needs_an_allowed_origin(listen, host, origin, status):
     assert (response.status, jobs.ran) == (status, status == 200)
 
 
-async def test_its_own_origins_do_not_turn_off_the_host_check_of_http():
-    protocols = [Http(allowed_hosts=["shop.example"]), Mcp(cors_origins=["https://app.example"])]
+@pytest.mark.parametrize("listen", [None, "mem://agents"])
+async def test_its_own_origins_do_not_turn_off_the_host_check_of_http(listen):
+    protocols = [Http(allowed_hosts=["shop.example"]), Mcp(listen, cors_origins=["https://app.example"])]
     async with serving(Jobs(), protocols=protocols) as site:
+        connection = await site.connect(listen)
         for host, status in [("shop.example", 200), ("evil.example", 403)]:
-            assert (await site.ask(*tool_call("metadata", headers={"host": host}))).status == status
+            assert (await connection.ask(*tool_call("metadata", headers={"host": host}))).status == status
 
 
 @pytest.mark.parametrize("classes", [*itertools.permutations([Mcp, Http, Grpc]), (Grpc, Mcp), (Mcp, Grpc)])
@@ -264,3 +266,21 @@ async def test_a_mounted_application_serves_tools():
     async with inner.lifespan(), httpx.AsyncClient(transport=httpx.ASGITransport(app)) as client:
         response = await client.post("http://localhost/rpc/mcp", content=body, headers=headers)
     assert events(response.content)[2]["result"]["structuredContent"] == {"result": ["0", "1"]}
+
+
+async def test_an_earlier_client_cancels_only_its_own_call():
+    jobs, mcp = Jobs(), Mcp()
+    cancelled = {"jsonrpc": "2.0", "method": "notifications/cancelled", "params": {"requestId": 7}}
+    async with serving(jobs, http=mcp) as site:
+        responses = [await site.ask(*message("initialize", version=EARLIER)) for _ in range(2)]
+        own, other = ({"mcp-session-id": each.headers["mcp-session-id"]} for each in responses)
+        call = tool_call("count", {"to": 1, "then": "hang"}, own, version=EARLIER, meta={"progressToken": 1})
+        connection = await site.send(request(*call))
+        head = await connection.head()
+        for headers in (other, {}):
+            assert (await site.ask("/mcp", cancelled, headers)).status == 202
+        assert error_of((await site.ask(*tool_call("metadata", {}, other, version=EARLIER))).json()) is None
+        assert not jobs.closed
+        await site.ask("/mcp", cancelled, own)
+        assert error_of(events((await connection.response(head)).body)[-1])["code"] == "CANCELLED"
+    assert (jobs.closed, mcp._catalog.running) == (1, {})

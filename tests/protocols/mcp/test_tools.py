@@ -159,8 +159,8 @@ def test_a_transaction_step_cannot_be_a_tool(tmp_path):
 
 def test_a_server_needs_tools_with_distinct_names():
     @rpcfw.service
-    @tool
     class Index:
+        @tool
         async def search(self) -> None: ...
 
     with pytest.raises(rpcfw.InterfaceError, match=r"shop\.Catalog/search and Index/search are both"):
@@ -179,3 +179,42 @@ def test_a_server_needs_tools_with_distinct_names():
 def test_invalid_options_are_rejected(options):
     with pytest.raises(rpcfw.InterfaceError, match=next(iter(options))):
         tool(**options)
+
+
+def test_a_class_cannot_be_marked():
+    with pytest.raises(rpcfw.InterfaceError, match="mark each method"):
+        tool(Catalog)
+
+
+class Loose(pydantic.BaseModel):
+    price: float = pydantic.Field(19.99, multiple_of=0.01)
+    name: str = pydantic.Field("", min_length=1)
+    keys: set[Annotated[pydantic.SecretStr, pydantic.Field(min_length=12)]]
+    note: str | None = pydantic.Field(None, json_schema_extra={"nullable": True})
+    at: datetime.date = datetime.date(2026, 1, 2)
+
+    @pydantic.field_serializer("at")
+    def as_number(self, at):
+        return at.toordinal()
+
+
+class Sparse(pydantic.BaseModel):
+    note: str | None = None
+
+    @pydantic.model_serializer(mode="wrap")
+    def without_none(self, serialize):
+        return {name: value for name, value in serialize(self).items() if value is not None}
+
+
+@pytest.mark.parametrize("value", [Loose(keys={"a" * 12, "b" * 12}), Sparse()])
+async def test_an_output_schema_accepts_all_that_the_server_sends(value):
+    async def get(self):
+        return value
+
+    get.__annotations__["return"] = type(value)
+    async with serving(rpcfw.service(type("Api", (), {"get": tool(get)}))(), http=Mcp()) as site:
+        schema, response = (await listed(site))["get"]["outputSchema"], await site.ask(*tool_call("get"))
+    jsonschema.validate(response.json()["result"]["structuredContent"], schema)
+    assert "nullable" not in str(schema)
+    if isinstance(value, Loose):
+        assert schema["properties"]["keys"]["items"] == {"type": "string"}

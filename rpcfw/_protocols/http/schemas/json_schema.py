@@ -80,9 +80,14 @@ class _Definition:
 
 
 class Schemas:
-    """Builds the schemas of one OpenAPI document. Their references are valid only after `resolve`."""
+    """Builds the schemas of one OpenAPI document. Their references are valid only after `resolve`.
 
-    def __init__(self) -> None:
+    Args:
+        guesses_serializers: Whether a serializer without a return annotation is assumed to keep the type of its value.
+    """
+
+    def __init__(self, *, guesses_serializers: bool = True) -> None:
+        self._guesses = guesses_serializers
         self._definitions: dict[str, _Definition] = {}
         self._references: dict[tuple[Any, ...], str] = {}
         self._numbers = itertools.count()
@@ -195,7 +200,7 @@ class Schemas:
         from rpcfw._protocols.http.schemas.pydantic_schema import pydantic_schema
 
         prefix = f"#/pending/pydantic{next(self._numbers)}/"
-        schema = pydantic_schema(declared, mode, prefix, lambda custom: self.of(custom, mode))
+        schema = pydantic_schema(declared, mode, prefix, lambda custom: self.of(custom, mode), self._guesses)
         for name, definition in schema.pop("$defs", {}).items():
             self._definitions[prefix + name] = _Definition(name, mode, definition)
         return schema

@@ -15,11 +15,16 @@ _CUSTOM = "x-rpcfw-custom"
 
 
 def pydantic_schema(
-    declared: Any, mode: JsonSchemaMode, prefix: str, describe: Callable[[type], dict[str, Any]]
+    declared: Any,
+    mode: JsonSchemaMode,
+    prefix: str,
+    describe: Callable[[type], dict[str, Any]],
+    guesses: bool,
 ) -> dict[str, Any]:
     """Return the schema of a type. All models are in ``$defs``, and references to them start with `prefix`.
 
-    `describe` returns the schema of a registered class or an array.
+    `describe` returns the schema of a registered class or an array. Unless `guesses` is true, the result of a
+    serializer without a return annotation can be anything.
     """
     classes: list[type] = []
 
@@ -31,6 +36,14 @@ def pydantic_schema(
                 schema["cls"]
             )  # described later, because pydantic rejects references that it did not create
             return {_CUSTOM: len(classes) - 1}
+
+        def ser_schema(self, schema: Any) -> JsonSchemaValue | None:
+            described, module = (
+                super().ser_schema(schema),
+                getattr(schema.get("function"), "__module__", None),
+            )
+            is_custom = "function" in schema and not (module or "").startswith("pydantic.")
+            return {} if described is None and is_custom and not guesses else described
 
     def completed(part: Any) -> Any:
         if isinstance(part, list):
