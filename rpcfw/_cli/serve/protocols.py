@@ -72,7 +72,12 @@ class ProtocolOptions:
         if self.expose is not None and any(isinstance(one, BuiltinProtocol) for one in server.protocols):
             problem = f"--expose cannot be used because {target} already configures HTTP or gRPC"
             raise CommandError(f"{problem}; use expose=[...] there", Exit.USAGE)
-        for name, arguments in self._selected().items():
+        # A browser option must not turn on HTTP, which serves every method, beside the server's own tools.
+        is_for_tools = any(
+            hasattr(one, "tools") and isinstance(one, BuiltinProtocol) for one in server.protocols
+        )
+        is_for_tools &= not (self.http or self.http_listen or self.grpc or self.grpc_listen)
+        for name, arguments in dataclasses.replace(self, mcp=self.mcp or is_for_tools)._selected().items():
             cls = _class_of(name)
             if not any(isinstance(protocol, cls) for protocol in server.protocols):
                 server.reconfigure(protocols=[_create(name, arguments)])

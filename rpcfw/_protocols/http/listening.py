@@ -64,12 +64,19 @@ class HttpProtocol(BuiltinProtocol):
         """The paths that this protocol serves on a port that it shares, if it only serves fixed paths."""
         return ()
 
+    @property
+    def serves_all(self) -> bool:
+        """Whether this protocol serves every method of its server."""
+        return self._expose is None
+
     def attach(self, host: Host) -> None:
         """Store the resources of the server that uses this protocol."""
         self._host, self._listener, self._settings = host, None, {}
         self._specs = exposed_specs(host.specs, self._expose)
         for other in self._on_same_ports():
-            if (self._expose is None) != (other._expose is None):
+            if (self.serves_all and other._expose is not None) or (
+                other.serves_all and self._expose is not None
+            ):
                 names = " and ".join(sorted([type(self).__name__, type(other).__name__], reverse=True))
                 raise ValueError(
                     f"{names} share a port, so callers could use one to reach the methods that the other hides; "
@@ -122,11 +129,20 @@ class HttpProtocol(BuiltinProtocol):
                 )
             if self._host.shares_ports and not endpoint.port:
                 raise ValueError(f"several workers cannot share {endpoint.address}; use a fixed TCP port")
+            others = [
+                *self._host.endpoints(),
+                *(each.listen for each in self._host.protocols if each is not self),
+            ]
+            taken = [(each.host, each.port) for each in others if each and each.scheme in _TRANSPORTS]
+            if self._host.shares_ports and (endpoint.host, endpoint.port) in taken:  # binding would succeed
+                raise ValueError(
+                    f"two protocols listen at {endpoint.address}; to share a port, omit their own addresses"
+                )
             transport = self._host.transports[endpoint.scheme]
             self._listener = await transport.listen(
                 self.with_alpn(endpoint), lambda: self.accept_own(endpoint)
             )
-        elif self._expose is not None and self is self._on_same_ports()[0]:
+        elif self is next((each for each in self._on_same_ports() if each._expose is not None), None):
             for shared in self._host.endpoints():
                 if shared.scheme in _TRANSPORTS and not _is_loopback(shared.host):
                     get_logger("rpcfw").warning(

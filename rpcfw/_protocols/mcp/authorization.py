@@ -30,7 +30,7 @@ class ProtectedResource:
     """The MCP endpoint as an OAuth resource. See `Mcp` for the arguments.
 
     Attributes:
-        paths: The paths at which clients look for the metadata.
+        paths: The paths at which clients look for the metadata. Without an authorization server, there are none.
     """
 
     def __init__(self, path: str, url: str | None, servers: Sequence[str], scopes: Sequence[str]) -> None:
@@ -38,7 +38,7 @@ class ProtectedResource:
         _check(servers, "authorization_servers", _URL, "https://login.shop.example")
         _check(scopes, "scopes", _SCOPE, "orders:read")
         self._path, self._url, self._given, self._scopes = path, url, [*servers], [*scopes]
-        self.paths = {_WELL_KNOWN, _WELL_KNOWN + path, _WELL_KNOWN + urlsplit(url or "").path.rstrip("/")}
+        self.paths: set[str] = set()
         self._servers: list[str] = []
         self._middleware: Sequence[Any] = ()
 
@@ -49,6 +49,8 @@ class ProtectedResource:
         verifiers = [each for login in logins for each in getattr(login, "authenticators", ())]
         issuers = [issuer for each in verifiers for issuer in getattr(each, "_issuers", None) or ()]
         self._servers = self._given or [*filter(_URL.fullmatch, dict.fromkeys(issuers))]
+        suffixes = ("", self._path, urlsplit(self._url or "").path.rstrip("/"))
+        self.paths = {_WELL_KNOWN + suffix for suffix in suffixes if self._servers}
         if (self._given or self._scopes) and not logins:
             raise ValueError(
                 "Mcp has authorization_servers or scopes, but no tool checks tokens; add Login(...)"
@@ -60,8 +62,8 @@ class ProtectedResource:
 
     def serve(self, exchange: Exchange) -> None:
         """Respond to a request for the metadata."""
-        if not self._servers or exchange.method not in ("GET", "HEAD"):
-            send_error(exchange, HttpError(404, "this server names no OAuth authorization server"))
+        if exchange.method not in ("GET", "HEAD"):
+            send_error(exchange, HttpError(405, "use GET for this path", [("allow", "GET, HEAD")]))
             return
         document = {
             "resource": self._url or f"{self._origin(exchange)}{quote(exchange.root_path)}{self._path}",
@@ -96,8 +98,8 @@ class ProtectedResource:
 
     async def allowed(self, call: Call, tools: Iterable[Tool]) -> list[Tool]:
         """Return the tools that the caller of a listing may use. Raises RpcError if it should authenticate."""
-        applied = _logins(self._middleware, call.method) if call.principal.name else ()
-        callers: dict[int, Principal | RpcError] = dict.fromkeys(map(id, applied), call.principal)
+        applied = [*_logins(self._middleware, call.method)] if call.principal.name else []
+        callers: dict[int, Principal | RpcError] = {id(last): call.principal for last in applied[-1:]}
         found, missing = [], None
         for tool in tools:
             try:

@@ -135,11 +135,11 @@ class McpCall(HttpCall, eq=False, kw_only=True):
             self.metadata = metadata_of(kept | context, self.dispatcher.settings.max_metadata_bytes)
 
     def _read(self, method: ServedMethod) -> tuple[Any, ...]:
-        if self.tool is None or self.body == b"null":
-            self.body = b"{}"
-        else:
-            self.tool.check_names(bytes(self.body))
-        return super()._read(method)
+        body, self.body = b"{}" if self.body == b"null" else bytes(self.body), b""
+        if self.tool is None:
+            return ()
+        self.tool.check_names(body)
+        return self.codec.arguments((), "", body, self.content_type)
 
     # The response
 

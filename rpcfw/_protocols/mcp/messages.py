@@ -45,7 +45,7 @@ class _Capabilities(msgspec.Struct):
 class Meta(msgspec.Struct):
     """The entries of ``_meta`` that the server uses."""
 
-    version: str | None = msgspec.field(default=None, name=f"{PREFIX}protocolVersion")
+    version: _Token | None = msgspec.field(default=None, name=f"{PREFIX}protocolVersion")
     capabilities: _Capabilities | None = msgspec.field(default=None, name=f"{PREFIX}clientCapabilities")
     progress_token: _Token | int | float | None = msgspec.field(default=None, name="progressToken")
     traceparent: str | None = None
@@ -78,7 +78,7 @@ class Request(msgspec.Struct):
 
 
 class _Identified(msgspec.Struct):
-    id: str | int
+    id: _Token | int
 
 
 _decode: Final = msgspec.json.Decoder(Request).decode

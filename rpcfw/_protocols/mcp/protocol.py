@@ -42,8 +42,9 @@ class Mcp(HttpProtocol):
         url: The URL at which clients reach the endpoint, for OAuth. By default, it follows from each request.
         authorization_servers: The URLs from which clients get tokens. Defaults to the issuers of `JwtTokens`.
         scopes: The OAuth scopes that clients request.
-        cors_origins: The origins that may call the endpoint from a browser. Defaults to those of `Http`.
-        allowed_hosts: The names to accept in the Host header. Defaults to those of `Http`.
+        cors_origins: The origins that may call the endpoint from a browser. Defaults to those that an `Http` on the
+            same port lists, without ``"*"``.
+        allowed_hosts: The names to accept in the Host header. They have the same default as `cors_origins`.
         cors_credentials: Whether the origins in `cors_origins` may send cookies.
         expose: The services and methods whose tools to serve. See `Http`.
         trusted_proxies: The proxies that may report the caller's address and scheme. See `Http`.
@@ -80,7 +81,9 @@ class Mcp(HttpProtocol):
         check_instance(instructions, "instructions", str, '"Prices are in cents."')
         self.path, self._name, self._instructions = path, name, instructions
         self._resource = ProtectedResource(path, url, authorization_servers, scopes)
-        self._policy = self._own_policy = BrowserPolicy(cors_origins, allowed_hosts, cors_credentials)
+        self._policy = self._own_policy = BrowserPolicy(
+            cors_origins, allowed_hosts, cors_credentials, is_mcp=True
+        )
         self._catalog: Catalog
 
     @property
@@ -92,6 +95,11 @@ class Mcp(HttpProtocol):
     def tools(self) -> Sequence[str]:
         """The names of the tools. Available once the server has been created."""
         return [*self._catalog.tools]
+
+    @property
+    def serves_all(self) -> bool:
+        """Always False, because only marked methods are tools."""
+        return False
 
     def attach(self, host: Host) -> None:
         """Build the tools of a server. Raises InterfaceError if there is none, or if one is invalid."""
@@ -125,15 +133,16 @@ class Mcp(HttpProtocol):
 
     async def start(self, dispatcher: Dispatcher, /) -> None:
         """Start listening. Raises ValueError if another protocol on the same port has the endpoint's path."""
-        for http in (each for each in self._host.protocols if isinstance(each, Http)):
-            self._policy = self._own_policy.with_defaults(http.policy)
         for other in self._on_same_ports():
-            taken = [*other.paths] if other is not self else []
+            taken = [other.path] if isinstance(other, Mcp) and other is not self else []
             if isinstance(other, Http):
+                self._policy = self._own_policy.with_defaults(other.policy)
                 specs = [each.spec for each in dispatcher.methods.values() if other.exposes(each.spec)]
                 taken += [route.path for spec in specs for route in spec.markers if isinstance(route, Route)]
-            if {self.path, f"{self.path}/"} & {*taken}:
-                raise ValueError(f"the path {self.path} is already in use; pass another one as Mcp(path=...)")
+            if both := sorted({*self.paths} & {*taken}):
+                raise ValueError(
+                    f"the path {both[0]} is already in use; remove its route, or move MCP with path= or listen="
+                )
         await super().start(dispatcher)
 
     def accept(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol | None:
@@ -145,7 +154,7 @@ class Mcp(HttpProtocol):
         """Handle an HTTP request."""
         if self._proxies is not None:
             self._proxies.apply(exchange)
-        if not self._policy.allows(exchange, checks_every_origin=True):
+        if not self._policy.allows(exchange):
             return
         if exchange.path in self._resource.paths:
             self._resource.serve(exchange)

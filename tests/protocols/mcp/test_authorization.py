@@ -161,3 +161,14 @@ async def test_an_anonymous_caller_without_any_tool_is_asked_for_a_token():
     async with serving(Orders(), http=Mcp(expose=["Orders/get"]), middleware=[LOGINS["scoped"]()]) as site:
         response = await site.ask(*message("tools/list"))
     assert (response.status, METADATA in response.headers["www-authenticate"]) == (401, True)
+
+
+async def test_each_of_two_logins_judges_its_own_caller():
+    @rpcfw.service
+    class Stock:
+        @tool
+        async def count(self) -> None: ...
+
+    gateway = Login(lambda call: Principal("proxy", frozenset(["proxy"])), rules={Stock: requires("proxy")})
+    async with serving(Stock(), http=Mcp(), middleware=[gateway, login()]) as site:
+        assert (await site.ask(*message("tools/list", {}, bearer()))).json()["result"]["tools"]

@@ -11,6 +11,9 @@ import httpx
 import pytest
 
 import rpcfw
+from examples.ports import free_port
+from rpcfw._cli.output import CommandError
+from rpcfw._cli.serve.protocols import ProtocolOptions
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from rpcfw.mcp import Mcp, tool
@@ -88,6 +91,7 @@ INVALID = {  # the request, and the status, code and ID of the response
     "nesting": (("/mcp", b'{"a":' + b"[" * 50_000), 400, -32700, None),
     "batch": (("/mcp", [{**CALL, "id": 7}]), 400, -32600, None),
     "no ID": (("/mcp", CALL), 400, -32600, None),
+    "long ID": (("/mcp", {**CALL, "id": "x" * 1000}), 400, -32600, None),
     "null ID": (("/mcp", {**CALL, "id": None}), 400, -32600, None),
     "name": (message("tools/call", {"name": 5}), 400, -32602, 7),
     "token": (tool_call("metadata", meta={"progressToken": "x" * 1000}), 400, -32602, 7),
@@ -218,13 +222,54 @@ async def test_a_web_page_needs_an_allowed_origin(listen, host, origin, status):
     assert (response.status, jobs.ran) == (status, status == 200)
 
 
-@pytest.mark.parametrize("listen", [None, "mem://agents"])
-async def test_its_own_origins_do_not_turn_off_the_host_check_of_http(listen):
-    protocols = [Http(allowed_hosts=["shop.example"]), Mcp(listen, cors_origins=["https://app.example"])]
+async def test_its_own_origins_do_not_turn_off_the_host_check_of_http():
+    protocols = [Http(allowed_hosts=["shop.example"]), Mcp(cors_origins=["https://app.example"])]
     async with serving(Jobs(), protocols=protocols) as site:
-        connection = await site.connect(listen)
         for host, status in [("shop.example", 200), ("evil.example", 403)]:
-            assert (await connection.ask(*tool_call("metadata", headers={"host": host}))).status == status
+            assert (await site.ask(*tool_call("metadata", headers={"host": host}))).status == status
+
+
+@pytest.mark.parametrize(
+    ("listen", "hosts", "origins"),
+    [(None, "*", "*"), ("127.0.0.1:0", "shop.example", "https://shop.example")],
+)
+async def test_it_inherits_no_wildcards_and_nothing_from_another_port(listen, hosts, origins):
+    mcp = Mcp(listen)
+    protocols = [Http(allowed_hosts=[hosts], cors_origins=[origins]), mcp]
+    async with serving(Jobs(), listen="tcp://127.0.0.1:0", protocols=protocols) as site:
+        connection = await site.connect(mcp.endpoints[0].replace("http", "tcp"))
+        for headers in ({"host": "shop.example"}, {"origin": "https://shop.example"}):
+            assert (
+                "add it to Mcp("
+                in (await connection.ask(*tool_call("metadata", {}, headers))).json()["message"]
+            )
+
+
+async def test_the_query_string_is_not_an_argument():
+    async with serving(Jobs(), http=Mcp()) as site:
+        response = await site.ask("/mcp?to=2", *tool_call("count", {"to": 1})[1:])
+    assert response.json()["result"]["structuredContent"] == {"result": ["0"]}
+
+
+async def test_workers_reject_two_protocols_at_one_address():
+    address = f"127.0.0.1:{free_port()}"
+    server = rpcfw.serve(
+        Jobs(), listen=f"tcp://127.0.0.1:{free_port()}", protocols=[Http(address), Mcp(address)]
+    )
+    server.reconfigure(share_ports=True)
+    with pytest.raises(ValueError, match="two protocols listen at"):
+        async with server:
+            pass
+
+
+@pytest.mark.parametrize(
+    "option", [{"allowed_hosts": ["shop.example"]}, {"cors_origins": ["https://shop.example"]}]
+)
+def test_a_browser_option_of_the_command_line_does_not_turn_on_http(option):
+    with pytest.raises(CommandError, match=r"already configures MCP; use Mcp\("):
+        ProtocolOptions(**option).apply(rpcfw.serve(Jobs(), protocols=[Mcp()]), "app.py")
+    ProtocolOptions(mcp=True, **option).apply(server := rpcfw.serve(Jobs()), "app.py")
+    assert [*map(type, server.protocols)] == [Mcp]
 
 
 @pytest.mark.parametrize("classes", [*itertools.permutations([Mcp, Http, Grpc]), (Grpc, Mcp), (Mcp, Grpc)])
@@ -260,11 +305,12 @@ async def test_its_own_address_only_serves_tools():
 
 
 async def test_a_mounted_application_serves_tools():
-    app, inner = fastapi.FastAPI(), rpcfw.http.asgi(Jobs(), protocols=[Mcp()])
+    app, inner = fastapi.FastAPI(), rpcfw.http.asgi(Jobs(), http=Http(expose=[]), protocols=[Mcp()])
     app.mount("/rpc", inner)
     _, body, headers = tool_call("count", {"to": 2}, meta={"progressToken": 1})
     async with inner.lifespan(), httpx.AsyncClient(transport=httpx.ASGITransport(app)) as client:
         response = await client.post("http://localhost/rpc/mcp", content=body, headers=headers)
+        assert (await client.post("http://localhost/rpc/shop.Jobs/crash", json={})).status_code == 404
     assert events(response.content)[2]["result"]["structuredContent"] == {"result": ["0", "1"]}
 
 

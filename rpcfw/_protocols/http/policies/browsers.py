@@ -28,12 +28,21 @@ class BrowserPolicy:
         cors_origins: The origins that may call the server from a browser.
         allowed_hosts: The names that the Host header may contain.
         credentials: Whether the origins may send cookies.
+        is_mcp: Whether to reject every other origin, as MCP requires, even if a browser would ask for permission.
 
     Raises:
         ValueError: An origin or a host is invalid.
     """
 
-    def __init__(self, cors_origins: Sequence[str], allowed_hosts: Sequence[str], credentials: bool) -> None:
+    def __init__(
+        self,
+        cors_origins: Sequence[str],
+        allowed_hosts: Sequence[str],
+        credentials: bool,
+        *,
+        is_mcp: bool = False,
+    ) -> None:
+        self._is_mcp, self._owner = is_mcp, "Mcp" if is_mcp else "Http"
         self._origins = _checked(cors_origins, "cors_origins", _ORIGIN, "https://shop.example")
         self._hosts = _checked(allowed_hosts, "allowed_hosts", _HOST, "api.shop.example")
         if credentials and ("*" in self._origins or not self._origins):
@@ -48,21 +57,19 @@ class BrowserPolicy:
         self._allows_host = functools.lru_cache(maxsize=16)(self._check_host)
 
     def with_defaults(self, other: BrowserPolicy) -> BrowserPolicy:
-        """Return a policy that takes the origins and the hosts from another one, unless this one has its own."""
-        cors = self if self._origins else other
-        return BrowserPolicy([*cors._origins], [*(self._hosts or other._hosts)], cors._credentials)
+        """Return a policy that takes the origins and the hosts that another one names, unless this one has its own."""
+        origins, hosts = self._origins or other._origins - {"*"}, self._hosts or other._hosts - {"*"}
+        credentials = self._credentials if self._origins else other._credentials
+        return BrowserPolicy([*origins], [*hosts], credentials, is_mcp=self._is_mcp)
 
-    def allows(self, exchange: Exchange, checks_every_origin: bool = False) -> bool:
-        """Return whether the application should handle a request. If not, a response has already been sent.
-
-        With `checks_every_origin`, an origin that is not listed must be an allowed host, even on a public address.
-        """
+    def allows(self, exchange: Exchange) -> bool:
+        """Return whether the application should handle a request. If not, a response has already been sent."""
         headers = exchange.headers
         if self not in exchange.memo:
             if (exchange.is_loopback or self._hosts) and not self._allows_host(
                 headers.get("host", "localhost")
             ):
-                fix = "add it to Http(allowed_hosts=[...]) or pass --allowed-host"
+                fix = f"add it to {self._owner}(allowed_hosts=[...]) or pass --allowed-host"
                 send_error(
                     exchange, HttpError(403, f"the host {headers['host']!r:.100} is not allowed; {fix}")
                 )
@@ -76,12 +83,12 @@ class BrowserPolicy:
         is_preflight = exchange.method == "OPTIONS" and "access-control-request-method" in headers
         is_open, is_listed = "*" in self._origins, self._is_listed(origin)
         is_denied = not is_open if is_preflight else _is_forged(exchange, origin, is_open)
-        if checks_every_origin and "origin" in headers and not is_open:
+        if self._is_mcp and "origin" in headers and not is_open:
             host = origin.partition("://")[2]
             is_own = host == headers.get("host", "").lower() and self._allows_host(host)
             is_denied |= not (is_own or exchange.parent_allows(origin, "cookie" in headers))
         if is_denied and not is_listed:
-            fix = "add it to Http(cors_origins=[...]) or pass --cors-origin"
+            fix = f"add it to {self._owner}(cors_origins=[...]) or pass --cors-origin"
             send_error(exchange, HttpError(403, f"the origin {origin!r:.100} is not allowed; {fix}"))
             return False
         if is_open or is_listed:
