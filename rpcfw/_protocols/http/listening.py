@@ -47,6 +47,7 @@ class HttpProtocol(BuiltinProtocol):
         self._specs: Sequence[ServiceSpec] = ()
         self.listen = None if listen is None else _parse_address(listen, self.schemes)
         self._host: Host
+        self._is_serving = False
         self._listener: Listener | None = None
         self._settings: dict[Endpoint, HttpSettings] = {}
 
@@ -71,6 +72,8 @@ class HttpProtocol(BuiltinProtocol):
 
     def attach(self, host: Host) -> None:
         """Store the resources of the server that uses this protocol."""
+        if self._is_serving:
+            raise self._shared_error()
         self._host, self._listener, self._settings = host, None, {}
         self._specs = exposed_specs(host.specs, self._expose)
         for other in self._on_same_ports():
@@ -83,6 +86,10 @@ class HttpProtocol(BuiltinProtocol):
                     "pass expose= to both, or give one its own address"
                 )
             self._proxies, other._proxies = self._proxies or other._proxies, other._proxies or self._proxies
+
+    def _shared_error(self) -> ValueError:
+        name = type(self).__name__
+        return ValueError(f"this {name} object belongs to another server; pass a new {name}() to each server")
 
     def _on_same_ports(self) -> list[HttpProtocol]:
         others = self._host.protocols if self.listen is None else ()
@@ -122,6 +129,9 @@ class HttpProtocol(BuiltinProtocol):
 
     async def start(self, dispatcher: Dispatcher, /) -> None:
         """Listen on the protocol's own endpoint, if it has one."""
+        if dispatcher is not self._host.dispatcher:
+            raise self._shared_error()
+        self._is_serving = True
         if (endpoint := self.listen) is not None:
             if endpoint.scheme not in self._host.transports:
                 raise ValueError(
@@ -129,15 +139,8 @@ class HttpProtocol(BuiltinProtocol):
                 )
             if self._host.shares_ports and not endpoint.port:
                 raise ValueError(f"several workers cannot share {endpoint.address}; use a fixed TCP port")
-            others = [
-                *self._host.endpoints(),
-                *(each.listen for each in self._host.protocols if each is not self),
-            ]
-            taken = [(each.host, each.port) for each in others if each and each.scheme in _TRANSPORTS]
-            if self._host.shares_ports and (endpoint.host, endpoint.port) in taken:  # binding would succeed
-                raise ValueError(
-                    f"two protocols listen at {endpoint.address}; to share a port, omit their own addresses"
-                )
+            if self._host.shares_ports:  # binding would succeed even if the address is taken
+                await self._check_free(endpoint)
             transport = self._host.transports[endpoint.scheme]
             self._listener = await transport.listen(
                 self.with_alpn(endpoint), lambda: self.accept_own(endpoint)
@@ -150,6 +153,20 @@ class HttpProtocol(BuiltinProtocol):
                         "give HTTP and gRPC their own addresses, or publish this one only through a proxy",
                         shared.address,
                     )
+
+    async def _check_free(self, endpoint: Endpoint) -> None:
+        async def addresses(at: Endpoint) -> set[object]:
+            return {each[4][0] for each in await asyncio.get_running_loop().getaddrinfo(at.host, at.port)}
+
+        for other in (
+            *self._host.endpoints(),
+            *(each.listen for each in self._host.protocols if each is not self),
+        ):
+            is_same_port = other is not None and other.scheme in _TRANSPORTS and other.port == endpoint.port
+            if other and is_same_port and await addresses(other) & await addresses(endpoint):
+                raise ValueError(
+                    f"two protocols listen at {endpoint.address}; to share a port, omit their own addresses"
+                )
 
     def _is_request(self, first: bytes) -> bool:
         """Return whether the first bytes on one of the server's ports start a request for this protocol."""
@@ -167,6 +184,7 @@ class HttpProtocol(BuiltinProtocol):
 
     async def close(self) -> None:
         """Close the listener and all connections."""
+        self._is_serving = False
         if self._listener is not None:
             self._listener.close()
         await self._host.connections.close()

@@ -72,10 +72,10 @@ class ProtectedResource:
         } | ({"scopes_supported": self._scopes} if self._scopes else {})
         exchange.respond(200, JSON_HEADERS, msgspec.json.encode(document))
 
-    def challenge(self, exchange: Exchange, status: int, method: MethodSpec | None) -> str:
+    def challenge(self, exchange: Exchange, status: int, method: MethodSpec) -> str:
         """Return the WWW-Authenticate header for a response with status 401 or 403."""
         fields = {"error": "invalid_token"} if status == 401 and "authorization" in exchange.headers else {}
-        if status == 403 and method is not None:
+        if status == 403:
             logins = [each for each in _logins(self._middleware, method) if isinstance(each, Login)]
             needed = [
                 {*roles} & {*self._scopes} for each in logins for roles in each._find_roles(method) or ()
@@ -131,7 +131,7 @@ class ProtectedResource:
                     callers[id(login)] = error
             if isinstance(caller := callers[id(login)], RpcError):
                 raise caller
-            for roles in filter(caller.roles.isdisjoint, needed):
+            if roles := next((each for each in needed if caller.roles.isdisjoint(each)), None):
                 raise missing_role(method.path, roles, caller)
 
 

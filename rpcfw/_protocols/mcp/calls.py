@@ -127,7 +127,8 @@ class McpCall(HttpCall, eq=False, kw_only=True):
         self.timeout_s = (
             timeout_of(headers[TIMEOUT]) if TIMEOUT in headers else self.codec.method.spec.timeout_s
         )
-        context = {"traceparent": meta.traceparent, "tracestate": meta.tracestate, "baggage": meta.baggage}
+        baggage = meta.baggage and ",".join(filter(None, [meta.baggage, headers.get("baggage")]))
+        context = {"traceparent": meta.traceparent, "tracestate": meta.tracestate, "baggage": baggage}
         if context := {name: value for name, value in context.items() if value}:
             kept = {
                 name: value for name, value in headers.items() if name != "tracestate" or not meta.traceparent
@@ -248,9 +249,7 @@ class McpCall(HttpCall, eq=False, kw_only=True):
                 self._with_result({"content": [{"type": "text", "text": body.decode()}], "isError": True}),
             )
         if status in (401, 403):
-            challenge = self.catalog.resource.challenge(
-                self.exchange, status, self.tool.spec if self.tool else None
-            )
+            challenge = self.catalog.resource.challenge(self.exchange, status, self.codec.method.spec)
             headers.append(("www-authenticate", challenge))
         data = msgspec.json.decode(body)
         described = {"code": status, "message": data.pop("message"), "data": data}

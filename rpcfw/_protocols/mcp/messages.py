@@ -113,8 +113,8 @@ def check_headers(request: Request, headers: Mapping[str, str]) -> None:
     name = request.params.name if request.method == "tools/call" else None
     mirrored = {"MCP-Protocol-Version": meta.version, "Mcp-Method": request.method, "Mcp-Name": name}
     for key, value in mirrored.items():
-        given = headers.get(key.lower())
-        if value is not None and (is_current or given is not None) and _unescaped(given) != value:
+        given = _unescaped(headers.get("mcp-name")) if key == "Mcp-Name" else headers.get(key.lower())
+        if value is not None and (is_current or given is not None) and given != value:
             raise ProtocolError(
                 HEADER_MISMATCH, f"the header {key} must be {value!r:.100}, got {given!r:.100}"
             )

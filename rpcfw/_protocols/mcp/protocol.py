@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import re
 from collections.abc import Collection, Sequence
 
@@ -116,6 +117,7 @@ class Mcp(HttpProtocol):
             raise InterfaceError(
                 f"MCP has no tools to serve; mark at least one{exposed} method with @rpcfw.mcp.tool"
             )
+        self._resource = copy.copy(self._resource)  # copies of this protocol must not share it
         self._resource.attach(host.middleware, [tool.spec for tool in tools.values()])
         services = [
             each for each in self._specs if any(tool.spec.service == each.name for tool in tools.values())

@@ -18,7 +18,7 @@ from rpcfw.errors import InterfaceError
 
 _DIALECT: Final = "https://json-schema.org/draft/2020-12/schema"
 _DEFINITIONS: Final = "#/$defs/"
-_KEPT: Final = ("$ref", "type", "required", "const", "enum", "title", "description", "contentEncoding")
+_KEPT: Final = ("$ref", "type", "const", "enum", "title", "description", "contentEncoding")
 _SUBSCHEMAS: Final = ("items", "prefixItems", "additionalProperties", "anyOf", "oneOf", "allOf")
 
 
@@ -120,7 +120,8 @@ def _output_schema(spec: MethodSpec) -> tuple[Json, bool]:
 def _portable(schema: Any) -> Any:
     """Reduce a schema to its structure, because clients validate a result after the method has already run.
 
-    Constraints describe the input, so a default, a masked secret or a naive datetime can violate them.
+    Constraints describe the input, so a default, a masked secret or a naive datetime can violate them. No field is
+    required, because a client keeps the schema while a deployment adds or removes fields.
     """
     if not isinstance(schema, dict):
         return [*map(_portable, schema)] if isinstance(schema, list) else schema

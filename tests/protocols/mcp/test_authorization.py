@@ -172,3 +172,10 @@ async def test_each_of_two_logins_judges_its_own_caller():
     gateway = Login(lambda call: Principal("proxy", frozenset(["proxy"])), rules={Stock: requires("proxy")})
     async with serving(Stock(), http=Mcp(), middleware=[gateway, login()]) as site:
         assert (await site.ask(*message("tools/list", {}, bearer()))).json()["result"]["tools"]
+
+
+async def test_a_missing_scope_for_connecting_is_named():
+    check = login(rules={rpcfw.Reflection: requires("mcp")})
+    async with serving(Orders(), http=Mcp(scopes=["mcp"]), middleware=[check]) as site:
+        response = await site.ask(*message("server/discover", {}, bearer()))
+    assert 'error="insufficient_scope", scope="mcp"' in response.headers["www-authenticate"]

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 import fastapi
 import httpx
 import pytest
+from fastapi.middleware.cors import CORSMiddleware
 
 import rpcfw
 from examples.ports import free_port
@@ -102,6 +103,12 @@ INVALID = {  # the request, and the status, code and ID of the response
     "no _meta": (("/mcp", {**CALL, "id": 7}, {"mcp-protocol-version": CURRENT}), 400, -32602, 7),
     "other name": (tool_call("metadata", headers={"mcp-name": "crash"}), 400, -32020, 7),
     "earlier name": (tool_call("metadata", headers={"mcp-name": "crash"}, version=EARLIER), 400, -32020, 7),
+    "encoded method": (
+        tool_call("metadata", headers={"mcp-method": "=?base64?dG9vbHMvY2FsbA==?="}),
+        400,
+        -32020,
+        7,
+    ),
     "other version": (tool_call("metadata", headers={"mcp-protocol-version": EARLIER}), 400, -32020, 7),
     **{
         f"no {name}": (tool_call("metadata", headers={name: None}), 400, -32020, 7)
@@ -136,13 +143,17 @@ async def test_the_size_limit_applies_to_chunked_and_compressed_bodies():
 async def test_headers_and_the_trace_context_become_metadata():
     headers = {
         "tenant": "ada",
+        "baggage": "a=1",
         "traceparent": "old",
         "tracestate": "a=1",
         "mcp-name": "=?base64?bWV0YWRhdGE=?=",
     }
     async with serving(Jobs(), http=Mcp()) as site:
-        response = await site.ask(*tool_call("metadata", headers=headers, meta={"traceparent": "new"}))
+        response = await site.ask(
+            *tool_call("metadata", headers=headers, meta={"traceparent": "new", "baggage": "b=2"})
+        )
     seen = response.json()["result"]["structuredContent"]
+    assert seen["baggage"] == "b=2,a=1"
     assert (seen["tenant"], seen["traceparent"], seen.get("tracestate")) == ("ada", "new", None)
     assert (response.status, response.headers["shelf"], response.headers["content-type"]) == (
         200,
@@ -254,7 +265,9 @@ async def test_the_query_string_is_not_an_argument():
 async def test_workers_reject_two_protocols_at_one_address():
     address = f"127.0.0.1:{free_port()}"
     server = rpcfw.serve(
-        Jobs(), listen=f"tcp://127.0.0.1:{free_port()}", protocols=[Http(address), Mcp(address)]
+        Jobs(),
+        listen=f"tcp://127.0.0.1:{free_port()}",
+        protocols=[Http(address), Mcp(address.replace("127.0.0.1", "localhost"))],
     )
     server.reconfigure(share_ports=True)
     with pytest.raises(ValueError, match="two protocols listen at"):
@@ -330,3 +343,33 @@ async def test_an_earlier_client_cancels_only_its_own_call():
         await site.ask("/mcp", cancelled, own)
         assert error_of(events((await connection.response(head)).body)[-1])["code"] == "CANCELLED"
     assert (jobs.closed, mcp._catalog.running) == (1, {})
+
+
+async def test_mounted_applications_can_share_their_options_but_not_a_wildcard_origin():
+    app, mcp, jobs = fastapi.FastAPI(), Mcp(), [Jobs(), Jobs()]
+    app.add_middleware(CORSMiddleware, allow_origins=["*"])
+    first, second = (rpcfw.http.asgi(each, protocols=[mcp]) for each in jobs)
+    app.mount("/first", first)
+    _, body, headers = tool_call("metadata")
+    async with (
+        first.lifespan(),
+        second.lifespan(),
+        httpx.AsyncClient(transport=httpx.ASGITransport(app)) as client,
+    ):
+        for origin, status in [({}, 200), ({"origin": "https://evil.example"}, 403)]:
+            response = await client.post("http://localhost/first/mcp", content=body, headers=headers | origin)
+            assert response.status_code == status
+    assert [each.ran for each in jobs] == [1, 0]
+
+
+@pytest.mark.parametrize("cls", [Mcp, Http, Grpc])
+async def test_two_servers_cannot_use_one_protocol_object_at_once(cls):
+    protocols = [cls()]
+    first, second = (rpcfw.serve(Jobs(), listen="mem://a", protocols=protocols) for _ in range(2))
+    with pytest.raises(ValueError, match="belongs to another server"):
+        await first.start()
+    async with second:
+        with pytest.raises(ValueError, match="belongs to another server"):
+            rpcfw.serve(Jobs(), protocols=protocols)
+    async with rpcfw.serve(Jobs(), listen="mem://a", protocols=protocols):
+        assert protocols[0].endpoints

@@ -216,5 +216,6 @@ async def test_an_output_schema_accepts_all_that_the_server_sends(value):
         schema, response = (await listed(site))["get"]["outputSchema"], await site.ask(*tool_call("get"))
     jsonschema.validate(response.json()["result"]["structuredContent"], schema)
     assert "nullable" not in str(schema)
+    jsonschema.validate({}, schema)  # from a later version without these fields
     if isinstance(value, Loose):
         assert schema["properties"]["keys"]["items"] == {"type": "string"}

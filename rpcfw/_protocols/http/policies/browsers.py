@@ -86,7 +86,7 @@ class BrowserPolicy:
         if self._is_mcp and "origin" in headers and not is_open:
             host = origin.partition("://")[2]
             is_own = host == headers.get("host", "").lower() and self._allows_host(host)
-            is_denied |= not (is_own or exchange.parent_allows(origin, "cookie" in headers))
+            is_denied |= not (is_own or exchange.parent_allows(origin, has_credentials=True))  # no "*"
         if is_denied and not is_listed:
             fix = f"add it to {self._owner}(cors_origins=[...]) or pass --cors-origin"
             send_error(exchange, HttpError(403, f"the origin {origin!r:.100} is not allowed; {fix}"))
