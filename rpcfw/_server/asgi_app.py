@@ -60,12 +60,7 @@ class AsgiApp:
 
     def _create(self) -> tuple[Server, Http]:
         http = copy.copy(self._http)
-        # Each event loop has its own server, and so needs its own copy of the protocols whose paths `http` passes on.
-        others = [
-            copy.copy(each) if getattr(each, "paths", None) else each
-            for each in self._options.get("protocols", ())
-        ]
-        options = {"listen": [], **self._options, "protocols": [http, *others]}
+        options = {"listen": [], **self._options, "protocols": [http, *self._options.get("protocols", ())]}
         transactions = options.pop("transactions", None)
         return (serve if transactions is None else transactions.serve)(
             *self._implementations, **options

@@ -300,10 +300,13 @@ class Server:
             self._dispatcher.dev = True
 
     def _add_protocols(self, protocols: Sequence[ServerProtocol]) -> None:
-        for protocol in protocols:
+        own: list[Any] = [
+            each.for_server() if isinstance(each, BuiltinProtocol) else each for each in protocols
+        ]
+        for protocol in own:
             if isinstance(protocol, BuiltinProtocol):
                 self._host.add(protocol)
-        self.protocols = self._drain.protocols = (*self.protocols, *protocols)
+        self.protocols = self._drain.protocols = (*self.protocols, *own)
 
     def _add_builtin(self, implementation: Any) -> None:
         """Serve a service that authenticates its own callers. It bypasses the middleware, and is not registered."""

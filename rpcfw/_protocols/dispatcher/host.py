@@ -7,7 +7,7 @@ import asyncio
 import contextlib
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, Protocol, Self
 
 from rpcfw._core.endpoint import ALPN, Endpoint
 from rpcfw._core.interface import ServiceSpec
@@ -78,6 +78,10 @@ class BuiltinProtocol(abc.ABC):
         if endpoint.scheme != "tls" or not self.alpn:
             return endpoint
         return dataclasses.replace(endpoint, labels={**endpoint.labels, ALPN: ",".join(self.alpn)})
+
+    def for_server(self) -> Self:
+        """Return the object that a new server attaches."""
+        return self
 
     @abc.abstractmethod
     def attach(self, host: Host) -> None:

@@ -43,11 +43,10 @@ class HttpProtocol(BuiltinProtocol):
                 f"expose must be a list; use expose=[{getattr(expose, '__name__', repr(expose))}]"
             )
         self._expose = None if expose is None else tuple(expose)
-        self._proxies = TrustedProxies(trusted_proxies) if trusted_proxies else None
+        self._proxies = self._own_proxies = TrustedProxies(trusted_proxies) if trusted_proxies else None
         self._specs: Sequence[ServiceSpec] = ()
         self.listen = None if listen is None else _parse_address(listen, self.schemes)
         self._host: Host
-        self._is_serving = False
         self._listener: Listener | None = None
         self._settings: dict[Endpoint, HttpSettings] = {}
 
@@ -72,8 +71,7 @@ class HttpProtocol(BuiltinProtocol):
 
     def attach(self, host: Host) -> None:
         """Store the resources of the server that uses this protocol."""
-        if self._is_serving:
-            raise self._shared_error()
+        self._proxies = self._own_proxies
         self._host, self._listener, self._settings = host, None, {}
         self._specs = exposed_specs(host.specs, self._expose)
         for other in self._on_same_ports():
@@ -86,10 +84,6 @@ class HttpProtocol(BuiltinProtocol):
                     "pass expose= to both, or give one its own address"
                 )
             self._proxies, other._proxies = self._proxies or other._proxies, other._proxies or self._proxies
-
-    def _shared_error(self) -> ValueError:
-        name = type(self).__name__
-        return ValueError(f"this {name} object belongs to another server; pass a new {name}() to each server")
 
     def _on_same_ports(self) -> list[HttpProtocol]:
         others = self._host.protocols if self.listen is None else ()
@@ -129,9 +123,6 @@ class HttpProtocol(BuiltinProtocol):
 
     async def start(self, dispatcher: Dispatcher, /) -> None:
         """Listen on the protocol's own endpoint, if it has one."""
-        if dispatcher is not self._host.dispatcher:
-            raise self._shared_error()
-        self._is_serving = True
         if (endpoint := self.listen) is not None:
             if endpoint.scheme not in self._host.transports:
                 raise ValueError(
@@ -184,7 +175,6 @@ class HttpProtocol(BuiltinProtocol):
 
     async def close(self) -> None:
         """Close the listener and all connections."""
-        self._is_serving = False
         if self._listener is not None:
             self._listener.close()
         await self._host.connections.close()

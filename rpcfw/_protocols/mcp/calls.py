@@ -127,7 +127,7 @@ class McpCall(HttpCall, eq=False, kw_only=True):
         self.timeout_s = (
             timeout_of(headers[TIMEOUT]) if TIMEOUT in headers else self.codec.method.spec.timeout_s
         )
-        baggage = meta.baggage and ",".join(filter(None, [meta.baggage, headers.get("baggage")]))
+        baggage = meta.baggage and ",".join(filter(None, [headers.get("baggage"), meta.baggage]))
         context = {"traceparent": meta.traceparent, "tracestate": meta.tracestate, "baggage": baggage}
         if context := {name: value for name, value in context.items() if value}:
             kept = {

@@ -6,6 +6,7 @@ import asyncio
 import copy
 import re
 from collections.abc import Collection, Sequence
+from typing import Self
 
 from rpcfw._core.checks.arguments import check_instance
 from rpcfw._core.endpoint import Endpoint
@@ -102,6 +103,10 @@ class Mcp(HttpProtocol):
         """Always False, because only marked methods are tools."""
         return False
 
+    def for_server(self) -> Self:
+        """Return this object for the first server that uses it, and a copy for each further one."""
+        return copy.copy(self) if hasattr(self, "_host") else self
+
     def attach(self, host: Host) -> None:
         """Build the tools of a server. Raises InterfaceError if there is none, or if one is invalid."""
         super().attach(host)
@@ -117,6 +122,7 @@ class Mcp(HttpProtocol):
             raise InterfaceError(
                 f"MCP has no tools to serve; mark at least one{exposed} method with @rpcfw.mcp.tool"
             )
+        self._policy = self._own_policy
         self._resource = copy.copy(self._resource)  # copies of this protocol must not share it
         self._resource.attach(host.middleware, [tool.spec for tool in tools.values()])
         services = [

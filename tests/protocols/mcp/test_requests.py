@@ -153,7 +153,7 @@ async def test_headers_and_the_trace_context_become_metadata():
             *tool_call("metadata", headers=headers, meta={"traceparent": "new", "baggage": "b=2"})
         )
     seen = response.json()["result"]["structuredContent"]
-    assert seen["baggage"] == "b=2,a=1"
+    assert seen["baggage"] == "a=1,b=2"
     assert (seen["tenant"], seen["traceparent"], seen.get("tracestate")) == ("ada", "new", None)
     assert (response.status, response.headers["shelf"], response.headers["content-type"]) == (
         200,
@@ -362,14 +362,13 @@ async def test_mounted_applications_can_share_their_options_but_not_a_wildcard_o
     assert [each.ran for each in jobs] == [1, 0]
 
 
-@pytest.mark.parametrize("cls", [Mcp, Http, Grpc])
-async def test_two_servers_cannot_use_one_protocol_object_at_once(cls):
-    protocols = [cls()]
-    first, second = (rpcfw.serve(Jobs(), listen="mem://a", protocols=protocols) for _ in range(2))
-    with pytest.raises(ValueError, match="belongs to another server"):
-        await first.start()
-    async with second:
-        with pytest.raises(ValueError, match="belongs to another server"):
-            rpcfw.serve(Jobs(), protocols=protocols)
-    async with rpcfw.serve(Jobs(), listen="mem://a", protocols=protocols):
-        assert protocols[0].endpoints
+async def test_servers_that_share_a_protocol_object_keep_their_own_tools_and_settings():
+    mcp, jobs, call = Mcp(), [Jobs(), Jobs()], tool_call("metadata", {}, {"origin": "https://app.example"})
+    async with (
+        serving(jobs[0], protocols=[Http(cors_origins=["https://app.example"]), mcp]) as first,
+        serving(jobs[1], protocols=[mcp]) as second,
+    ):
+        assert [(await site.ask(*call)).status for site in (first, second)] == [200, 403]
+        assert [each.ran for each in jobs] == [1, 0]
+        await second.ask(*tool_call("metadata"))
+        assert [each.ran for each in jobs] == [1, 1]
