@@ -312,3 +312,16 @@ async def test_a_service_logs_in_by_its_certificate_over_tls(tmp_path: Path):
         for token, found in ((ADA, "ada"), ("expired", REFUSED)):  # who has a token is whom that names
             user = rpcfw.with_options(stub, metadata={"authorization": f"Bearer {token}"})
             assert await outcome(user.get()) == found
+
+
+@pytest.mark.parametrize(
+    ("scheme", "is_accepted"), [("Bearer", True), ("bEARER", True), ("Basic", False), ("", False)]
+)
+async def test_a_token_is_only_accepted_with_the_bearer_scheme(scheme, is_accepted):
+    async with served(static_login()) as stub:
+        call = rpcfw.with_options(stub, metadata={"authorization": f"{scheme} {ADA}"}).get()
+        if is_accepted:
+            assert await call == "ada"
+        else:
+            with pytest.raises(rpcfw.RpcError, match="invalid credentials"):
+                await call

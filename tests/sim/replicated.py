@@ -15,19 +15,21 @@ from tests.raft.members import Cluster, WordService
 CLIENTS, ROUNDS = 5, 100
 
 
-async def scenario(simulation: Simulation) -> None:
-    """Each client writes and reads in turn."""
+async def scenario(simulation: Simulation) -> list[list[str]]:
+    """Let each client write and read in turn, and return the last read of each."""
     cluster = Cluster(simulation, "n1 n2 n3 n4 n5")
 
-    async def use(name: str) -> None:
+    async def use(name: str) -> list[str]:
+        seen = []
         async with cluster.client() as client:
             words = client.stub(WordService)
             for number in range(ROUNDS):
                 await words.add(f"{name}-{number}")
-                await words.all()
+                seen = await words.all()
+        return seen
 
     names = [f"c{number}" for number in range(CLIENTS)]
-    await asyncio.gather(*(simulation.host(name).call(lambda name=name: use(name)) for name in names))
+    return await asyncio.gather(*(simulation.host(name).call(lambda name=name: use(name)) for name in names))
 
 
 def main(runs: int = 5) -> None:
