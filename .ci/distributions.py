@@ -14,12 +14,24 @@ DIST = ROOT / "dist"
 PACKAGES = {"rpcfw", "rpcfw_codegen", "pytest_rpcfw", "rpcfw_raft"}
 
 
-def build(*options: str, **environment: str) -> None:
-    """Run the build frontend, and show its output only if it fails."""
-    command = [sys.executable, "-m", "build", "--outdir", str(DIST), *options, str(ROOT)]
+def run(*arguments: str, **environment: str) -> None:
+    """Run a module, and show its output only if it fails."""
+    command = [sys.executable, "-m", *arguments]
     done = subprocess.run(command, env=os.environ | environment, capture_output=True, text=True, check=False)
     if done.returncode:
         sys.exit(done.stdout + done.stderr)
+
+
+def build(*options: str, **environment: str) -> None:
+    """Run the build frontend."""
+    run("build", "--outdir", str(DIST), *options, str(ROOT), **environment)
+
+
+def repair(wheel: Path) -> None:
+    """Replace a Linux wheel with one that has a manylinux or musllinux tag, which PyPI requires."""
+    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])  # for patchelf
+    run("auditwheel", "repair", "--wheel-dir", str(DIST), str(wheel), PATH=path)
+    wheel.unlink()
 
 
 def check(wheel: Path) -> None:
@@ -38,6 +50,8 @@ def main() -> None:
     """Build and list the distributions."""
     shutil.rmtree(DIST, ignore_errors=True)
     build()
+    for wheel in [*DIST.glob("*-linux_*.whl")]:
+        repair(wheel)
     build("--wheel", RPCFW_CORE="plain")
     for path in sorted(DIST.iterdir()):
         if path.suffix == ".whl":
