@@ -1,0 +1,33 @@
+name: Weekly
+
+on:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  # There is no lock file and no cache, so each run installs the newest dependencies.
+  checks:
+    uses: ./.github/workflows/ci.yml
+
+  long:
+    runs-on: ubuntu-latest
+    timeout-minutes: 300
+    container:
+      image: python:3.11-bookworm
+      options: --init --security-opt seccomp=unconfined --security-opt apparmor=unconfined
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: git config --global --add safe.directory '*'
+      - run: make servers env-integration test-long
+        env:
+          RPCFW_TEST_SEED: ${{ github.run_number }}
