@@ -62,9 +62,9 @@ class AsgiApp:
         http = copy.copy(self._http)
         options = {"listen": [], **self._options, "protocols": [http, *self._options.get("protocols", ())]}
         transactions = options.pop("transactions", None)
-        return (serve if transactions is None else transactions.serve)(
-            *self._implementations, **options
-        ), http
+        server = (serve if transactions is None else transactions.serve)(*self._implementations, **options)
+        attached: Any = server.protocols[0]
+        return server, attached
 
     async def _started(self) -> tuple[Server, Http]:
         """Return the running server. A mounted application receives no lifespan events, so start it if necessary."""

@@ -87,6 +87,7 @@ class Mcp(HttpProtocol):
             cors_origins, allowed_hosts, cors_credentials, is_mcp=True
         )
         self._catalog: Catalog
+        self._latest: Mcp | None = None
 
     @property
     def paths(self) -> Collection[str]:
@@ -94,9 +95,14 @@ class Mcp(HttpProtocol):
         return {self.path, f"{self.path}/", *self._resource.paths}
 
     @property
+    def endpoints(self) -> Sequence[str]:
+        """The base URLs, without `path`, of the last server that was created with this object, once it has started."""
+        return self._latest.endpoints if self._latest else super().endpoints
+
+    @property
     def tools(self) -> Sequence[str]:
         """The names of the tools. Available once the server has been created."""
-        return [*self._catalog.tools]
+        return [*(self._latest or self)._catalog.tools]
 
     @property
     def serves_all(self) -> bool:
@@ -105,7 +111,11 @@ class Mcp(HttpProtocol):
 
     def for_server(self) -> Self:
         """Return this object for the first server that uses it, and a copy for each further one."""
-        return copy.copy(self) if hasattr(self, "_host") else self
+        if not hasattr(self, "_host"):
+            return self
+        self._latest = None
+        self._latest = latest = copy.copy(self)
+        return latest
 
     def attach(self, host: Host) -> None:
         """Build the tools of a server. Raises InterfaceError if there is none, or if one is invalid."""

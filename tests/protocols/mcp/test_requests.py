@@ -366,9 +366,10 @@ async def test_servers_that_share_a_protocol_object_keep_their_own_tools_and_set
     mcp, jobs, call = Mcp(), [Jobs(), Jobs()], tool_call("metadata", {}, {"origin": "https://app.example"})
     async with (
         serving(jobs[0], protocols=[Http(cors_origins=["https://app.example"]), mcp]) as first,
-        serving(jobs[1], protocols=[mcp]) as second,
+        serving(jobs[1], listen="mem://second", protocols=[mcp]) as second,
     ):
         assert [(await site.ask(*call)).status for site in (first, second)] == [200, 403]
         assert [each.ran for each in jobs] == [1, 0]
         await second.ask(*tool_call("metadata"))
         assert [each.ran for each in jobs] == [1, 1]
+        assert (mcp.endpoints, mcp.tools[0]) == (["mem://second"], "metadata")
