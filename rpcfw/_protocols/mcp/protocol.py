@@ -87,6 +87,7 @@ class Mcp(HttpProtocol):
             cors_origins, allowed_hosts, cors_credentials, is_mcp=True
         )
         self._catalog: Catalog
+        self._original: Mcp | None = None
         self._latest: Mcp | None = None
 
     @property
@@ -110,12 +111,10 @@ class Mcp(HttpProtocol):
         return False
 
     def for_server(self) -> Self:
-        """Return this object for the first server that uses it, and a copy for each further one."""
-        if not hasattr(self, "_host"):
-            return self
-        self._latest = None
-        self._latest = latest = copy.copy(self)
-        return latest
+        """Return a copy, so that servers that are given the same object do not serve each other's tools."""
+        own = copy.copy(self)
+        own._original, own._latest, own._resource = self, None, copy.copy(self._resource)
+        return own
 
     def attach(self, host: Host) -> None:
         """Build the tools of a server. Raises InterfaceError if there is none, or if one is invalid."""
@@ -133,7 +132,6 @@ class Mcp(HttpProtocol):
                 f"MCP has no tools to serve; mark at least one{exposed} method with @rpcfw.mcp.tool"
             )
         self._policy = self._own_policy
-        self._resource = copy.copy(self._resource)  # copies of this protocol must not share it
         self._resource.attach(host.middleware, [tool.spec for tool in tools.values()])
         services = [
             each for each in self._specs if any(tool.spec.service == each.name for tool in tools.values())
@@ -145,6 +143,8 @@ class Mcp(HttpProtocol):
         self._catalog = Catalog(tools, self._resource, server_info, self._instructions)
         reflection = host.dispatcher.methods[f"{REFLECTION}/list"]
         self._reflection = OperationCodec(next(operations_of(reflection.spec)), reflection, {})
+        if self._original is not None:
+            self._original._latest = self
 
     def _marker_of(self, method: MethodSpec) -> ToolMarker | None:
         return method.marker(ToolMarker)

@@ -342,7 +342,7 @@ async def test_an_earlier_client_cancels_only_its_own_call():
         assert not jobs.closed
         await site.ask("/mcp", cancelled, own)
         assert error_of(events((await connection.response(head)).body)[-1])["code"] == "CANCELLED"
-    assert (jobs.closed, mcp._catalog.running) == (1, {})
+    assert (jobs.closed, site.server.protocols[0]._catalog.running) == (1, {})
 
 
 async def test_mounted_applications_can_share_their_options_but_not_a_wildcard_origin():
@@ -373,3 +373,4 @@ async def test_servers_that_share_a_protocol_object_keep_their_own_tools_and_set
         await second.ask(*tool_call("metadata"))
         assert [each.ran for each in jobs] == [1, 1]
         assert (mcp.endpoints, mcp.tools[0]) == (["mem://second"], "metadata")
+        assert first.server.protocols[1].endpoints == ["mem://http"]
