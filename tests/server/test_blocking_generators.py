@@ -12,8 +12,6 @@ import pytest
 
 import rpcfw
 from rpcfw import Code, InterfaceError, RpcError
-from rpcfw.grpc import Grpc
-from rpcfw.http import Http
 from rpcfw.testing.memory import in_memory
 from tests.protocols.callers import CALLERS
 from tests.server.generating import Exhausted, Pooled, Threaded
@@ -39,7 +37,8 @@ async def logged(log, ending):
 
 @everywhere
 async def test_items_arrive_over_every_protocol(service):
-    async with rpcfw.serve(service(), protocols=[Http(), Grpc()], limits=ONE) as server:
+    protocols = [caller.protocol() for caller in CALLERS.values()]
+    async with rpcfw.serve(service(), protocols=protocols, limits=ONE) as server:
         async with rpcfw.connect(server.endpoint) as client:
             streams = [listed(client.stub(service).count(stop)) for stop in range(3)]
             assert await asyncio.gather(*streams) == [[], [0], [0, 1]]
