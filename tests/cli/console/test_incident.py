@@ -227,7 +227,9 @@ async def test_a_bad_canary_is_found_and_rolled_back_with_one_click(tmp_path):
         await page.press("Enter", "[aria-label=Versions] th:nth-child(6) button")
         await page.shows("100%", "[aria-label=Versions] tbody tr")
 
-        assert not recovered.is_set()
+        async with asyncio.timeout(60):  # the canary gets no calls while a late heartbeat makes it suspect
+            while recovered.is_set():
+                await asyncio.sleep(0.01)
         clicked = time.monotonic()
         await page.press("Enter", "button.bad")
         await page.shows("Rolled back", "#outcome")
