@@ -394,6 +394,7 @@ class _Dependencies(CallScope):
                 value = await value
             is_predicate = plan.result in _BOOLEANS and plan.key not in _overrides
             is_predicate |= plan.result is inspect.Signature.empty and type(value) in _TESTED
+            is_predicate |= value is None and getattr(provider, "__name__", "") == "<lambda>"
             if value is False or (is_predicate and not value):
                 raise RpcError(Code.PERMISSION_DENIED, f"{self.call.method.path}: permission denied")
             is_function = inspect.isroutine(value) or isinstance(value, functools.partial)

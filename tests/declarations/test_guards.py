@@ -338,7 +338,13 @@ def is_positive(amount: int = 1) -> bool:
 
 
 @pytest.mark.parametrize(
-    "provider", [is_positive, lambda amount: max(amount, 0), Annotated[None, Depends(positive)]]
+    "provider",
+    [
+        is_positive,
+        lambda amount: max(amount, 0),
+        lambda amount: amount > 0 or None,
+        Annotated[None, Depends(positive)],
+    ],
 )
 async def test_each_form_of_a_guard_covers_the_methods_of_a_mixin(provider):
     @rpcfw.service
