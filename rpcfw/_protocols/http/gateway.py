@@ -80,8 +80,8 @@ class Gateway:
             logger.warning("%s", reason)
         self._router = Router(self._codecs)
         self._proto_calls: Any = None
-        self._proto_services = {each.method.service for each in self._codecs if each.is_proto}
-        if self._proto_services:
+        self.proto_services = {each.method.service for each in self._codecs if each.is_proto}
+        if self.proto_services:
             from rpcfw._protocols.http.transcoding import calls
 
             self._proto_calls = calls
@@ -154,7 +154,7 @@ class Gateway:
         cls, codec, content_type, media_type, is_gzip = plan
         if length > self._limits.max_message_bytes and not operation.method.kind.streams_in:
             raise body_too_large(self._limits.max_message_bytes)
-        if self._proto_calls and not operation.is_proto and operation.method.service in self._proto_services:
+        if self._proto_calls and not operation.is_proto and operation.method.service in self.proto_services:
             metadata = self._proto_calls.with_forwarded(
                 dict(headers), exchange, self._limits.max_metadata_bytes
             )

@@ -446,6 +446,14 @@ async def test_the_last_forwarded_address_is_always_the_peer(serving, service):
             "/transcoding.Shelf/Echo", json={"request": {}}, headers={"x-forwarded-for": "10.0.0.6"}
         )
         assert service.call.metadata["x-forwarded-for"] == "10.0.0.6, 127.0.0.1"
+        connect = {"x-forwarded-for": "10.0.0.7", "connect-protocol-version": "1"}
+        await web.post("/transcoding.Shelf/Echo", json={}, headers=connect)
+        assert service.call.metadata["x-forwarded-for"] == "10.0.0.7, 127.0.0.1"
+        async with grpc.aio.insecure_channel(web.base_url.netloc.decode()) as channel:
+            await channel.unary_unary("/transcoding.Shelf/Echo")(
+                b"", metadata=[("x-forwarded-for", "10.0.0.8")]
+            )
+        assert service.call.metadata["x-forwarded-for"] == "10.0.0.8, 127.0.0.1"
 
 
 @proto_modes

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.text.logs import get_logger
@@ -26,6 +26,7 @@ from rpcfw._protocols.http.listening import HttpProtocol
 from rpcfw._protocols.http.operations import Operation
 from rpcfw._protocols.http.policies.browsers import BrowserPolicy
 from rpcfw._protocols.http.protocol import Http
+from rpcfw._protocols.http.transcoding.calls import with_forwarded
 from rpcfw._protocols.protobuf import model_fields
 from rpcfw._protocols.protobuf.descriptors import missing_locks
 from rpcfw._protocols.protobuf.method import proto_method, unavailable
@@ -85,6 +86,7 @@ class Grpc(HttpProtocol):
         self._gzip, self.has_reflection = gzip, reflection
         self._routes: dict[str, Route] = {}
         self._unavailable: dict[str, str] = {}
+        self._forwarded: Collection[str] = ()
 
     def attach(self, host: Host) -> None:
         """Build the protobuf codecs of a server's methods. Raises InterfaceError if a type is not supported."""
@@ -111,6 +113,8 @@ class Grpc(HttpProtocol):
         if self._expose is None and (method := dispatcher.methods.get("rpcfw.Statistics/read_packed")):
             codec = proto_method(method.spec)  # for the console; observers can be added after `attach`
             self._routes[codec.path] = (method, codec, GrpcCall)
+        if (http := self._http()) is not None:
+            self._forwarded = http._gateway.proto_services
         await super().start(dispatcher)
         if warning := missing_locks(self._specs):
             logger.warning("%s", warning)
@@ -196,6 +200,8 @@ class Grpc(HttpProtocol):
                 reason = self._unavailable.get(exchange.path, f"unknown method {exchange.path!r:.200}")
                 raise RpcError(Code.UNIMPLEMENTED, reason)
             method, codec, call_class = route
+            if self._forwarded and method.spec.service in self._forwarded:
+                metadata = with_forwarded(dict(headers), exchange, dispatcher.settings.max_metadata_bytes)
             if exchange.method != "POST" or not dialect.is_supported:
                 _check_get(exchange, dialect, route)
                 call_class = GetCall

@@ -47,11 +47,6 @@ class HttpRule(Route):
             raise InterfaceError(f"{method.path}: invalid route {self!r}: {error}") from None
 
 
-def rules_of(method: Any) -> list[HttpRule]:
-    """Return the routes of a `MethodDescriptor`. Raises InterfaceError if one of them cannot be served."""
-    return [rule_of(method, binding) for binding in bindings_of(method)]
-
-
 def bindings_of(method: Any) -> list[Any]:
     """Return the ``google.api.HttpRule`` messages of a `MethodDescriptor`."""
     from google.api import annotations_pb2
