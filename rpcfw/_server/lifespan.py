@@ -153,7 +153,8 @@ class Lifespan:
         """Enter the lifespan and propagate its exceptions. Cancelling this call also cancels the lifespan."""
         loop = asyncio.get_running_loop()
         begun: asyncio.Future[None] = loop.create_future()
-        self.context = contextvars.copy_context()
+        self.context, self._exit_began_at = contextvars.copy_context(), math.inf
+        self._leaving.clear()  # after a failed start
         self._task = loop.create_task(self._live(begun), name="rpcfw-lifespan", context=self.context)
         try:
             await asyncio.wait([begun, self._task], return_when=asyncio.FIRST_COMPLETED)

@@ -336,7 +336,8 @@ class Server:
     async def start(self) -> Self:
         """Enter the lifespan and start listening. Does nothing if the server has already started.
 
-        Exceptions from the lifespan propagate. If startup fails, everything that was opened is closed again.
+        Exceptions from the lifespan propagate. If startup fails, everything that was opened is closed again, and you
+        can retry.
 
         Raises:
             OSError: an endpoint cannot be bound.
@@ -389,6 +390,7 @@ class Server:
         for snapshot in self._executors.snapshots.values():
             snapshot.take()
         self._dispatcher.start()
+        self._host.connections.closed = False  # after a failed start
         try:
             await start_pool(self._executors)
             self._check_not_ended()
@@ -406,9 +408,9 @@ class Server:
                 await protocol.start(self._dispatcher)
         except BaseException:
             self._executors.kill_processes()
-            self._connections.hang_up()
+            self._connections.hang_up(forget=True)
             self._connections.close_local()
-            self._datagrams.close()
+            self._datagrams.close(forget=True)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(ENDING_S):
                     await asyncio.gather(*(protocol.close() for protocol in begun), return_exceptions=True)

@@ -37,13 +37,14 @@ class ConnectionSet:
 
     Attributes:
         draining: Whether a graceful shutdown has begun.
+        closed: Whether new connections are rejected.
     """
 
     def __init__(self) -> None:
         self._open: dict[Connection, None] = {}
         self._changed = Notifier()
         self._timer: asyncio.TimerHandle | None = None
-        self._closed = self._skipped = False
+        self.closed = self._skipped = False
         self.draining = False
 
     def __len__(self) -> int:
@@ -56,7 +57,7 @@ class ConnectionSet:
 
     def add(self, connection: Connection) -> bool:
         """Track a new connection. Return False if the server has stopped and the connection must be closed."""
-        if self._closed:
+        if self.closed:
             return False
         self._open[connection] = None
         if self._timer is None:
@@ -80,7 +81,7 @@ class ConnectionSet:
 
     async def close(self) -> None:
         """Close all connections and wait until their data is sent. If this is cancelled, the data is discarded."""
-        self._closed = True
+        self.closed = True
         try:
             for connection in list(self._open):
                 connection.close()
@@ -88,6 +89,7 @@ class ConnectionSet:
         finally:
             if self._timer is not None:
                 self._timer.cancel()
+                self._timer = None
             for connection in list(self._open):
                 connection.abort()
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 import abc
 import asyncio
 import contextlib
+import copy
 import ipaddress
 from collections.abc import Collection, Sequence
+from typing import Self
 
 from rpcfw._core.endpoint import Endpoint, plain_url
 from rpcfw._core.interface import MethodSpec, ServiceSpec
@@ -49,6 +51,7 @@ class HttpProtocol(BuiltinProtocol):
         self._host: Host
         self._listener: Listener | None = None
         self._settings: dict[Endpoint, HttpSettings] = {}
+        self._latest: Self | None = None
 
     @property
     def endpoints(self) -> Sequence[str]:
@@ -57,6 +60,8 @@ class HttpProtocol(BuiltinProtocol):
             endpoints: Sequence[Endpoint] = [] if self._listener is None else [self._listener.endpoint]
         else:
             endpoints = self._host.endpoints() if hasattr(self, "_host") else []
+        if self._latest is not None and (not endpoints or self._host.connections.closed):
+            return self._latest.endpoints
         return [_url_of(endpoint, self.schemes) for endpoint in endpoints if endpoint.scheme != "udp"]
 
     @property
@@ -69,9 +74,20 @@ class HttpProtocol(BuiltinProtocol):
         """Whether this protocol serves every method of its server."""
         return self._expose is None
 
+    def for_server(self) -> Self:
+        """Return this object, or a copy if another server still uses it."""
+        is_free = not hasattr(self, "_host") or (
+            self._host.connections.closed and self._host.dispatcher.draining
+        )
+        return self if is_free else self._copy()
+
+    def _copy(self) -> Self:
+        self._latest = copy.copy(self)
+        return self._latest
+
     def attach(self, host: Host) -> None:
         """Store the resources of the server that uses this protocol."""
-        self._proxies = self._own_proxies
+        self._proxies, self._latest = self._own_proxies, None
         self._host, self._listener, self._settings = host, None, {}
         self._specs = exposed_specs(host.specs, self._expose)
         for other in self._on_same_ports():
@@ -178,8 +194,10 @@ class HttpProtocol(BuiltinProtocol):
         if self._listener is not None:
             self._listener.close()
         await self._host.connections.close()
-        if self._listener is not None:
-            await self._listener.wait_closed()
+        if (listener := self._listener) is not None:
+            if not self._host.dispatcher.draining:  # the start failed
+                self._listener = None
+            await listener.wait_closed()
 
 
 def _parse_address(listen: str | Endpoint, schemes: Sequence[str]) -> Endpoint:

@@ -83,22 +83,13 @@ class Mcp(HttpProtocol):
         check_instance(instructions, "instructions", str, '"Prices are in cents."')
         self.path, self._name, self._instructions = path, name, instructions
         self._resource = ProtectedResource(path, url, authorization_servers, scopes)
-        self._policy = self._own_policy = BrowserPolicy(
-            cors_origins, allowed_hosts, cors_credentials, is_mcp=True
-        )
+        self._policy = BrowserPolicy(cors_origins, allowed_hosts, cors_credentials, is_mcp=True)
         self._catalog: Catalog
-        self._original: Mcp | None = None
-        self._latest: Mcp | None = None
 
     @property
     def paths(self) -> Collection[str]:
         """The paths that this protocol serves on a port that it shares."""
         return {self.path, f"{self.path}/", *self._resource.paths}
-
-    @property
-    def endpoints(self) -> Sequence[str]:
-        """The base URLs, without `path`, of the last server that was created with this object, once it has started."""
-        return self._latest.endpoints if self._latest else super().endpoints
 
     @property
     def tools(self) -> Sequence[str]:
@@ -112,8 +103,8 @@ class Mcp(HttpProtocol):
 
     def for_server(self) -> Self:
         """Return a copy, so that servers that are given the same object do not serve each other's tools."""
-        own = copy.copy(self)
-        own._original, own._latest, own._resource = self, None, copy.copy(self._resource)
+        own = self._copy()
+        own._resource = copy.copy(self._resource)
         return own
 
     def attach(self, host: Host) -> None:
@@ -131,7 +122,6 @@ class Mcp(HttpProtocol):
             raise InterfaceError(
                 f"MCP has no tools to serve; mark at least one{exposed} method with @rpcfw.mcp.tool"
             )
-        self._policy = self._own_policy
         self._resource.attach(host.middleware, [tool.spec for tool in tools.values()])
         services = [
             each for each in self._specs if any(tool.spec.service == each.name for tool in tools.values())
@@ -143,8 +133,6 @@ class Mcp(HttpProtocol):
         self._catalog = Catalog(tools, self._resource, server_info, self._instructions)
         reflection = host.dispatcher.methods[f"{REFLECTION}/list"]
         self._reflection = OperationCodec(next(operations_of(reflection.spec)), reflection, {})
-        if self._original is not None:
-            self._original._latest = self
 
     def _marker_of(self, method: MethodSpec) -> ToolMarker | None:
         return method.marker(ToolMarker)
@@ -154,7 +142,7 @@ class Mcp(HttpProtocol):
         for other in self._on_same_ports():
             taken = [other.path] if isinstance(other, Mcp) and other is not self else []
             if isinstance(other, Http):
-                self._policy = self._own_policy.with_defaults(other.policy)
+                self._policy = self._policy.with_defaults(other.policy)
                 specs = [each.spec for each in dispatcher.methods.values() if other.exposes(each.spec)]
                 taken += [route.path for spec in specs for route in spec.markers if isinstance(route, Route)]
             if both := sorted({*self.paths} & {*taken}):

@@ -221,10 +221,12 @@ class Datagrams:
         listener = await DatagramTransport().listen(endpoint, lambda: DatagramServer(self._dispatcher))
         self._listening.append(listener)
 
-    def close(self) -> None:
-        """Stop listening."""
+    def close(self, *, forget: bool = False) -> None:
+        """Stop listening. With `forget`, also clear `endpoints`."""
         for listener in self._listening:
             listener.close()
+        if forget:
+            self._listening.clear()
 
 
 class _Datagram(ServerContext):

@@ -99,10 +99,12 @@ class ServerConnections:
         self._local.hang_up()
         return self._local.cut_off()
 
-    def hang_up(self) -> None:
-        """Stop listening."""
+    def hang_up(self, *, forget: bool = False) -> None:
+        """Stop listening. With `forget`, also clear `endpoints`."""
         for listener in self._listeners:
             listener.close()
+        if forget:
+            self._listeners.clear()
 
     def send_away(self) -> None:
         """Notify all connected clients that the server is shutting down, so that they send new calls elsewhere."""
