@@ -51,6 +51,12 @@ def install(python: Path, *requirements: str) -> bool:
     return succeeds(*pip, "install", "--quiet", *requirements)
 
 
+def included(extra: str, extras: dict[str, list[str]]) -> set[str]:
+    """Return the name of an extra and of the extras that it installs."""
+    lists = re.findall(r"(?m)^rpcfw\[(.+)\]$", "\n".join(extras.get(extra, ())))
+    return {extra, "base"}.union(*(included(name, extras) for each in lists for name in each.split(",")))
+
+
 def main(extra: str, name: str = ".venv") -> None:
     """Bring the environment up to date."""
     folder = ROOT / name
@@ -59,16 +65,18 @@ def main(extra: str, name: str = ".venv") -> None:
         create(folder)
     project = (ROOT / "pyproject.toml").read_bytes()
     if not stamp.exists() or stamp.read_bytes() != project:
+        extras = tomllib.loads(project.decode())["project"]["optional-dependencies"]
         target = "." if extra == "base" else f".[{extra}]"
         print(f"Installing {target} into {name} ...", flush=True)
         if not install(python, "--editable", target):
             if extra != "bench":
                 sys.exit(f"Could not install {target}")
             # Some of the other frameworks do not build everywhere. The benchmark runs without them.
-            for package in tomllib.loads(project.decode())["project"]["optional-dependencies"][extra]:
+            for package in extras[extra]:
                 if not install(python, package):
                     print(f"Continuing without {package}", flush=True)
-        stamp.write_bytes(project)
+        for each in included(extra, extras):
+            (folder / f".installed-{each}").write_bytes(project)
     if not succeeds(python, ".ci/build_core.py"):
         sys.exit("Could not compile the core. Set RPCFW_CORE=plain to use the pure-Python core.")
     # With PYTHONDONTWRITEBYTECODE set, every process that a test starts would compile these again.

@@ -54,7 +54,7 @@ def start_hooks(service: object) -> list[str]:
     """Return the names of a service's `on_process_start` methods, starting with those of its base classes."""
     marked = [
         name
-        for cls in reversed(type(service).__mro__)
+        for cls in reversed(type(service).__mro__[:-1])
         for name, value in vars(cls).items()
         if inspect.getattr_static(value, _ATTRIBUTE, None)
     ]

@@ -41,6 +41,7 @@ class Project:
     """A folder that stands on the import path while the test runs."""
 
     root: Path
+    _earlier_modules: set[str] = dataclasses.field(default_factory=lambda: set(sys.modules))
 
     def module(self, path: str, text: str, *, head: str = HEAD) -> Path:
         """Write a module; `head` has the imports and the message that most of them need."""
@@ -82,7 +83,8 @@ class Project:
     def forget(self) -> None:
         """Make imports read the files again."""
         importlib.invalidate_caches()
-        for name, module in list(sys.modules.items()):
+        for name in sys.modules.keys() - self._earlier_modules:
+            module = sys.modules[name]
             file = getattr(module, "__file__", None)
             path = str(file) if file else str(next(iter(getattr(module, "__path__", ())), ""))
             if path.startswith(str(self.root)):
