@@ -13,9 +13,9 @@ from typing import Any
 from rpcfw._cli.samples import sample_arguments, simplest_method
 from rpcfw._core.interface import CallKind, Schema
 from rpcfw._core.interface.notation import spell
+from rpcfw._core.text.addresses import DEFAULT_ENDPOINT
 from rpcfw._core.text.printable import as_line
 
-DEFAULT_ENDPOINT = "tcp://127.0.0.1:7000"
 DEFAULT_REGISTRY = "zeroconf://"
 _MAX_LINE = 96
 

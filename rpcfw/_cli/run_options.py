@@ -10,19 +10,15 @@ from typing import Any
 
 from rpcfw._cli.output import CommandError, Exit
 from rpcfw._cli.serve.log import use_json_messages
-from rpcfw._cli.serve.protocols import ProtocolOptions
-from rpcfw._cli.serve.registrations import RegistrationOptions
 from rpcfw._cli.serve.run import RunOptions
-from rpcfw._core.text.addresses import as_host_and_port, as_url
+from rpcfw._core.server_settings import SETTINGS, flag_of
 
 _LOG_CHOICES = {"level": ("debug", "info", "warning", "error", "critical"), "format": ("text", "json")}
 _VARIABLES = re.compile(r"RPCFW_(CONFIG$|SERVER__|LOG__|RULES$|RULES__)", re.IGNORECASE)
 
 
-def resolve(
-    base: RunOptions, sources: Sequence[str], flags: dict[str, dict[str, Any]]
-) -> tuple[RunOptions, int]:
-    """Return the complete options and the number of workers.
+def resolve(base: RunOptions, sources: Sequence[str], flags: dict[str, dict[str, Any]]) -> RunOptions:
+    """Return the complete options.
 
     Args:
         base: The options that only exist on the command line.
@@ -30,8 +26,8 @@ def resolve(
         flags: The other options, in the layout of the `rpcfw` table. Options that were not given are None.
     """
     flags = {
-        name: {key: value for key, value in table.items() if value is not None}
-        for name, table in flags.items()
+        "server": _parsed(flags["server"]),
+        "log": {key: value for key, value in flags["log"].items() if value is not None},
     }
     for key, value in flags["log"].items():
         if value.lower() not in _LOG_CHOICES[key]:
@@ -46,26 +42,43 @@ def resolve(
 
         given = load(sources, flags)
         configuration = {"flags": flags, "limits": given.get("server", {}).get("limits", {})}
-    server, log = dict(given.get("server", {})), given.get("log", {})
+    server = {
+        key: _normalized(key, value) for key, value in given.get("server", {}).items() if key in SETTINGS
+    }
+    log = given.get("log", {})
     if log.get("format") == "json":
         use_json_messages()
     if base.reload:  # overrides the configured options that it cannot be combined with
         server["workers"] = flags["server"].get("workers", 1)
         server["worker_timeout_s"] = flags["server"].get("worker_timeout_s")
-    server["register"] = [as_url(address, "rpcfw") for address in server.pop("registries", ())] or ()
-    server |= {key: [*map(as_url, server[key])] for key in ("listen", "advertise") if key in server}
-    server |= {key: as_host_and_port(server[key]) for key in ("probes", "metrics") if key in server}
     options = dataclasses.replace(
-        base,
-        registration=RegistrationOptions(**_fields_of(RegistrationOptions, server)),
-        protocols=ProtocolOptions(**_fields_of(ProtocolOptions, server)),
-        log_level=log.get("level"),
-        log_format=log.get("format"),
-        configuration=configuration,
-        **_fields_of(RunOptions, server),
+        base, log_level=log.get("level"), log_format=log.get("format"), configuration=configuration, **server
     )
-    return options, server.get("workers", 1)
+    for key in ("advertise", "weight", "labels"):
+        if not options.registries and getattr(options, key) != SETTINGS[key].metadata["default"]:
+            raise CommandError(f"{flag_of(key)} requires a registry: add --register URL", Exit.USAGE)
+    return options
 
 
-def _fields_of(cls: Any, values: dict[str, Any]) -> dict[str, Any]:
-    return {field.name: values[field.name] for field in dataclasses.fields(cls) if field.name in values}
+def _parsed(flags: dict[str, Any]) -> dict[str, Any]:
+    """Return the server flags that were given, with ``key=value`` pairs as dicts."""
+    given: dict[str, Any] = {}
+    for key, value in flags.items():
+        default = SETTINGS[key].metadata["default"]
+        if value is None or value == default == "":
+            continue
+        given[key] = _pairs(key, value) if default == {} else value
+    return given
+
+
+def _pairs(key: str, pairs: Sequence[str]) -> dict[str, str]:
+    for pair in pairs:
+        if not pair.partition("=")[0] or "=" not in pair:
+            raise CommandError(f"invalid {flag_of(key)} {pair!r}: expected key=value", Exit.USAGE)
+    return dict(pair.split("=", 1) for pair in pairs)
+
+
+def _normalized(key: str, value: Any) -> Any:
+    if (normalize := SETTINGS[key].metadata.get("normalize")) is None:
+        return value
+    return [*map(normalize, value)] if isinstance(value, list) else normalize(value)

@@ -1,6 +1,6 @@
 """The settings classes of rpcfw's own options: the `rpcfw` table and the `RPCFW_*` environment variables.
 
-The tables for limits, connections and clusters are derived from the classes that they configure.
+The tables for the server, limits, connections and clusters are derived from the classes that they configure.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from rpcfw._client.client import DEFAULT_TIMEOUT_S
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._core.call import MAX_TIMEOUT_S
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.server_settings import SETTINGS, ServerSettings
 from rpcfw._core.text.addresses import as_url
 from rpcfw._core.text.text_input import json_of
 from rpcfw._protocols.native.client.options import ConnectionOptions
@@ -79,6 +80,7 @@ _Words = Annotated[list[str], NoDecode, BeforeValidator(_list)]
 _Endpoints = Annotated[list[Annotated[str, AfterValidator(_endpoint)]], NoDecode, BeforeValidator(_list)]
 _Timeout = Annotated[Annotated[Number, Field(gt=0, le=MAX_TIMEOUT_S)] | None, BeforeValidator(_none)]
 _SCALARS: dict[object, Any] = {bool: bool, int: Count, float: Number}
+_STRICTER: dict[str, Any] = {"listen": _Endpoints, "worker_timeout_s": _Timeout}
 
 
 class _Table(BaseModel):
@@ -131,43 +133,35 @@ def _derive(target: Any) -> type[DerivedTable]:
     return table
 
 
+def _key(field: dataclasses.Field[Any]) -> tuple[Any, Any]:
+    """Return the annotation and the default of a field of `ServerSettings`."""
+    hint, minimum = field.type, field.metadata.get("minimum")
+    kind, *others = typing.get_args(hint) if isinstance(hint, UnionType) else (hint,)
+    annotation: Any = _SCALARS.get(kind, kind)
+    if minimum is not None:
+        annotation = Annotated[annotation, Field(ge=minimum)]
+    if others:
+        annotation |= None
+    if kind == list[str]:
+        annotation = Annotated[annotation, NoDecode, BeforeValidator(_list)]
+    return _STRICTER.get(field.name, annotation), field.metadata["default"]
+
+
 if TYPE_CHECKING:
+
+    class _Server(ServerSettings, _Table): ...
+
     _Limits = DerivedTable
     _Connections = DerivedTable
     _Cluster = DerivedTable
 else:
+    _Server = create_model("_Server", __base__=_Table, **{key: _key(one) for key, one in SETTINGS.items()})
     _Limits, _Connections, _Cluster = map(_derive, (Limits, ConnectionOptions, ClusterOptions))
 
 
-class ServerTable(_Table):
+class ServerTable(_Server):
     """`[rpcfw.server]`: the options of `rpcfw run`."""
 
-    listen: _Endpoints = []
-    workers: Annotated[Count, Field(ge=1)] = 1
-    worker_timeout_s: _Timeout = None
-    grace_s: Annotated[Number, Field(ge=0)] | None = None
-    dev: bool = False
-    uvloop: bool | None = None
-    http: bool = False
-    http_listen: str | None = None
-    grpc: bool = False
-    grpc_listen: str | None = None
-    mcp: bool = False
-    mcp_listen: str | None = None
-    cors_origins: _Words = []
-    allowed_hosts: _Words = []
-    cors_credentials: bool = False
-    trusted_proxies: _Words = []
-    expose: Annotated[list[str] | None, NoDecode, BeforeValidator(_list)] = None
-    rest_only: bool = False
-    proto_json: bool = False
-    registries: _Words = []
-    advertise: _Words = []
-    weight: Annotated[Count, Field(ge=0)] | None = None
-    labels: dict[str, str] = {}
-    probes: str = ""
-    metrics: str = ""
-    statistics_token_file: str = ""
     limits: _Limits = _Limits()
 
 

@@ -4,6 +4,7 @@ import pytest
 
 from rpcfw import serve, service
 from rpcfw._cli.output import CommandError
+from rpcfw._cli.serve.protocols import add_protocols
 from rpcfw._cli.serve.server_hint import hint_of
 from rpcfw.grpc import Grpc
 from rpcfw.http import get
@@ -27,7 +28,7 @@ def server_for(rpcfw, monkeypatch):
     def create(flags, **options):
         assert rpcfw("run", "app.py", *flags.split()).code == 0
         server = serve(Orders(), **options)
-        chosen[0].protocols.apply(server, "app.py")
+        add_protocols(server, chosen[0], "app.py")
         return server
 
     return create

@@ -1,5 +1,8 @@
 """`rpcfw run` with configuration sources, environment variables and log options."""
 
+import contextlib
+import dataclasses
+import inspect
 import json
 import os
 import re
@@ -11,7 +14,10 @@ from pathlib import Path
 import pytest
 
 from rpcfw._cli.run_options import resolve
+from rpcfw._cli.serve import protocols
 from rpcfw._cli.serve.run import RunOptions
+from rpcfw._cli.serve.supervisor import Supervisor
+from rpcfw._core.server_settings import SETTINGS
 
 APP = """
 import logging, sys, warnings
@@ -102,16 +108,73 @@ def test_flags_override_the_environment_which_overrides_files(monkeypatch):
     monkeypatch.setenv("RPCFW_SERVER__METRICS", "")
     monkeypatch.setenv("RPCFW_TOKEN", "unrelated")
     flags = {"server": {"workers": 1, "http": None}, "log": {"level": None}}
-    options, workers = resolve(RunOptions("app.py"), ["rpcfw.toml"], flags)
-    assert (workers, options.grace_s, options.protocols.http, options.metrics) == (1, 0, True, ":1")
+    options = resolve(RunOptions("app.py"), ["rpcfw.toml"], flags)
+    assert (options.workers, options.grace_s, options.http, options.metrics) == (1, 0, True, ":1")
     assert options.listen == ["tcp://127.0.0.1:1", "tcp://127.0.0.1:2"]
     assert (options.log_level, options.log_format) == ("error", None)
-    assert resolve(RunOptions("app.py", reload=True), ["rpcfw.toml"], {"server": {}, "log": {}})[1] == 1
+    assert resolve(RunOptions("app.py", reload=True), ["rpcfw.toml"], {"server": {}, "log": {}}).workers == 1
+
+
+OPTIONS = {
+    "listen": ("--listen a:1 -l b:2", '["a:1", "b:2"]', ["tcp://a:1", "tcp://b:2"]),
+    "http": ("--http", "true", True),
+    "http_listen": ("--http-listen a:1", '"a:1"', "a:1"),
+    "grpc": ("--grpc", "true", True),
+    "grpc_listen": ("--grpc-listen a:1", '"a:1"', "a:1"),
+    "mcp": ("--mcp", "true", True),
+    "mcp_listen": ("--mcp-listen a:1", '"a:1"', "a:1"),
+    "cors_origins": ("--cors-origin http://a", '["http://a"]', ["http://a"]),
+    "allowed_hosts": ("--allowed-host a", '"a"', ["a"]),
+    "cors_credentials": ("--cors-credentials", "true", True),
+    "trusted_proxies": ("--trusted-proxy ::1", '["::1"]', ["::1"]),
+    "expose": ("--expose A --expose B", '"A B"', ["A", "B"]),
+    "rest_only": ("--rest-only", "true", True),
+    "proto_json": ("--proto-json", "true", True),
+    "workers": ("-w 3", "3", 3),
+    "worker_timeout_s": ("--worker-timeout 1.5", "1.5", 1.5),
+    "dev": ("--dev", "true", True),
+    "grace_s": ("--grace 0", "0", 0),
+    "uvloop": ("--no-uvloop", "false", False),
+    "registries": ("--register a:1", '["a:1"]', ["rpcfw://a:1"]),
+    "advertise": ("--advertise a:1", '["a:1"]', ["tcp://a:1"]),
+    "weight": ("--weight 0", "0", 0),
+    "labels": ("--label zone=a=b", '{zone = "a=b"}', {"zone": "a=b"}),
+    "probes": ("--probes http://a:1/livez", '"http://a:1/livez"', "a:1"),
+    "metrics": ("--metrics http://a:1", '"http://a:1"', "a:1"),
+    "statistics_token_file": ("--statistics-token-file token", '"token"', "token"),
+}
+"""For each key: its flag, its value in TOML, and the value that the server receives."""
+
+
+@pytest.mark.parametrize("key", SETTINGS)
+def test_a_flag_and_its_key_set_the_same_option_and_no_other(rpcfw, monkeypatch, key):
+    served = []
+    monkeypatch.setattr("rpcfw._cli.serve.run.run", served.append)
+    monkeypatch.setattr("rpcfw._cli.serve.supervisor.run_workers", served.append)
+    flags, text, value = OPTIONS[key]
+    save(f"[rpcfw.server]\n{key} = {text}")
+    registries = ["mem://"] * (key in ("advertise", "weight", "labels"))
+    for arguments in (flags.split(), ["--config", "rpcfw.toml"]):
+        done = rpcfw("run", "app.py", *arguments, *(f"--register={url}" for url in registries))
+        assert done.code == 0, done.err
+    expected = RunOptions("app.py", **{"registries": registries, key: value})
+    assert [dataclasses.replace(one, configuration=None) for one in served] == [expected, expected]
+
+
+def test_every_option_is_read_by_the_code_that_serves():
+    source = "".join(path.read_text() for path in Path(inspect.getfile(RunOptions)).parent.glob("*.py"))
+    read = {*re.findall(r"options\.(\w+)", source), *protocols._SHARED, *protocols._HTTP_ONLY}
+    assert SETTINGS.keys() - read == set()
+
+
+def test_workers_do_not_receive_the_password_of_a_registry():
+    options = RunOptions("app.py", registries=["redis://:hunter2@127.0.0.1:1"], workers=2)
+    assert "hunter2" not in repr(Supervisor(options, contextlib.ExitStack())._options)
 
 
 def test_variables_apply_without_a_source(monkeypatch):
     monkeypatch.setenv("RPCFW_LOG__LEVEL", "debug")
-    assert resolve(RunOptions("app.py"), [], {"server": {}, "log": {}})[0].log_level == "debug"
+    assert resolve(RunOptions("app.py"), [], {"server": {}, "log": {}}).log_level == "debug"
 
 
 @pytest.mark.parametrize(

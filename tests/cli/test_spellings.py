@@ -10,7 +10,7 @@ import typer
 from rpcfw import Code, Endpoint, RpcError, connect, serve, service
 from rpcfw._cli import replication
 from rpcfw._cli.main import app
-from rpcfw._cli.serve import registry
+from rpcfw._cli.serve import protocols, registry
 from rpcfw._core.text.method_names import find_method
 from rpcfw.config import TrafficRules
 from rpcfw.generic import generic_stub
@@ -67,13 +67,13 @@ def address_flags(command, path=()):
 
 
 def parse_run(options):
-    for url in (*options.listen, *options.registration.advertise):
+    for url in (*options.listen, *options.advertise):
         Endpoint.parse(url)
-    for url in options.registration.register:
+    for url in options.registries:
         open_registry(url)
-    for address in filter(None, (options.metrics, options.registration.probes)):
+    for address in filter(None, (options.metrics, options.probes)):
         probe_pages(address, None, None)
-    options.protocols.with_reserved_ports(str)
+    protocols.reserved_addresses(options, str)
     replication.addresses_of(options.replication.peers)
 
 

@@ -16,7 +16,6 @@ from typing import Any
 
 import pytest
 
-from rpcfw._cli.serve.registrations import RegistrationOptions
 from rpcfw._cli.serve.run import RunOptions
 from rpcfw._cli.serve.supervisor import MAX_FAILED_STARTS, Supervisor
 from rpcfw._cli.serve.worker_messages import Order, WorkerStatus
@@ -124,7 +123,7 @@ async def test_a_supervisor_says_when_a_worker_hangs_and_is_not_ready_meanwhile(
         return worker
 
     monkeypatch.setattr(WorkerProcess, "start", begin)
-    supervisor = Supervisor(RunOptions("shop.py"), 1, RegistrationOptions(), contextlib.ExitStack())
+    supervisor = Supervisor(RunOptions("shop.py"), contextlib.ExitStack())
     running = asyncio.create_task(supervisor.run(types.SimpleNamespace(take_over=lambda: None)))
     probes = Probes(supervisor._group)
     for silent_s, hangs in (9.5, False), (9.5, False), (10.5, True):
@@ -163,7 +162,7 @@ async def test_worker_timeout_counts_neither_the_startup_nor_shorter_pauses(
 
     monkeypatch.setattr(WorkerProcess, "start", begin)
     options = RunOptions("shop.py", worker_timeout_s=3)
-    supervisor = Supervisor(options, 1, RegistrationOptions(), contextlib.ExitStack())
+    supervisor = Supervisor(options, contextlib.ExitStack())
     signals: Any = types.SimpleNamespace(take_over=lambda: None)
     running = asyncio.create_task(supervisor.run(signals))
     for silent_s, line in (60, worker.words.pop()), (3.5, b""), (3.5, b""):
@@ -207,7 +206,7 @@ async def test_a_supervisor_gives_up_when_no_worker_can_start_any_more(
         return started[-1]
 
     monkeypatch.setattr(WorkerProcess, "start", begin)
-    supervisor = Supervisor(RunOptions("shop.py"), 1, RegistrationOptions(), contextlib.ExitStack())
+    supervisor = Supervisor(RunOptions("shop.py"), contextlib.ExitStack())
     signals: Any = types.SimpleNamespace(take_over=lambda: None)
     async with asyncio.timeout(60):
         assert await supervisor.run(signals) == 1

@@ -2,20 +2,48 @@
 
 from __future__ import annotations
 
+import dataclasses
+import inspect
+from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
-from rpcfw._cli.notation import DEFAULT_ENDPOINT
 from rpcfw._cli.options import DebugOption
 from rpcfw._cli.output import CommandError, Exit, reporting
+from rpcfw._core.server_settings import SETTINGS
 from rpcfw._core.text.addresses import as_url
 
 DEFAULT_REGISTRY_ENDPOINT = "tcp://127.0.0.1:7400"
 """The default listening address of `rpcfw registry`."""
 
 
+def _with_settings(command: Callable[..., None]) -> Callable[..., None]:
+    """Replace ``**settings`` in the signature that Typer reads with one flag for each field of `ServerSettings`."""
+    target, config, *others, _ = inspect.signature(command, eval_str=True).parameters.values()
+    parameters = [target, config, *map(_parameter, SETTINGS.values()), *others]
+    vars(command)["__signature__"] = inspect.Signature(parameters)
+    command.__annotations__ = {}
+    return command
+
+
+def _parameter(field: dataclasses.Field[Any]) -> inspect.Parameter:
+    """Return the parameter for an option's flag. Its value is None if the flag is not given."""
+    about = field.metadata
+    kind: Any = list[str] if about["default"] == {} else field.type
+    flag = typer.Option(
+        *about["flags"], metavar=about["metavar"], help=about["help"], min=about.get("minimum")
+    )
+    return inspect.Parameter(
+        field.name,
+        inspect.Parameter.POSITIONAL_OR_KEYWORD,
+        default=None,
+        annotation=Annotated[kind | None, flag],
+    )
+
+
+@_with_settings
 def run(  # noqa: PLR0913  # one parameter per option
     target: Annotated[
         str,
@@ -31,137 +59,6 @@ def run(  # noqa: PLR0913  # one parameter per option
             help="A configuration file, folder or store URL; may be repeated. Default: $RPCFW_CONFIG",
         ),
     ] = None,
-    listen: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--listen",
-            "-l",
-            metavar="URL",
-            help=f"Where to listen; may be repeated. Default: the server's own setting, or {DEFAULT_ENDPOINT}",
-        ),
-    ] = None,
-    http: Annotated[
-        bool, typer.Option("--http", help="Also serve JSON over HTTP on the same port, with /docs.")
-    ] = False,
-    http_listen: Annotated[
-        str | None,
-        typer.Option(metavar="ADDRESS", help="Serve HTTP on a separate address, such as 127.0.0.1:8080."),
-    ] = None,
-    grpc: Annotated[
-        bool, typer.Option("--grpc", help="Also serve gRPC, gRPC-Web and Connect on the same port.")
-    ] = False,
-    grpc_listen: Annotated[
-        str | None,
-        typer.Option(metavar="ADDRESS", help="Serve gRPC on a separate address, such as 127.0.0.1:50051."),
-    ] = None,
-    mcp: Annotated[
-        bool, typer.Option("--mcp", help="Also serve the methods marked as tools to AI agents, at /mcp.")
-    ] = False,
-    mcp_listen: Annotated[
-        str | None,
-        typer.Option(metavar="ADDRESS", help="Serve MCP on a separate address, such as 127.0.0.1:8080."),
-    ] = None,
-    cors_origin: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="ORIGIN",
-            help="Allow browser calls from this origin; may be repeated. Implies --http without --grpc or --mcp.",
-        ),
-    ] = None,
-    allowed_host: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="NAME",
-            help="Accept this name in the Host header; may be repeated. Implies --http without --grpc or --mcp.",
-        ),
-    ] = None,
-    cors_credentials: Annotated[
-        bool, typer.Option("--cors-credentials", help="Let the origins in --cors-origin send cookies.")
-    ] = False,
-    trusted_proxy: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="ADDRESS_OR_CIDR", help="Trust this proxy's forwarded headers; may be repeated."
-        ),
-    ] = None,
-    expose: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="NAME", help="Limit HTTP, gRPC and MCP to this service or method; may be repeated."
-        ),
-    ] = None,
-    rest_only: Annotated[
-        bool, typer.Option("--rest-only", help="Serve REST routes, but not POST /Service/method.")
-    ] = False,
-    proto_json: Annotated[
-        bool, typer.Option("--proto-json", help="Serve google.api.http routes as grpc-gateway does.")
-    ] = False,
-    workers: Annotated[
-        int | None,
-        typer.Option("--workers", "-w", min=1, metavar="N", help="Number of worker processes. Default: 1"),
-    ] = None,
-    worker_timeout: Annotated[
-        float | None,
-        typer.Option(
-            metavar="SECONDS",
-            help="Replace a worker whose event loop is blocked for this long. Default: never",
-        ),
-    ] = None,
-    dev: Annotated[
-        bool, typer.Option("--dev", help="Send tracebacks to callers. For development only.")
-    ] = False,
-    grace: Annotated[
-        float | None,
-        typer.Option(
-            min=0.0,
-            metavar="SECONDS",
-            help="Time allowed for running calls to finish after SIGTERM. Default: the server's own setting, or 10",
-        ),
-    ] = None,
-    uvloop: Annotated[
-        bool | None, typer.Option("--uvloop/--no-uvloop", help="Default: uvloop if it is installed.")
-    ] = None,
-    register: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--register",
-            "-r",
-            metavar="URL",
-            help="A registry to register at, such as zeroconf:// or etcd://HOST:2379; may be repeated.",
-        ),
-    ] = None,
-    advertise: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--advertise",
-            metavar="URL",
-            help="The endpoint for clients, if it differs from --listen; may be repeated.",
-        ),
-    ] = None,
-    weight: Annotated[
-        int | None,
-        typer.Option(
-            "--weight", min=0, metavar="N", help="Load balancing weight of this server. Default: 100"
-        ),
-    ] = None,
-    label: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--label", metavar="KEY=VALUE", help="A label for routing, such as zone=a; may be repeated."
-        ),
-    ] = None,
-    probes: Annotated[
-        str,
-        typer.Option(
-            "--probes",
-            metavar="HOST:PORT",
-            help="Serve the HTTP health checks /livez and /readyz on this address.",
-        ),
-    ] = "",
-    metrics: Annotated[
-        str,
-        typer.Option("--metrics", metavar="HOST:PORT", help="Serve /metrics for Prometheus on this address."),
-    ] = "",
     log_level: Annotated[
         str | None,
         typer.Option(metavar="LEVEL", help="debug, info, warning, error or critical. Default: info"),
@@ -169,10 +66,6 @@ def run(  # noqa: PLR0913  # one parameter per option
     log_format: Annotated[
         str | None, typer.Option(metavar="FORMAT", help="text or json. Default: text")
     ] = None,
-    statistics_token_file: Annotated[
-        str,
-        typer.Option(metavar="FILE", help="Provide call statistics to an rpcfw console that has this token."),
-    ] = "",
     reload: Annotated[
         bool,
         typer.Option("--reload", help="Restart when a source file changes. For development only."),
@@ -191,6 +84,7 @@ def run(  # noqa: PLR0913  # one parameter per option
         Path | None, typer.Option(metavar="FILE", help="A secret that authenticates members and operators.")
     ] = None,
     debug: DebugOption = False,
+    **settings: Any,
 ) -> None:
     """Serve the services defined in a file or module.
 
@@ -234,45 +128,16 @@ def run(  # noqa: PLR0913  # one parameter per option
     with reporting(debug=debug):
         from rpcfw._cli.replication import ReplicationOptions
         from rpcfw._cli.run_options import resolve
-        from rpcfw._cli.serve.registrations import labels_of
         from rpcfw._cli.serve.run import RunOptions
         from rpcfw._cli.serve.run import run as run_here
 
-        server = {
-            "listen": listen or None,
-            "workers": workers,
-            "worker_timeout_s": worker_timeout,
-            "grace_s": grace,
-            "dev": dev or None,
-            "uvloop": uvloop,
-            "http": http or None,
-            "http_listen": http_listen,
-            "grpc": grpc or None,
-            "grpc_listen": grpc_listen,
-            "mcp": mcp or None,
-            "mcp_listen": mcp_listen,
-            "cors_origins": cors_origin or None,
-            "allowed_hosts": allowed_host or None,
-            "cors_credentials": cors_credentials or None,
-            "trusted_proxies": trusted_proxy or None,
-            "expose": expose or None,
-            "rest_only": rest_only or None,
-            "proto_json": proto_json or None,
-            "registries": register or None,
-            "advertise": advertise or None,
-            "weight": weight,
-            "labels": labels_of(label or ()) or None,
-            "probes": probes or None,
-            "metrics": metrics or None,
-            "statistics_token_file": statistics_token_file or None,
-        }
         replication = None if data is None else ReplicationOptions(data, peers, join, peer_secret_file)
-        chosen, workers = resolve(
+        chosen = resolve(
             RunOptions(target, debug=debug, reload=reload, replication=replication),
             config or (),
-            {"server": server, "log": {"level": log_level, "format": log_format}},
+            {"server": settings, "log": {"level": log_level, "format": log_format}},
         )
-        worker_timeout = chosen.worker_timeout_s
+        workers, worker_timeout = chosen.workers, chosen.worker_timeout_s
         if data is None and (peers or join or peer_secret_file):
             raise CommandError("--peers, --join and --peer-secret-file require --data", Exit.USAGE)
         if data is not None and (workers > 1 or reload or worker_timeout is not None):
@@ -294,7 +159,7 @@ def run(  # noqa: PLR0913  # one parameter per option
         else:
             from rpcfw._cli.serve.supervisor import run_workers
 
-            run_workers(chosen, workers)
+            run_workers(chosen)
 
 
 def registry(  # noqa: PLR0913  # one parameter per option

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
@@ -17,36 +16,12 @@ from rpcfw._cli.output import CommandError, Exit, say
 from rpcfw._cli.serve.server_hint import LOOPBACK
 from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint
 from rpcfw._core.endpoint import without_password as shown
+from rpcfw._core.server_settings import ServerSettings
 
 if TYPE_CHECKING:
     from rpcfw import Server
     from rpcfw._server.registration import ServiceRegistration
     from rpcfw.probes import ServerChecks
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class RegistrationOptions:
-    """Options for service registration and health probes.
-
-    Attributes:
-        register: The registry URLs.
-        advertise: The endpoints to publish. If empty, the listening endpoints are used.
-        weight: The load balancing weight, or None to use each endpoint's weight.
-        labels: Routing labels, such as zone and version.
-        probes: The host and port for HTTP health probes, or empty to disable them.
-    """
-
-    register: Sequence[str] = ()
-    advertise: Sequence[str] = ()
-    weight: int | None = None
-    labels: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    probes: str = ""
-
-    def __post_init__(self) -> None:
-        option = "--advertise" if self.advertise else "--weight" if self.weight is not None else ""
-        option = option or ("--label" if self.labels else "")
-        if option and not self.register:
-            raise CommandError(f"{option} requires a registry: add --register URL", Exit.USAGE)
 
 
 class Registrations:
@@ -59,7 +34,7 @@ class Registrations:
         CommandError: If an option is invalid.
     """
 
-    def __init__(self, server: Server, options: RegistrationOptions) -> None:
+    def __init__(self, server: Server, options: ServerSettings) -> None:
         from rpcfw._server.registration import register
 
         self._server = server
@@ -67,7 +42,7 @@ class Registrations:
         self._stack = contextlib.AsyncExitStack()
         self._memberships: list[tuple[str, ServiceRegistration]] = []
         try:
-            for url in options.register:
+            for url in options.registries:
                 membership = register(
                     server,
                     url,
@@ -155,14 +130,6 @@ def probe_errors(listen: str) -> Iterator[None]:
         raise CommandError(f"--probes {error}", Exit.USAGE) from error
     except OSError as error:
         raise CommandError(f"--probes {listen}: {error.strerror or error}") from error
-
-
-def labels_of(pairs: Sequence[str]) -> dict[str, str]:
-    """Parse ``key=value`` labels. Raises CommandError if a label has a different format."""
-    for pair in pairs:
-        if not pair.partition("=")[0] or "=" not in pair:
-            raise CommandError(f"invalid --label {pair!r}: expected key=value", Exit.USAGE)
-    return dict(pair.split("=", 1) for pair in pairs)
 
 
 def _parsed(url: str) -> Endpoint:

@@ -27,13 +27,14 @@ from rpcfw._cli.replication import ReplicationOptions, check_not_replicated, fix
 from rpcfw._cli.serve.app_loader import Opened, load_to_serve, origin_of
 from rpcfw._cli.serve.log import start_logging, use_json_messages
 from rpcfw._cli.serve.metrics import observe, page, serve_metrics_to_supervisor
-from rpcfw._cli.serve.protocols import ProtocolOptions
-from rpcfw._cli.serve.registrations import RegistrationOptions, Registrations
+from rpcfw._cli.serve.protocols import add_protocols
+from rpcfw._cli.serve.registrations import Registrations
 from rpcfw._cli.serve.server_hint import hint_of
 from rpcfw._cli.serve.shutdown import Shutdown
 from rpcfw._cli.serve.systemd import READY, notify
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.idempotency_keys import is_replicated_service
+from rpcfw._core.server_settings import ServerSettings
 from rpcfw._server.lifespan import failed_in
 from rpcfw._server.server import overrides
 from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore
@@ -47,49 +48,33 @@ LATE_S = 7.0
 """Seconds to wait after the shutdown grace period before killing a worker that has not exited."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class RunOptions:
+@dataclasses.dataclass
+class RunOptions(ServerSettings):
     """The options of `rpcfw run`, as plain data that can be passed to a worker process.
+
+    In a worker, `metrics` is the path of its socket.
 
     Attributes:
         target: The target to serve; see `rpcfw._cli.serve.app_loader`.
-        listen: The endpoints. If empty, the target server's endpoints or the default endpoint are used.
-        grace_s: Seconds to wait for running calls during shutdown, or None for the server's setting.
-        dev: Send tracebacks to callers.
-        uvloop: Whether to use uvloop, or None to use it if it is installed.
         debug: Print errors with their traceback.
-        registration: Registry and probe options, or None if the supervisor handles them.
-        metrics: The host and port for Prometheus, or empty to disable metrics. In a worker, its socket path.
         reload: Restart when a source file changes.
-        worker_timeout_s: Replace a worker whose event loop is blocked for this long. None disables the timeout.
-        protocols: The additional protocols to serve.
         replication: The options for a replicated service, or None.
         log_level: The level of the root logger, or None to keep it.
         log_format: "text" or "json", or None to keep the application's format.
         configuration: If configuration is in use, the `flags` from the command line and the server's `limits`.
             Other configured values may contain passwords, which must not appear in a worker's command line.
-        statistics_token_file: The file with the token for statistics, or empty to disable them.
         sockets: In a worker, the private folder that it shares with the other workers.
         worker: In a worker, its number, starting at 1.
         variables: In a worker, the environment variables that the supervisor adds.
     """
 
     target: str
-    listen: Sequence[str] = ()
-    grace_s: float | None = None
-    dev: bool = False
-    uvloop: bool | None = None
     debug: bool = False
-    registration: RegistrationOptions | None = None
-    metrics: str = ""
     reload: bool = False
-    worker_timeout_s: float | None = None
-    protocols: ProtocolOptions = dataclasses.field(default_factory=ProtocolOptions)
     replication: ReplicationOptions | None = None
     log_level: str | None = None
     log_format: str | None = None
     configuration: dict[str, Any] | None = None
-    statistics_token_file: str = ""
     sockets: str = ""
     worker: int = 0
     variables: dict[str, str] = dataclasses.field(default_factory=dict)
@@ -115,10 +100,10 @@ def run(options: RunOptions) -> None:
         fix_hash_seed()
     with Shutdown(say) as shutdown, contextlib.ExitStack() as stack:
         probes = None
-        if options.registration and options.registration.probes:
+        if options.probes:
             from rpcfw._cli.serve.probe_thread import ProbeThread
 
-            probes = stack.enter_context(ProbeThread(options.registration.probes))
+            probes = stack.enter_context(ProbeThread(options.probes))
         serve(options, print_hint, shutdown, probes=probes)
 
 
@@ -227,7 +212,7 @@ async def serve_opened(
         start_logging(options.log_level, options.log_format)
         gc.collect()
         gc.freeze()  # exclude startup objects from future garbage collections
-        registrations = Registrations(server, options.registration or RegistrationOptions())
+        registrations = Registrations(server, options)
         registrations.check([str(endpoint) for endpoint in server.listen])
         async with (
             serve_metrics_to_supervisor(options.metrics) if claim else page(options.metrics),
@@ -281,8 +266,7 @@ async def _server(
 ) -> rpcfw.Server:
     try:
         if options.replication is not None:
-            advertised = options.registration.advertise if options.registration else ()
-            served = options.replication.server(served, [*advertised, *options.listen])
+            served = options.replication.server(served, [*options.advertise, *options.listen])
         elif isinstance(served, rpcfw.Server) and any(map(is_replicated_service, served.specs)):
             fix_hash_seed(is_worker=claim is not None)
         if not isinstance(served, rpcfw.Server):
@@ -291,7 +275,7 @@ async def _server(
         if options.metrics:
             observe(served)
         served.reconfigure(listen=options.listen, grace_s=options.grace_s, dev=options.dev)
-        options.protocols.apply(served, options.target)
+        add_protocols(served, options, options.target)
         if claim is not None:
             served.reconfigure(listen=await claim(served.listen), share_ports=True)
     except ValueError as error:

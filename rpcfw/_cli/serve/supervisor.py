@@ -23,7 +23,8 @@ from rpcfw._cli.serve.hangup import Hangups
 from rpcfw._cli.serve.log import start_logging
 from rpcfw._cli.serve.metrics import page, sockets
 from rpcfw._cli.serve.ports import reserve
-from rpcfw._cli.serve.registrations import RegistrationOptions, Registrations
+from rpcfw._cli.serve.protocols import reserved_addresses
+from rpcfw._cli.serve.registrations import Registrations
 from rpcfw._cli.serve.run import GRACE_S, LATE_S, RunOptions
 from rpcfw._cli.serve.shutdown import end_now
 from rpcfw._cli.serve.signals import SignalListener, is_force_request
@@ -59,22 +60,19 @@ _REPLACEMENT = ".new"
 """The suffix of a new worker's metrics socket until it replaces the old worker."""
 
 
-def run_workers(options: RunOptions, count: int) -> None:
-    """Supervise `count` workers until shutdown. If a worker failed, exit with its exit code."""
+def run_workers(options: RunOptions) -> None:
+    """Supervise the workers until shutdown. If a worker failed, exit with its exit code."""
     with contextlib.ExitStack() as held:
         signals = held.enter_context(SignalListener(lambda _: end_now(0)))
         hangups = None if options.reload else Hangups()
-        registration = options.registration or RegistrationOptions()
-        if registration.register:
+        if options.registries:
             start_logging(options.log_level, options.log_format)  # logs problems with the registries
-        protocols = options.protocols.with_reserved_ports(lambda endpoint: _reserved(endpoint, count, held))
-        options = dataclasses.replace(options, registration=None, protocols=protocols)
+        addresses = reserved_addresses(options, lambda endpoint: _reserved(endpoint, options.workers, held))
+        options = dataclasses.replace(options, **addresses)
         # The application may enable statistics itself, but must also run without a writable temporary folder.
         with contextlib.suppress(*(() if options.metrics or options.statistics_token_file else (OSError,))):
             options = dataclasses.replace(options, sockets=str(held.enter_context(sockets())))
-        supervisor = Supervisor(
-            options, count, registration, held, "" if options.reload else _folder_for_copies(held)
-        )
+        supervisor = Supervisor(options, held, "" if options.reload else _folder_for_copies(held))
         if options.listen:
             supervisor.reserve(options.listen)
         code = asyncio.run(supervisor.run(signals, hangups))
@@ -122,24 +120,16 @@ class Supervisor:
     """Keeps a fixed number of workers running.
 
     Args:
-        options: The options passed to every worker.
-        count: The number of workers.
-        registration: Registry and probe options for the whole group.
+        options: The options of the whole group.
         held: Holds the port reservations until it is closed.
         copies: The folder for the workers' last good configuration, if any.
     """
 
-    def __init__(
-        self,
-        options: RunOptions,
-        count: int,
-        registration: RegistrationOptions,
-        held: contextlib.ExitStack,
-        copies: str = "",
-    ) -> None:
-        self._options = options
+    def __init__(self, options: RunOptions, held: contextlib.ExitStack, copies: str = "") -> None:
+        # Only the supervisor registers and answers probes. Passwords must not appear in a worker's command line.
+        self._options = dataclasses.replace(options, registries=[], advertise=[], labels={}, probes="")
         self._grace_s = GRACE_S if options.grace_s is None else options.grace_s
-        self._count = count
+        self._count = options.workers
         self._held = held
         self._metrics = options.metrics
         self._sockets = Path(options.sockets)
@@ -154,7 +144,7 @@ class Supervisor:
         self._requested_at: float | None = None
         self._group = WorkerGroup()
         group: Any = self._group  # implements the part of Server that `Registrations` uses
-        self._registrations = Registrations(group, registration)
+        self._registrations = Registrations(group, options)
         self._all_serve = asyncio.Event()
         self._failure: BaseException | None = None
         self._leaving: asyncio.Task[None] | None = None
@@ -162,7 +152,7 @@ class Supervisor:
         self._keepers: dict[int, asyncio.Task[None]] = {}  # by worker number
         self._outdated = asyncio.Event()  # a rolling restart was requested
         self._directory = _working_directory()
-        self._is_registered = bool(registration.register)
+        self._is_registered = bool(options.registries)
         self._copies = copies
 
     def reserve(self, listen: Sequence[str]) -> None:

@@ -21,7 +21,6 @@ from concurrent.futures import Future
 import rpcfw
 from rpcfw._cli.output import reporting, say
 from rpcfw._cli.serve.hangup import survive_hangups
-from rpcfw._cli.serve.protocols import ProtocolOptions
 from rpcfw._cli.serve.run import RunOptions, ignore, serve
 from rpcfw._cli.serve.shutdown import Shutdown
 from rpcfw._cli.serve.source_watch import own_files
@@ -33,8 +32,7 @@ from rpcfw.transport.forks import close_on_fork
 
 def main(descriptor: str, options_json: str) -> None:
     """Run the worker's server until the supervisor requests a shutdown or exits."""
-    fields = json.loads(options_json)
-    options = RunOptions(protocols=ProtocolOptions(**fields.pop("protocols", {})), **fields)
+    options = RunOptions(**json.loads(options_json))
     if not options.reload:
         survive_hangups()  # SIGHUP may be sent to every process of a service
     link = socket.socket(fileno=int(descriptor))

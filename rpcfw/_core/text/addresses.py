@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+DEFAULT_ENDPOINT = "tcp://127.0.0.1:7000"
 HOST_AND_PORT = re.compile(r"(?:[\w.-]+|\[[\w:.%-]+\]):\d+")
 
 

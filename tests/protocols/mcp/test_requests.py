@@ -14,7 +14,8 @@ from fastapi.middleware.cors import CORSMiddleware
 import rpcfw
 from examples.ports import free_port
 from rpcfw._cli.output import CommandError
-from rpcfw._cli.serve.protocols import ProtocolOptions
+from rpcfw._cli.serve.protocols import add_protocols
+from rpcfw._core.server_settings import ServerSettings
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from rpcfw.mcp import Mcp, tool
@@ -280,8 +281,8 @@ async def test_workers_reject_two_protocols_at_one_address():
 )
 def test_a_browser_option_of_the_command_line_does_not_turn_on_http(option):
     with pytest.raises(CommandError, match=r"already configures MCP; use Mcp\("):
-        ProtocolOptions(**option).apply(rpcfw.serve(Jobs(), protocols=[Mcp()]), "app.py")
-    ProtocolOptions(mcp=True, **option).apply(server := rpcfw.serve(Jobs()), "app.py")
+        add_protocols(rpcfw.serve(Jobs(), protocols=[Mcp()]), ServerSettings(**option), "app.py")
+    add_protocols(server := rpcfw.serve(Jobs()), ServerSettings(mcp=True, **option), "app.py")
     assert [*map(type, server.protocols)] == [Mcp]
 
 
