@@ -50,33 +50,34 @@ nav:
   - Start:
       - index.md
       - quickstart.md
-      - tutorial.md
-      - comparison.md
-  - Guide:
       - guide/interfaces.md
       - guide/messages.md
-      - guide/custom-types.md
       - guide/calls.md
-      - guide/streaming.md
-      - guide/references.md
       - guide/errors.md
+      - guide/servers.md
+      - guide/testing.md
+      - guide/authentication.md
+      - tutorial.md
+      - operations/deployment.md
+  - Guide:
+      - guide/streaming.md
       - guide/middleware.md
       - guide/dependencies.md
-      - guide/servers.md
       - guide/background-work.md
-      - guide/http.md
-      - guide/grpc.md
-      - guide/grpc-clients.md
-      - guide/grpc-gateway.md
-      - guide/protobuf.md
-      - guide/mcp.md
-      - guide/authentication.md
+      - guide/references.md
+      - guide/custom-types.md
+      - guide/files.md
       - guide/tls.md
       - guide/compression.md
-      - guide/testing.md
-      - guide/files.md
       - guide/versioning.md
       - guide/code-generation.md
+      - Other protocols:
+          - guide/http.md
+          - guide/grpc.md
+          - guide/grpc-clients.md
+          - guide/grpc-gateway.md
+          - guide/protobuf.md
+          - guide/mcp.md
   - Recipes:
       - recipes/sqlalchemy.md
       - recipes/model-serving.md
@@ -101,7 +102,6 @@ nav:
       - cluster/traffic-rules.md
       - cluster/editing-rules.md
   - Operations:
-      - operations/deployment.md
       - operations/configuration.md
       - operations/graceful-shutdown.md
       - operations/observability.md
@@ -131,6 +131,7 @@ nav:
       - reference/metrics.md
       - reference/wire-format.md
       - reference/deprecated-names.md
+      - comparison.md
       - Modules: []  # filled from reference/api.md
   - Internals:
       - internals/architecture.md
