@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from rpcfw._protocols.http.asgi import AsgiExchange, Message, Receive, Send, running_uvicorn
+from rpcfw._protocols.http.exchange import Application
 from rpcfw._protocols.http.protocol import Http
 from rpcfw._server.server import Server, serve
 
@@ -27,7 +28,7 @@ class AsgiApp:
     def __init__(self, implementations: tuple[Any, ...], http: Http, options: dict[str, Any]) -> None:
         self._implementations, self._http, self._options = implementations, http, options
         self._has_lifespan = self._create()[0].has_lifespan  # this also validates the arguments
-        self._running: dict[asyncio.AbstractEventLoop, asyncio.Future[tuple[Server, Http]]] = {}
+        self._running: dict[asyncio.AbstractEventLoop, asyncio.Future[tuple[Server, Application]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     @contextlib.asynccontextmanager
@@ -38,7 +39,7 @@ class AsgiApp:
         started = self._running.setdefault(loop, loop.create_future())
         try:
             async with server, _following_uvicorn(server._background.shutting_down):
-                started.set_result((server, http))
+                started.set_result((server, http.application()))
                 yield
         except Exception as error:
             if not started.done():
@@ -53,8 +54,8 @@ class AsgiApp:
         if scope["type"] == "lifespan":
             await self._follow_lifespan(receive, send)
         elif scope["type"] == "http":
-            server, http = await self._started()
-            await AsgiExchange(scope).run(http.application(), receive, send, server.limits)
+            server, application = await self._started()
+            await AsgiExchange(scope).run(application, receive, send, server.limits)
         else:
             await send({"type": "websocket.close"})
 
@@ -66,7 +67,7 @@ class AsgiApp:
         attached: Any = server.protocols[0]
         return server, attached
 
-    async def _started(self) -> tuple[Server, Http]:
+    async def _started(self) -> tuple[Server, Application]:
         """Return the running server. A mounted application receives no lifespan events, so start it if necessary."""
         loop = asyncio.get_running_loop()
         if loop not in self._running:
