@@ -23,7 +23,7 @@ class CompiledCore(BuildHookInterface):  # type: ignore[type-arg]
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """See hatchling. Called before the files are collected."""
         wanted = os.environ.get("RPCFW_CORE", "")
-        if wanted == "plain":
+        if wanted == "plain" or (os.name == "nt" and wanted != "compiled"):  # the core is untested on Windows
             return
         try:
             built = self._compile(in_place=version == "editable")

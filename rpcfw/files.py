@@ -13,6 +13,7 @@ import secrets
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+from rpcfw._core.runtime.disk import replace_file
 from rpcfw._imports import _keeper
 
 __all__ = ["read_file", "write_file"]
@@ -63,7 +64,7 @@ async def write_file(
                 if max_bytes is not None and size + len(piece) > max_bytes:
                     raise OSError(errno.EFBIG, f"the file is larger than the limit of {max_bytes:,} bytes")
                 size += await asyncio.to_thread(file.write, piece)
-        await asyncio.to_thread(os.replace, part, path)
+        await asyncio.to_thread(replace_file, part, path)
     except BaseException:
         with contextlib.suppress(OSError):
             part.unlink(missing_ok=True)

@@ -74,7 +74,7 @@ def reporting(*, as_json: bool = False, debug: bool = False) -> Iterator[None]:
     except BrokenPipeError:
         # The reader has closed the pipe, as `head` does. At exit, Python would try to flush once more.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        raise SystemExit(128 + signal.SIGPIPE) from None
+        raise SystemExit(141) from None  # 128 + SIGPIPE, which Windows does not define
     except Exception as error:
         if debug:
             say_text(textwrap.indent("".join(traceback.format_exception(error)).rstrip(), "  "))

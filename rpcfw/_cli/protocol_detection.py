@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import re
 import ssl
+import sys
 from typing import Any
 
 from rpcfw._core.endpoint import Endpoint
@@ -155,6 +156,8 @@ async def _probe_http(endpoint: Endpoint, *, tls: bool) -> bytes | None:
 
 async def _probe(endpoint: Endpoint, request: bytes, *, tls: bool = False) -> bytes | None:
     """Send `request` over a new connection and return the first bytes of the reply, or None if connecting fails."""
+    if endpoint.scheme == "unix" and sys.platform == "win32":
+        return None
     # skip certificate verification, because this only identifies the protocol
     context = ssl._create_unverified_context() if tls else None
     if context is not None and request is _HTTP2_PREFACE:

@@ -48,7 +48,7 @@ class ReplicationOptions:
                 Exit.USAGE,
             )
         try:
-            secret = self.secret_file.read_text().strip() if self.secret_file else None
+            secret = self.secret_file.read_text("utf-8").strip() if self.secret_file else None
         except OSError as error:
             raise CommandError(f"cannot read --peer-secret-file: {error}", Exit.USAGE) from None
         return serve(type(served[0]), address, data=self.data, peers=peers, join=self.join, secret=secret)

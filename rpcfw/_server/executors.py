@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import os
+import sys
 import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import BrokenExecutor, Executor, ThreadPoolExecutor
@@ -20,6 +21,7 @@ logger = get_logger("rpcfw")
 
 _LAST_WAIT_S = 0.9
 """Less than `drain.ENDING_S`, so that a handler's cleanup still runs before the lifespan exits."""
+_MAX_DEFAULT_PROCESSES = 61 if sys.platform == "win32" else sys.maxsize  # the limit of ProcessPoolExecutor
 _keys = itertools.count()  # `id()` is reused, and in a simulation all pools share one process
 
 
@@ -46,7 +48,7 @@ class Executors:
     """
 
     def __init__(self, threads: int, processes: int) -> None:
-        self._sizes = threads, processes or os.cpu_count() or 1
+        self._sizes = threads, processes or min(os.cpu_count() or 1, _MAX_DEFAULT_PROCESSES)
         self._threads: ThreadPoolExecutor | None = None
         self._processes: Executor | None = None
         self._reservations = asyncio.Semaphore(threads or 32)  # None means the executor's default, at most 32

@@ -1,7 +1,7 @@
 """Carries the encoded items of one stream from a pool process to the server, over a private Unix socket.
 
 The server sends one byte to request each item, and closes the socket to cancel the stream. Errors are not sent here,
-but as the outcome of the pool's work item.
+but as the outcome of the pool's work item. Windows uses a `PrivatePort` instead of a Unix socket.
 """
 
 from __future__ import annotations
@@ -10,9 +10,12 @@ import asyncio
 import contextlib
 import os
 import socket
+import sys
 import tempfile
 from collections.abc import Callable
 from typing import Any
+
+from rpcfw.transport.private_port import PrivatePort, connect_to_parent
 
 _LENGTH_BYTES = 8
 
@@ -21,7 +24,7 @@ class ItemPipe:
     """The server's end of a stream from a pool process.
 
     Attributes:
-        path: The address to pass to `send_items`, in a directory that only this user can access.
+        path: The address to pass to `send_items`. Other users cannot access or guess it.
         was_accepted: Whether a process has started the stream.
     """
 
@@ -29,6 +32,10 @@ class ItemPipe:
         self._loop = asyncio.get_running_loop()
         self._connection: socket.socket | None = None
         self.was_accepted = False
+        if sys.platform == "win32":
+            self._listening = PrivatePort()
+            self.path = self._listening.address
+            return
         with contextlib.ExitStack() as opened:
             # The path of a socket is limited to about 100 bytes.
             parent = None if len(os.fsencode(tempfile.gettempdir())) < 70 else "/tmp"
@@ -42,6 +49,11 @@ class ItemPipe:
 
     async def accept(self, work: asyncio.Future[Any]) -> None:
         """Wait until a process connects, or until `work` ends without connecting."""
+        if sys.platform == "win32":
+            self._connection = await self._listening.accept(work)
+            self._listening.close()
+            self.was_accepted = self._connection is not None
+            return
         ready = asyncio.Event()
         work.add_done_callback(lambda _: ready.set())
         self._loop.add_reader(self._listener.fileno(), ready.set)
@@ -83,9 +95,14 @@ class ItemPipe:
 
 def send_items(path: str, start: Callable[[], Any], encode: Callable[[Any], bytes]) -> None:
     """Send the items of the iterator that `start` returns to an `ItemPipe`, then close the iterator."""
-    with socket.socket(socket.AF_UNIX) as connection, contextlib.ExitStack() as opened:
-        connection.settimeout(None)  # the service may have set a default timeout
-        connection.connect(path)  # fails if the call was cancelled while it waited for a process
+    with contextlib.ExitStack() as opened:
+        # Connecting fails if the call was cancelled while it waited for a process.
+        if sys.platform == "win32":
+            connection = opened.enter_context(connect_to_parent(path))
+        else:
+            connection = opened.enter_context(socket.socket(socket.AF_UNIX))
+            connection.settimeout(None)  # the service may have set a default timeout
+            connection.connect(path)
         opened.callback(_shut_down, connection)
         if not _exchange(connection, b""):
             return

@@ -26,7 +26,7 @@ from multiprocessing.synchronize import Barrier
 from types import FrameType
 from typing import Any
 
-_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+_SIGNALS = (signal.SIGINT, getattr(signal, "SIGBREAK", signal.SIGTERM))  # Windows has Ctrl-Break instead
 _EXIT_S = 10.0
 """How long threads and exit hooks may delay the exit of a process after its pool has closed."""
 _shared: list[tuple[Barrier, Sequence[float]]] = []  # empty in a simulation
@@ -40,6 +40,9 @@ class PoolProcess(SpawnProcess):
     def start(self) -> None:
         """Start the process, blocking SIGINT and SIGTERM until it has installed its signal handlers."""
         self._line_buffering = getattr(sys.stdout, "line_buffering", False)
+        if sys.platform == "win32":
+            super().start()
+            return
         resource_tracker.ensure_running()  # starting it later would unblock the signals
         before = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         try:
@@ -56,13 +59,19 @@ class PoolProcess(SpawnProcess):
         """Install the signal handlers and run the worker."""
         for number in _SIGNALS:
             signal.signal(number, _ignore)  # not SIG_IGN, which child processes would inherit
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
-        for name in glob.glob("*", root_dir="/dev/fd"):  # programs must not inherit the pool's pipes
-            with contextlib.suppress(OSError):
-                os.set_inheritable(int(name), name in ("0", "1", "2"))
+        if sys.platform != "win32":
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+            self._isolate_children()
         threading.Thread(target=_end_with_parent, name="rpcfw-parent", daemon=True).start()
         if self._line_buffering and isinstance(sys.stdout, io.TextIOWrapper):
             sys.stdout.reconfigure(line_buffering=True)
+        super().run()
+        faulthandler.dump_traceback_later(_EXIT_S, file=2, exit=True)
+
+    def _isolate_children(self) -> None:
+        for name in glob.glob("*", root_dir="/dev/fd"):  # programs must not inherit the pool's pipes
+            with contextlib.suppress(OSError):
+                os.set_inheritable(int(name), name in ("0", "1", "2"))
         # If a forked child kept the call queue open, the server's write would block after this process is killed.
         os.register_at_fork(after_in_child=self._args[0]._reader.close)  # type: ignore[attr-defined]
         os.register_at_fork(  # a child must not lose a signal that arrives before its handler is reset
@@ -70,8 +79,6 @@ class PoolProcess(SpawnProcess):
             after_in_parent=lambda: signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS),
             after_in_child=_allow_termination,
         )
-        super().run()
-        faulthandler.dump_traceback_later(_EXIT_S, file=2, exit=True)
 
     def terminate(self) -> None:
         """Kill the process with SIGKILL, because it ignores SIGTERM and a broken pool waits for it to exit."""
@@ -88,6 +95,8 @@ def create_pool(size: int, deadlines: Sequence[float]) -> ProcessPoolExecutor:
     """Return a pool that also detects the death of a process that has sent only a part of its result."""
     context = PoolContext()
     pool = ProcessPoolExecutor(size, context, join_pool, (context.Barrier(size), deadlines))
+    if sys.platform == "win32":  # its pipes are not file descriptors
+        return pool
     internals: Any = pool
     reader, processes = internals._result_queue._reader, internals._processes
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
+import sys
 import tempfile
 import types
 from pathlib import Path
@@ -65,7 +66,7 @@ class Copy:
         if self._path is None:
             return None
         try:
-            if self._path.stat().st_uid not in (0, os.geteuid()):
+            if sys.platform != "win32" and self._path.stat().st_uid not in (0, os.geteuid()):
                 raise PermissionError("it belongs to another user")
             saved = msgspec.json.decode(self._path.read_bytes(), type=_Saved)
             document: dict[str, Any] = source._resume(saved.checkpoint)
@@ -91,6 +92,7 @@ class Copy:
                 file.write(data)
                 file.flush()
                 os.fsync(descriptor)
+                file.close()  # Windows cannot rename an open file
                 os.replace(draft, self._path)
             self._written = data
         except OSError as error:

@@ -10,12 +10,14 @@ import contextlib
 import os
 import re
 import stat
+import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rpcfw._core.runtime.disk import open_directory_lock, replace_file, sync_directory, try_lock
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.text_input import TextError, secret_text_of
 from rpcfw.config.source import (
@@ -296,20 +298,16 @@ def _read(path: Path) -> _Content:
 @contextlib.asynccontextmanager
 async def _locked(folder: Path, name: str) -> AsyncIterator[None]:
     """Exclude other updates. The lock is on the folder, because an update replaces the file."""
-    import fcntl  # not available on Windows
-
-    descriptor = os.open(folder, os.O_RDONLY)
+    descriptor = open_directory_lock(folder)
     try:
         for _ in range(round(_LOCK_TIMEOUT_S / 0.01)):
-            try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if try_lock(descriptor):
                 break
-            except BlockingIOError:
-                await asyncio.sleep(0.01)
+            await asyncio.sleep(0.01)
         else:
             raise ConfigError(name, "", f"another update has held the lock for {_LOCK_TIMEOUT_S:g} s")
         yield
-        await asyncio.to_thread(os.fsync, descriptor)
+        await asyncio.to_thread(sync_directory, folder)
     finally:
         os.close(descriptor)
 
@@ -322,7 +320,7 @@ def _replace(path: Path, data: bytes, before: _Content | None, permissions_of: P
             file.write(data)
             file.flush()
             os.fsync(file.fileno())
-        if permissions_of.exists():
+        if sys.platform != "win32" and permissions_of.exists():
             status = permissions_of.stat()
             for owner in (-1, status.st_uid):
                 with contextlib.suppress(PermissionError):
@@ -331,5 +329,5 @@ def _replace(path: Path, data: bytes, before: _Content | None, permissions_of: P
         os.utime(draft, ns=(time.time_ns(), time.time_ns()))  # unlike the ctime, which marks a rename
         if (_read(path).data if path.exists() else None) != (before.data if before else None):
             return False
-        draft.replace(path)
+        replace_file(draft, path)
         return True

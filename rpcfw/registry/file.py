@@ -87,7 +87,7 @@ class FileRegistry:
                 f"{url!r}: {next(iter(options))!r} is not a valid option; only interval_s is supported"
             )
         try:
-            return cls(unquote(parts.path), interval_s=float(interval))
+            return cls(_path_of(parts.path), interval_s=float(interval))
         except ValueError as error:
             raise ValueError(f"{url!r}: {error}") from None
 
@@ -207,3 +207,9 @@ def _check_file(path: str, taken: _State | None, seen: _State | None) -> _FileCh
         return _FileCheck(state, read=True, listing=_parse(path, data))
     except ListingFileError as error:
         return _FileCheck(state, read=True, fault=str(error))
+
+
+def _path_of(url_path: str) -> str:
+    """Return the file that the path of a URL names. On Windows, ``/C:/shop`` is ``C:/shop``."""
+    path = unquote(url_path)
+    return path[1:] if os.path.splitdrive(path[1:])[0].endswith(":") else path

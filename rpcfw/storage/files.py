@@ -12,6 +12,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar
 
+from rpcfw._core.runtime.disk import BINARY, replace_file, sync_directory, try_lock
 from rpcfw.storage.steps import SteppedStorage, Steps
 
 T = TypeVar("T")
@@ -101,25 +102,21 @@ class _Directory:
     """
 
     def __init__(self, path: Path) -> None:
-        import fcntl  # not available on Windows, and not needed in simulations
-
         self.path = path
         self._unsynced: dict[str, int] = {}
         if path.exists() and not path.is_dir():
             raise NotADirectoryError(errno.ENOTDIR, "the storage path is a file, not a directory", str(path))
         if not path.is_dir():
             path.mkdir(parents=True)
-            _sync_directory(path.parent)
-        self._lock = os.open(path / ".lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+            sync_directory(path.parent)
+        self._lock = os.open(path / ".lock", os.O_RDWR | os.O_CREAT, 0o600)
+        if not try_lock(self._lock):
             os.close(self._lock)
             raise BlockingIOError(
                 errno.EWOULDBLOCK,
                 "the directory is locked by another storage instance, possibly in another process",
                 str(path),
-            ) from None
+            )
 
     def names(self) -> list[str]:
         return os.listdir(self.path)
@@ -137,7 +134,7 @@ class _Directory:
     def _write(self, name: str, data: bytes, flags: int) -> None:
         file = self._unsynced.get(name)
         if file is None:
-            file = os.open(f"{self.path}/{name}", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | flags, 0o600)
+            file = os.open(f"{self.path}/{name}", os.O_WRONLY | os.O_CREAT | BINARY | flags, 0o600)
             self._unsynced[name] = file
         left = memoryview(data)
         while left:
@@ -146,7 +143,7 @@ class _Directory:
     def sync(self, name: str) -> None:
         file = self._unsynced.pop(name, None)
         if file is None:
-            file = os.open(self.path / name, os.O_RDWR | os.O_CLOEXEC)
+            file = os.open(self.path / name, os.O_RDWR | BINARY)  # text mode would remove a final Ctrl-Z
         try:
             _sync_data(file)
         finally:
@@ -154,14 +151,14 @@ class _Directory:
 
     def rename(self, old: str, new: str) -> None:
         self._close_file(new)
-        os.replace(self.path / old, self.path / new)
+        replace_file(self.path / old, self.path / new)
 
     def remove(self, name: str) -> None:
         self._close_file(name)
         os.unlink(self.path / name)
 
     def sync_names(self) -> None:
-        _sync_directory(self.path)
+        sync_directory(self.path)
 
     def _close_file(self, name: str) -> None:
         file = self._unsynced.pop(name, None)
@@ -172,11 +169,3 @@ class _Directory:
         for name in [*self._unsynced]:
             self._close_file(name)
         os.close(self._lock)
-
-
-def _sync_directory(path: Path) -> None:
-    file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(file)
-    finally:
-        os.close(file)

@@ -19,7 +19,7 @@ from types import ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
 from rpcfw._core.hints import signature_of
-from rpcfw._core.text.module_files import is_path, make_importable
+from rpcfw._core.text.module_files import is_path, make_importable, split_target
 from rpcfw.testing._loop.virtual import steady_garbage
 from rpcfw.testing._simulation import Simulation
 
@@ -82,7 +82,7 @@ def find(target: str) -> Scenario:
     Raises:
         ScenarioError: if the scenario does not exist or its module cannot be imported.
     """
-    where, _, name = target.partition(":")
+    where, name = split_target(target)
     if not where or not name:
         raise ScenarioError(
             f"{target!r} is not a valid scenario target; use module:function or file.py:function"

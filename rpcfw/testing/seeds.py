@@ -23,7 +23,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, cast
 
 from rpcfw.testing._loop.virtual import steady_garbage
 from rpcfw.testing._scenario import ScenarioError, SeedOutcome, find, play
@@ -89,8 +89,7 @@ class Sweep:
     def __iter__(self) -> Iterator[SeedOutcome]:
         try:
             while self._fill():
-                for connection in wait(list(self._workers), self._patience_s()):
-                    assert isinstance(connection, Connection)
+                for connection in cast("list[Connection]", wait(list(self._workers), self._patience_s())):
                     worker = self._workers[connection]
                     outcome = worker.take()
                     if outcome is None:
@@ -319,3 +318,5 @@ def _silence_output() -> None:
     sys.stderr.flush()
     os.dup2(nowhere, 1)
     os.dup2(nowhere, 2)
+    if sys.platform == "win32":  # the streams of a console cannot write to anything else
+        sys.stdout = sys.stderr = os.fdopen(nowhere, "w", encoding="utf-8", errors="replace")

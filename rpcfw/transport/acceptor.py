@@ -1,7 +1,7 @@
 """Accepts connections on a listening socket and handles file descriptor exhaustion.
 
 The event loops' own servers behave badly when descriptors run out: asyncio logs thousands of lines per second, and
-uvloop silently closes connections.
+uvloop silently closes connections. On Windows, asyncio stops listening if a client resets its connection early.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import asyncio
 import errno
 import socket
 import ssl
-import sys
+from typing import Any
 
 from rpcfw._core.text.logs import get_logger
 from rpcfw.transport.descriptors import is_among_last
@@ -52,6 +52,7 @@ class Acceptor:
         self._handshake_timeout_s = handshake_timeout_s
         self._opening: set[asyncio.Task[None]] = set()
         self._paused: asyncio.TimerHandle | None = None
+        self._accepting: asyncio.Task[tuple[socket.socket, Any]] | None = None
         self._warned_at: float | None = None
         self._resume()
 
@@ -67,12 +68,30 @@ class Acceptor:
             return
         if self._paused is not None:
             self._paused.cancel()
-        self._loop.remove_reader(self._listening)
+        if self._accepting is None:
+            self._loop.remove_reader(self._listening)
+        else:
+            self._accepting.cancel()
         self._listening.close()
 
     def _resume(self) -> None:
         self._paused = None
-        self._loop.add_reader(self._listening, self._accept)
+        try:
+            self._loop.add_reader(self._listening, self._accept)
+        except NotImplementedError:  # the default loop of Windows
+            self._accepting = self._loop.create_task(self._loop.sock_accept(self._listening))
+            self._accepting.add_done_callback(self._accepted)
+
+    def _accepted(self, accepting: asyncio.Task[tuple[socket.socket, Any]]) -> None:
+        link = None if accepting.cancelled() or accepting.exception() else accepting.result()[0]
+        if self._listening.fileno() < 0:
+            if link is not None:
+                link.close()
+        elif link is None:
+            self._paused = self._loop.call_later(_PAUSE_S, self._resume)
+        else:
+            self._start_opening(link)
+            self._resume()
 
     def _accept(self) -> None:
         for _ in range(_PER_TURN):
@@ -95,13 +114,16 @@ class Acceptor:
                 self._warn("rejecting new connections: this process is running out of file descriptors")
                 link.close()
                 continue
-            link.setblocking(False)
-            close_on_fork(link, self._loop)
-            opening = self._loop.create_task(self._open(link))
-            self._opening.add(opening)
-            opening.add_done_callback(self._opening.discard)
+            self._start_opening(link)
             if scarce:  # let the receiver reject this connection before accepting the next
                 return
+
+    def _start_opening(self, link: socket.socket) -> None:
+        link.setblocking(False)
+        close_on_fork(link, self._loop)
+        opening = self._loop.create_task(self._open(link))
+        self._opening.add(opening)
+        opening.add_done_callback(self._opening.discard)
 
     async def _open(self, link: socket.socket) -> None:
         try:
@@ -116,11 +138,3 @@ class Acceptor:
         if self._warned_at is None or now - self._warned_at >= _WARNING_INTERVAL_S:
             self._warned_at = now
             logger.warning(what)
-
-
-def needs_loop_server(loop: asyncio.AbstractEventLoop) -> bool:
-    """Return whether `loop.create_server` must be used instead of `Acceptor`.
-
-    A simulated network has no real sockets, and the Windows event loop does not support `add_reader`.
-    """
-    return sys.platform == "win32" or hasattr(loop, "network")

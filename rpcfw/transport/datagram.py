@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport.failure import connecting, unlistenable
 from rpcfw.transport.forks import close_on_fork
 
+_FLUSH_S = 1.0
 MAX_DATAGRAM_BYTES = 65_507
 """The maximum UDP payload over IPv4: 65,535 bytes minus the IP and UDP headers (RFC 768, RFC 791).
 
@@ -74,7 +75,34 @@ class DatagramTransport:
         return DatagramListener(dataclasses.replace(endpoint, port=port), transport)
 
 
-class DatagramLink:
+class _Socket:
+    """The shared part of `DatagramLink` and `DatagramListener`."""
+
+    _transport: asyncio.DatagramTransport
+    _is_flushing = False
+
+    def close(self) -> None:
+        """Send any queued datagrams and close the socket. The receiver's `connection_lost` is called afterwards."""
+        if type(self._transport).__module__ != "asyncio.proactor_events":
+            self._transport.close()
+        elif not self.is_closing():
+            # On Windows, `close` during a write drops the queue and never closes the socket.
+            self._is_flushing = True
+            self._abort_when_sent(asyncio.get_running_loop().time() + _FLUSH_S)
+
+    def _abort_when_sent(self, deadline: float) -> None:
+        loop = asyncio.get_running_loop()
+        if cast(asyncio.WriteTransport, self._transport).get_write_buffer_size() and loop.time() < deadline:
+            loop.call_soon(self._abort_when_sent, deadline)
+        else:
+            self._transport.abort()
+
+    def is_closing(self) -> bool:
+        """Return whether `close` has been called."""
+        return self._is_flushing or self._transport.is_closing()
+
+
+class DatagramLink(_Socket):
     """A UDP socket that exchanges datagrams with one peer."""
 
     def __init__(self, endpoint: Endpoint, transport: asyncio.DatagramTransport) -> None:
@@ -86,20 +114,12 @@ class DatagramLink:
         _check_size(data, self.endpoint)
         self._transport.sendto(data)
 
-    def close(self) -> None:
-        """Send any queued datagrams and close the socket. The receiver's `connection_lost` is called afterwards."""
-        self._transport.close()
-
-    def is_closing(self) -> bool:
-        """Return whether `close` has been called."""
-        return self._transport.is_closing()
-
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """Return socket information such as ``peername`` or ``sockname``, or `default` if it is unavailable."""
         return self._transport.get_extra_info(name, default)
 
 
-class DatagramListener:
+class DatagramListener(_Socket):
     """A UDP socket that receives datagrams from any sender and can reply to them."""
 
     def __init__(self, endpoint: Endpoint, transport: asyncio.DatagramTransport) -> None:
@@ -115,17 +135,6 @@ class DatagramListener:
         """
         _check_size(data, self.endpoint)
         self._transport.sendto(data, address)
-
-    def close(self) -> None:
-        """Stop receiving, send any queued datagrams and close the socket.
-
-        The receiver's `connection_lost` is called afterwards.
-        """
-        self._transport.close()
-
-    def is_closing(self) -> bool:
-        """Return whether `close` has been called."""
-        return self._transport.is_closing()
 
 
 def _check_size(data: bytes | bytearray | memoryview, endpoint: Endpoint) -> None:

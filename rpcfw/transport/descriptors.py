@@ -6,6 +6,8 @@ A new descriptor gets the lowest free number, so that number is a lower bound on
 from __future__ import annotations
 
 import select
+import socket
+import sys
 
 from rpcfw.transport.link import Link
 
@@ -37,9 +39,22 @@ def is_hung_up(link: Link) -> bool:
     """Return whether the peer has closed the connection. Unread data may remain."""
     if link.is_closing():
         return True
-    socket = link.get_extra_info("socket")
-    if socket is None or not _ENDS:  # a link within this process, or a system without poll
+    sock = link.get_extra_info("socket")
+    if sock is None:  # a link within this process
         return False
+    if sys.platform == "win32":
+        return _is_at_end(sock.fileno())
     poll = select.poll()
-    poll.register(socket.fileno(), _ENDS)
+    poll.register(sock.fileno(), _ENDS)
     return bool(poll.poll(0))
+
+
+def _is_at_end(descriptor: int) -> bool:
+    """Return whether the next read would report the end of the connection. Windows has no `poll`."""
+    borrowed = socket.socket(fileno=descriptor)
+    try:
+        return bool(select.select([borrowed], [], [], 0)[0]) and not borrowed.recv(1, socket.MSG_PEEK)
+    except OSError as error:
+        return isinstance(error, ConnectionError)
+    finally:
+        borrowed.detach()

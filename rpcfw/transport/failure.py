@@ -10,6 +10,7 @@ import errno
 import os
 import socket
 import ssl
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -35,10 +36,38 @@ _LISTEN_CHECKS = {
     errno.ENOENT: "the directory does not exist: create it first",
     errno.EMFILE: "this process has too many open files: raise `ulimit -n`",
 }
+_WINDOWS_ERRORS = {
+    64: errno.ECONNRESET,
+    121: errno.ETIMEDOUT,
+    1214: errno.EADDRNOTAVAIL,
+    1225: errno.ECONNREFUSED,
+    1231: errno.ENETUNREACH,
+    1232: errno.EHOSTUNREACH,
+    1236: errno.ECONNABORTED,
+}
+"""The system error codes of overlapped socket operations, most of which Python reports as EINVAL."""
+_WINDOWS_REASONS = {
+    errno.EADDRINUSE: "address already in use",
+    errno.EADDRNOTAVAIL: "cannot assign requested address",
+    errno.ECONNABORTED: "software caused connection abort",
+    errno.ECONNREFUSED: "connection refused",
+    errno.ECONNRESET: "connection reset by peer",
+    errno.EHOSTUNREACH: "no route to host",
+    errno.ENETUNREACH: "network is unreachable",
+    errno.ETIMEDOUT: "connection timed out",
+}
+"""On Windows, `os.strerror` does not describe socket errors."""
 _NAME_CHECK = "check the spelling of the host name and this host's resolver"
 _DEFAULT_CHECK = "check the address and that the server is running"
 _HOSTNAME_MISMATCH, _IP_MISMATCH = 62, 64  # X509_V_ERR_* of OpenSSL
 _EXPIRED, _NOT_YET_VALID = 10, 9
+
+
+def errno_of(error: BaseException) -> int | None:
+    """Return the `errno` of a socket error, which has the same meaning on POSIX and Windows, or None."""
+    if not isinstance(error, OSError):
+        return None
+    return _WINDOWS_ERRORS.get(getattr(error, "winerror", 0), error.errno)
 
 
 def unreachable(endpoint: Endpoint, error: BaseException, check: str | None = None) -> RpcError:
@@ -52,8 +81,8 @@ def unreachable(endpoint: Endpoint, error: BaseException, check: str | None = No
     what = _reason(error)
     message = f"cannot connect to {endpoint.address}: {what}; {check or _connect_check(error)}"
     details: dict[str, Any] = {"endpoint": endpoint.address}
-    if isinstance(error, OSError) and error.errno:
-        details["errno"] = error.errno
+    if number := errno_of(error):
+        details["errno"] = number
     return RpcError(Code.UNAVAILABLE, message, details, origin=Origin.CONNECTION, executed=False)
 
 
@@ -106,8 +135,10 @@ def _reason(error: BaseException) -> str:
         return f"invalid host name ({error})"
     if _is_end_of_handshake(error):
         return "the server closed the connection during the TLS handshake"
-    if isinstance(error, OSError) and error.errno:
-        return os.strerror(error.errno).lower()
+    if number := errno_of(error):
+        if sys.platform == "win32" and (number in _WINDOWS_REASONS or getattr(error, "winerror", None)):
+            return _WINDOWS_REASONS.get(number) or str(error)
+        return os.strerror(number).lower()
     return str(error) or type(error).__name__
 
 
@@ -120,15 +151,13 @@ def _connect_check(error: BaseException) -> str:
         return _NAME_CHECK
     if _is_end_of_handshake(error):
         return "check that the server uses TLS on this port, and see the server's log"
-    if isinstance(error, OSError) and error.errno in _CONNECT_CHECKS:
-        return _CONNECT_CHECKS[error.errno]
-    return _DEFAULT_CHECK
+    return _CONNECT_CHECKS.get(errno_of(error) or 0, _DEFAULT_CHECK)
 
 
 def _is_end_of_handshake(error: BaseException) -> bool:
     # A TCP connect is refused rather than reset, so a reset must come from the handshake. The event loop raises it
     # without an errno if the server closes cleanly, and with ECONNRESET if the server leaves data unread.
-    return isinstance(error, ConnectionResetError) and error.errno in (None, errno.ECONNRESET)
+    return isinstance(error, ConnectionResetError) and errno_of(error) in (None, errno.ECONNRESET)
 
 
 def _certificate_check(verify_code: int) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import sys
 import weakref
 from typing import Protocol
 
@@ -29,7 +30,7 @@ def close_on_fork(socket: _Socket | None, loop: asyncio.AbstractEventLoop | None
         loop: The event loop that uses the socket. If it is not running at the time of the fork, the child keeps the
             socket, so that a daemonized child can run the loop.
     """
-    if socket is None or hasattr(loop, "network"):  # a simulated network has no descriptors
+    if socket is None or sys.platform == "win32" or hasattr(loop, "network"):  # the last is a simulation
         return
     descriptor = socket.fileno()
     if identity := _identity(descriptor):

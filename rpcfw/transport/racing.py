@@ -15,6 +15,8 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
+from rpcfw.transport.failure import errno_of
+
 Attempt = Callable[[str], Coroutine[Any, Any, None]]
 """A coroutine function that connects to one IP address."""
 
@@ -50,9 +52,7 @@ async def connect_to_first(host: str, port: int, attempt: Attempt) -> None:
         if running:
             await asyncio.wait(running)
     try:
-        raise next(
-            (error for error in errors if getattr(error, "errno", None) not in _UNINFORMATIVE), errors[0]
-        )
+        raise next((error for error in errors if errno_of(error) not in _UNINFORMATIVE), errors[0])
     finally:
         del errors, failures  # their tracebacks refer to this frame
 

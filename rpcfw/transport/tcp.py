@@ -12,12 +12,13 @@ import errno
 import ipaddress
 import socket
 import ssl
+import sys
 from collections.abc import Sequence
 from types import MappingProxyType
 from typing import Any, Self
 
 from rpcfw._core.endpoint import Endpoint
-from rpcfw.transport.acceptor import Acceptor, needs_loop_server
+from rpcfw.transport.acceptor import Acceptor
 from rpcfw.transport.failure import unlistenable
 from rpcfw.transport.link import Link, Listener, ReceiverFactory
 from rpcfw.transport.listener import SocketListener
@@ -28,6 +29,7 @@ Address = tuple[int, tuple[Any, ...]]
 """An address family, and an address for `socket.bind`."""
 IPV6_ONLY = "ipv6only"
 """The label that makes an endpoint ``[::]`` listen on IPv6 only."""
+CAN_SHARE_PORTS = sys.platform != "win32"
 _NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
 
@@ -118,7 +120,7 @@ class ServerSockets:
         self, family: int, address: tuple[Any, ...], port: int, receiver: ReceiverFactory
     ) -> tuple[Acceptor | asyncio.Server, int]:
         loop = asyncio.get_running_loop()
-        if needs_loop_server(loop):
+        if hasattr(loop, "network"):  # a simulated network has no real sockets
             server = await loop.create_server(
                 receiver,
                 address[0],
@@ -154,11 +156,16 @@ def addresses_to_listen_at(endpoint: Endpoint, found: Sequence[tuple[Any, ...]])
 
 def tcp_socket(family: int, *, reuse_port: bool) -> socket.socket:
     """Create an unbound TCP server socket. IPv6 sockets do not accept IPv4 connections."""
+    if reuse_port and not CAN_SHARE_PORTS:
+        raise ValueError(
+            "Windows cannot share a port between servers; omit reuse_port, and give each its own port"
+        )
     # Accepted sockets inherit the protocol, and asyncio disables Nagle's algorithm only for IPPROTO_TCP.
     made = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
-    made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    if reuse_port:
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+    if sys.platform != "win32":  # there, SO_REUSEADDR would bind a port that another server is using
+        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if reuse_port:
+            made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
     if family == socket.AF_INET6:
         made.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
     return made

@@ -53,6 +53,8 @@ class UnixTransport:
 
     async def connect(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Link:
         """Connect to the endpoint's socket file. Raises RpcError if the connection fails."""
+        if sys.platform == "win32":
+            raise RpcError(Code.INVALID_ARGUMENT, _on_windows(endpoint), origin=Origin.LOCAL, executed=False)
         if too_long := _too_long(endpoint):
             raise RpcError(Code.INVALID_ARGUMENT, too_long, origin=Origin.LOCAL, executed=False)
         loop = asyncio.get_running_loop()
@@ -70,6 +72,8 @@ class UnixTransport:
 
     async def listen(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Listener:
         """Create the socket file and accept connections. Closing the listener removes the file."""
+        if sys.platform == "win32":
+            raise ValueError(_on_windows(endpoint))
         if too_long := _too_long(endpoint):
             raise OSError(errno.ENAMETOOLONG, too_long)
         mode = _mode(endpoint, self._mode)
@@ -126,6 +130,10 @@ async def _is_listened_on(path: str) -> bool:
         return False
     link.abort()
     return True
+
+
+def _on_windows(endpoint: Endpoint) -> str:
+    return f"{endpoint.address}: Python has no Unix sockets on Windows; use tcp://127.0.0.1:PORT instead"
 
 
 def _too_long(endpoint: Endpoint) -> str | None:

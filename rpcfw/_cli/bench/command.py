@@ -24,6 +24,7 @@ from rpcfw._cli.call.show import callable_method
 from rpcfw._cli.output import CommandError, Exit, put_rendered, to_json
 from rpcfw._cli.progress import ProgressLine
 from rpcfw._cli.serve.run import loop_factory
+from rpcfw._cli.serve.signals import on_signals
 from rpcfw._cli.targets import TargetServers
 from rpcfw._cli.values import ValueProblem
 from rpcfw._core.interface import CallKind, Schema, service_schema
@@ -93,14 +94,10 @@ async def _generate(
     """Run one load generator in this process."""
     gc.collect()
     gc.freeze()  # exclude startup objects from garbage collection during the measurement
-    loop = asyncio.get_running_loop()
     async with Generator(target, options.plan) as generator:
-        loop.add_signal_handler(signal.SIGINT, generator.stop)
-        try:
+        with on_signals(generator.stop, signal.SIGINT):
             await generator.warm_up(options.warm_up_s)
             return await generator.measure(on_progress, every_s), generator.stopped
-        finally:
-            loop.remove_signal_handler(signal.SIGINT)
 
 
 async def _resolved(options: BenchOptions) -> BenchTarget:

@@ -11,12 +11,13 @@ import contextlib
 import math
 import multiprocessing
 import signal
+import threading
 import time
 from collections.abc import Callable
 from multiprocessing.connection import Connection, wait
 from multiprocessing.context import SpawnProcess
 from types import FrameType
-from typing import Any
+from typing import Any, cast
 
 from rpcfw._cli.bench.generator import BenchTarget, Generator
 from rpcfw._cli.bench.load import Plan, share
@@ -90,8 +91,7 @@ class GeneratorProcesses:
         """
         waiting, ready, reported_s = set(self._results), 0, math.inf
         while waiting:
-            for link in wait(list(waiting), every_s):
-                assert isinstance(link, Connection)
+            for link in cast("list[Connection]", wait(list(waiting), every_s)):
                 kind, content = _received(link)
                 if kind == "ready":
                     ready += 1
@@ -139,6 +139,7 @@ def _error(message: str, code: Code | None, exit_code: Exit) -> Exception:
 
 def _generate(target: BenchTarget, plan: Plan, warm_up_s: float, link: Connection) -> None:
     """Run one load generator. This is the entry point of a child process."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # not inherited on Windows
     message: tuple[str, Any]
     try:
         with asyncio.Runner(loop_factory=loop_factory(None)) as runner:
@@ -158,12 +159,7 @@ async def _measured(target: BenchTarget, plan: Plan, warm_up_s: float, link: Con
 
     async with Generator(target, plan) as generator:
 
-        def on_command() -> None:
-            try:
-                word = link.recv()
-            except (EOFError, OSError):
-                loop.remove_reader(link.fileno())
-                word = _STOP
+        def on_command(word: str) -> None:
             if word == _STOP:
                 generator.stop()
             go.set()
@@ -172,11 +168,15 @@ async def _measured(target: BenchTarget, plan: Plan, warm_up_s: float, link: Con
             with contextlib.suppress(OSError):
                 link.send(("results", results))
 
-        loop.add_reader(link.fileno(), on_command)
-        try:
-            await generator.warm_up(warm_up_s)
-            link.send(("ready", None))
-            await go.wait()
-            return await generator.measure(on_progress, _REPORT_INTERVAL_S)
-        finally:
-            loop.remove_reader(link.fileno())
+        def read_commands() -> None:  # in a thread, because the event loop of Windows cannot watch a pipe
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                with contextlib.suppress(EOFError, OSError):
+                    while True:
+                        loop.call_soon_threadsafe(on_command, link.recv())
+                loop.call_soon_threadsafe(on_command, _STOP)
+
+        threading.Thread(target=read_commands, name="rpcfw-commands", daemon=True).start()
+        await generator.warm_up(warm_up_s)
+        link.send(("ready", None))
+        await go.wait()
+        return await generator.measure(on_progress, _REPORT_INTERVAL_S)

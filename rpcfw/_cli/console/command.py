@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import signal
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -18,6 +17,7 @@ from rpcfw._cli.console.rules import RuleSources
 from rpcfw._cli.metadata import read_secret_token
 from rpcfw._cli.output import CommandError, Exit, put, say
 from rpcfw._cli.serve.run import prepare_process
+from rpcfw._cli.serve.signals import STOP_SIGNALS, on_signals
 from rpcfw._cli.targets import transports_of
 from rpcfw._core.endpoint import without_password
 from rpcfw._protocols.http.exchange import Exchange
@@ -72,9 +72,7 @@ def run(options: ConsoleOptions) -> None:
 
     async def main() -> None:
         serving = asyncio.ensure_future(serve(options))
-        for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, serving.cancel)
-        with contextlib.suppress(asyncio.CancelledError):
+        with on_signals(serving.cancel, *STOP_SIGNALS), contextlib.suppress(asyncio.CancelledError):
             await serving
 
     prepare_process()

@@ -24,7 +24,7 @@ from rpcfw._core.codec.pydantic_types import nested_types
 from rpcfw._core.hints import signature_of
 from rpcfw._core.interface import spec_of, specs_of
 from rpcfw._core.references import is_reference
-from rpcfw._core.text.module_files import is_path, make_importable
+from rpcfw._core.text.module_files import is_path, make_importable, split_target
 from rpcfw._server.lifespan import PATIENCE_S, entered, is_manager
 from rpcfw._server.server import Server
 from rpcfw.errors import InterfaceError
@@ -72,7 +72,7 @@ def load_to_serve(target: str, patience_s: Callable[[], float]) -> AbstractAsync
     @contextlib.asynccontextmanager
     async def open_it() -> AsyncIterator[Opened]:
         async with opened(thing, patience_s) as found:
-            where, _, named = target.partition(":")
+            where, named = split_target(target)
             server = found.served
             if isinstance(server, Server):
                 # an explicitly named server keeps its ephemeral port, as it would when started from code
@@ -86,7 +86,7 @@ def load_to_serve(target: str, patience_s: Callable[[], float]) -> AbstractAsync
 
 
 def _thing_in(module: ModuleType, target: str) -> Any:
-    where, _, thing = target.partition(":")
+    where, thing = split_target(target)
     if not thing:
         return _served_by(module, where)
     found: Any = module
@@ -145,7 +145,7 @@ def _served(thing: Any) -> Server | list[Any]:
 
 
 def _import(target: str) -> ModuleType:
-    where = target.partition(":")[0]
+    where = split_target(target)[0]
     here = str(Path.cwd())
     if not is_path(where) and not all(part.isidentifier() for part in where.split(".")):
         raise CommandError(
@@ -323,7 +323,7 @@ def origin_of(error: BaseException) -> str:
     frames = [
         frame
         for frame in traceback.extract_tb(error.__traceback__)
-        if not any(part in frame.filename for part in _MACHINERY)
+        if not any(part in Path(frame.filename).as_posix() for part in _MACHINERY)
         and not Path(frame.filename).is_relative_to(RPCFW)
     ]
     own = [frame for frame in frames if not frame.filename.startswith(LIBRARIES)] or frames

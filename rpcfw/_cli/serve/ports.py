@@ -10,11 +10,13 @@ import socket
 from rpcfw._cli.output import CommandError, Exit
 from rpcfw._core.endpoint import Endpoint
 from rpcfw.transport import unlistenable
-from rpcfw.transport.tcp import addresses_to_listen_at, tcp_socket
+from rpcfw.transport.tcp import CAN_SHARE_PORTS, addresses_to_listen_at, tcp_socket
 
 
 def reserve(endpoint: Endpoint, held: contextlib.ExitStack) -> Endpoint:
     """Bind a port without listening, so that it stays reserved across worker restarts.
+
+    Windows cannot share a port, so there the port is only selected and checked.
 
     Returns:
         The endpoint with its actual port number.
@@ -33,7 +35,7 @@ def reserve(endpoint: Endpoint, held: contextlib.ExitStack) -> Endpoint:
         found = socket.getaddrinfo(endpoint.host, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         for family, address in addresses_to_listen_at(endpoint, found):
             try:
-                holder = held.enter_context(tcp_socket(family, reuse_port=True))
+                holder = held.enter_context(tcp_socket(family, reuse_port=CAN_SHARE_PORTS))
                 if port:
                     # With SO_REUSEPORT, binding would succeed even if another supervisor uses the port. Test with an
                     # exclusive socket first.
@@ -45,6 +47,8 @@ def reserve(endpoint: Endpoint, held: contextlib.ExitStack) -> Endpoint:
                     continue  # "localhost" resolves to ::1 even on hosts without IPv6
                 raise
             port = holder.getsockname()[1]
+            if not CAN_SHARE_PORTS:
+                holder.close()
     except OSError as error:
         raise unlistenable(endpoint, error) from error
     return dataclasses.replace(endpoint, port=port)

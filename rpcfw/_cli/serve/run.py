@@ -38,6 +38,7 @@ from rpcfw._core.server_settings import ServerSettings
 from rpcfw._server.lifespan import failed_in
 from rpcfw._server.server import overrides
 from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore
+from rpcfw.transport.tcp import CAN_SHARE_PORTS
 
 if TYPE_CHECKING:
     from rpcfw._cli.serve.probe_thread import ProbeThread
@@ -187,6 +188,8 @@ def loop_factory(wanted: bool | None) -> Callable[[], asyncio.AbstractEventLoop]
     try:
         import uvloop
     except ImportError:
+        if wanted and sys.platform == "win32":
+            raise CommandError("uvloop is not available on Windows; omit --uvloop", Exit.USAGE) from None
         if wanted:
             raise CommandError(
                 "uvloop is not installed; run `pip install uvloop`, or omit --uvloop"
@@ -215,7 +218,7 @@ async def serve_opened(
         registrations = Registrations(server, options)
         registrations.check([str(endpoint) for endpoint in server.listen])
         async with (
-            serve_metrics_to_supervisor(options.metrics) if claim else page(options.metrics),
+            serve_metrics_to_supervisor(options.metrics) if options.sockets else page(options.metrics),
             _statistics(server, options),
             registrations,
             _following(server, options),
@@ -277,7 +280,7 @@ async def _server(
         served.reconfigure(listen=options.listen, grace_s=options.grace_s, dev=options.dev)
         add_protocols(served, options, options.target)
         if claim is not None:
-            served.reconfigure(listen=await claim(served.listen), share_ports=True)
+            served.reconfigure(listen=await claim(served.listen), share_ports=CAN_SHARE_PORTS)
     except ValueError as error:
         raise CommandError(str(error), Exit.USAGE) from error
     stores = (wrap._store for wrap in served.middleware if isinstance(wrap, IdempotencyCache))

@@ -226,7 +226,8 @@ def _join_threads_within(timeout_s: float, code: int) -> None:
 
     def joined() -> None:
         if _running_hooks.acquire() and threading.current_thread() is threading.main_thread():
-            signal.signal(signal.SIGURG, signal.SIG_DFL)
+            if sys.platform != "win32":
+                signal.signal(signal.SIGURG, signal.SIG_DFL)
             for timer in timers:
                 timer.cancel()
 
@@ -234,12 +235,13 @@ def _join_threads_within(timeout_s: float, code: int) -> None:
         atexit.unregister(joined)
         _end_stuck(code)
 
-    # A signal interrupts the main thread's wait, because hooks may use objects that only work in that thread.
-    signal.signal(signal.SIGURG, timed_out)
-    timers = [
-        _after(timeout_s, signal.pthread_kill, threading.get_ident(), signal.SIGURG),
-        _after(timeout_s + HOOKS_S, end_now, code),
-    ]
+    if sys.platform == "win32":
+        timers = [_after(timeout_s, timed_out)]
+    else:
+        # A signal interrupts the main thread's wait, because hooks may use objects that only work in that thread.
+        signal.signal(signal.SIGURG, timed_out)
+        timers = [_after(timeout_s, signal.pthread_kill, threading.get_ident(), signal.SIGURG)]
+    timers.append(_after(timeout_s + HOOKS_S, end_now, code))
     if timeout_s > STUCK_S:
         timers.append(_after(STUCK_S, _report_threads, timeout_s - STUCK_S))
     atexit.register(joined)  # runs after all threads have been joined, and before earlier hooks

@@ -7,11 +7,13 @@ driver or NumPy, delays them. However, Python immediately writes each signal num
 
 from __future__ import annotations
 
+import asyncio
 import atexit
 import contextlib
 import os
 import signal
 import socket
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from types import FrameType, TracebackType
@@ -19,7 +21,9 @@ from typing import Any, Self
 
 from rpcfw.transport.forks import close_on_fork
 
-STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+STOP_SIGNALS: tuple[signal.Signals, ...] = (signal.SIGTERM, signal.SIGINT)
+if sys.platform == "win32":
+    STOP_SIGNALS += (signal.SIGBREAK,)  # Ctrl-Break, which a parent can send to a single process group
 SAME_REQUEST_S = 1.0
 
 
@@ -36,13 +40,31 @@ def is_force_request(number: signal.Signals, since_first_s: float) -> bool:
 def blocked() -> Iterator[None]:
     """Block SIGTERM and SIGINT while starting a child process that uses `SignalListener`.
 
-    The signals stay pending until the child is ready to handle them.
+    The signals stay pending until the child is ready to handle them. Windows cannot block signals.
     """
+    if sys.platform == "win32":
+        yield
+        return
     before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     try:
         yield
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+@contextlib.contextmanager
+def on_signals(callback: Callable[[], object], *numbers: signal.Signals) -> Iterator[None]:
+    """Run a callback on the current event loop for each of these signals that arrives in the block."""
+    loop = asyncio.get_running_loop()
+    with contextlib.ExitStack() as handlers:
+        for number in numbers:
+            if sys.platform == "win32":  # its event loops have no `add_signal_handler`
+                before = signal.signal(number, lambda *_: loop.call_soon_threadsafe(callback))
+                handlers.callback(signal.signal, number, before)
+            else:
+                loop.add_signal_handler(number, callback)
+                handlers.callback(loop.remove_signal_handler, number)
+        yield
 
 
 def _ignore_stop_signals() -> None:
@@ -81,6 +103,8 @@ class SignalListener:
         self._thread.start()
         self._handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
         self._handle()
+        if sys.platform == "win32":
+            return self
         self._pid = os.getpid()
         close_on_fork(self._received)
         close_on_fork(self._written)
@@ -94,6 +118,8 @@ class SignalListener:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if error is None:
+            if sys.platform == "win32":  # its event loop resets the wakeup descriptor when it closes
+                self.take_over()
             atexit.register(_ignore_stop_signals)  # until then, a signal can end the wait for other threads
             return
         self._pid = None
@@ -117,8 +143,11 @@ class SignalListener:
         other = signal.set_wakeup_fd(own, warn_on_full_buffer=False)
         if other in (own, -1):
             return other == -1
-        with contextlib.suppress(OSError):
-            self._others.append(os.dup(other))  # the copy stays valid when the loop closes its own descriptor
+        if sys.platform != "win32":  # which has no other signals to forward
+            with contextlib.suppress(OSError):
+                self._others.append(
+                    os.dup(other)
+                )  # the copy stays valid when the loop closes its own descriptor
         return True
 
     def _before_fork(self) -> None:
@@ -140,7 +169,8 @@ class SignalListener:
     def _handle(self) -> None:
         for number in STOP_SIGNALS:
             signal.signal(number, self._in_main_thread)
-            signal.siginterrupt(number, False)  # restart system calls that the signal interrupts
+            if sys.platform != "win32":
+                signal.siginterrupt(number, False)  # restart system calls that the signal interrupts
 
     def _in_main_thread(self, number: int, frame: FrameType | None) -> None:
         # if the wakeup descriptor was replaced, the listener thread missed this signal
@@ -157,5 +187,5 @@ class SignalListener:
             for number in numbers:
                 if number in STOP_SIGNALS:
                     self.callback(signal.Signals(number))
-                elif number == signal.SIGHUP:
+                elif sys.platform != "win32" and number == signal.SIGHUP:
                     self.on_hangup()

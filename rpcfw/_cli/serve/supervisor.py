@@ -13,12 +13,13 @@ import contextlib
 import dataclasses
 import os
 import signal
+import sys
 import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from rpcfw._cli.output import Exit, say
+from rpcfw._cli.output import CommandError, Exit, say
 from rpcfw._cli.serve.hangup import Hangups
 from rpcfw._cli.serve.log import start_logging
 from rpcfw._cli.serve.metrics import page, sockets
@@ -62,6 +63,12 @@ _REPLACEMENT = ".new"
 
 def run_workers(options: RunOptions) -> None:
     """Supervise the workers until shutdown. If a worker failed, exit with its exit code."""
+    if sys.platform == "win32" and not options.reload:
+        option = "--workers" if options.workers > 1 else "--worker-timeout"
+        raise CommandError(
+            f"{option} is not available on Windows; omit it and start one server per port, or use WSL",
+            Exit.USAGE,
+        )
     with contextlib.ExitStack() as held:
         signals = held.enter_context(SignalListener(lambda _: end_now(0)))
         hangups = None if options.reload else Hangups()
@@ -71,7 +78,8 @@ def run_workers(options: RunOptions) -> None:
         options = dataclasses.replace(options, **addresses)
         # The application may enable statistics itself, but must also run without a writable temporary folder.
         with contextlib.suppress(*(() if options.metrics or options.statistics_token_file else (OSError,))):
-            options = dataclasses.replace(options, sockets=str(held.enter_context(sockets())))
+            if sys.platform != "win32":  # there, the only worker serves the metrics page itself
+                options = dataclasses.replace(options, sockets=str(held.enter_context(sockets())))
         supervisor = Supervisor(options, held, "" if options.reload else _folder_for_copies(held))
         if options.listen:
             supervisor.reserve(options.listen)
@@ -131,7 +139,7 @@ class Supervisor:
         self._grace_s = GRACE_S if options.grace_s is None else options.grace_s
         self._count = options.workers
         self._held = held
-        self._metrics = options.metrics
+        self._metrics = options.metrics if options.sockets else ""
         self._sockets = Path(options.sockets)
         self._workers: set[WorkerProcess] = set()
         self._served: set[int] = set()
@@ -343,7 +351,7 @@ class Supervisor:
         return self._ending.is_set()
 
     async def _start(self, number: int, suffix: str = "") -> WorkerProcess:
-        path = str(self._sockets / f"{number}{suffix}") if self._metrics else ""
+        path = str(self._sockets / f"{number}{suffix}") if self._metrics else self._options.metrics
         has_crashed = number in self._served and not suffix  # a rolling restart must report invalid settings
         variables = {"RPCFW_WORKER_COPIES": self._copies, "RPCFW_WORKER_CRASHED": "1" * has_crashed}
         async with self._starting:

@@ -28,6 +28,7 @@ from rpcfw._cli.serve.steering import HANDSHAKES_S, steer_to_replacement
 from rpcfw._cli.serve.worker_messages import HEARTBEAT_S, Order, PortRequest, Sources, WorkerStatus
 from rpcfw._core.endpoint import Endpoint
 from rpcfw.transport.forks import close_on_fork
+from rpcfw.transport.private_port import connect_to_parent
 
 
 def main(descriptor: str, options_json: str) -> None:
@@ -35,7 +36,7 @@ def main(descriptor: str, options_json: str) -> None:
     options = RunOptions(**json.loads(options_json))
     if not options.reload:
         survive_hangups()  # SIGHUP may be sent to every process of a service
-    link = socket.socket(fileno=int(descriptor))
+    link = connect_to_parent(descriptor) if sys.platform == "win32" else socket.socket(fileno=int(descriptor))
     link.set_inheritable(False)
     close_on_fork(link)
     reserved: Future[Sequence[str]] = Future()
@@ -74,7 +75,7 @@ def _status(server: rpcfw.Server, hint: str) -> WorkerStatus:
 def _send_heartbeats(link: socket.socket) -> None:
     """Send periodic heartbeats to show the supervisor that the event loop is running."""
     with contextlib.suppress(OSError):  # the supervisor is gone, or does not read
-        link.send(b"\n", socket.MSG_DONTWAIT)
+        link.send(b"\n", getattr(socket, "MSG_DONTWAIT", 0))
     asyncio.get_running_loop().call_later(HEARTBEAT_S, _send_heartbeats, link)
 
 

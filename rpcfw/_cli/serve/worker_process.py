@@ -15,6 +15,7 @@ from asyncio.subprocess import Process
 from rpcfw._cli.serve.run import RunOptions
 from rpcfw._cli.serve.signals import blocked
 from rpcfw._cli.serve.worker_messages import Order
+from rpcfw.transport.private_port import PrivatePort
 
 
 @dataclasses.dataclass(eq=False)
@@ -36,15 +37,23 @@ class WorkerProcess:
     @classmethod
     async def start(cls, number: int, options: RunOptions) -> WorkerProcess:
         """Start a worker process. Do not call this method concurrently, because it temporarily blocks signals."""
+        command = (sys.executable, "-P", "-m", "rpcfw._cli.serve.worker")
+        options_json, environment = json.dumps(dataclasses.asdict(options)), os.environ | options.variables
+        if sys.platform == "win32":
+            with contextlib.closing(PrivatePort()) as port:
+                process = await asyncio.create_subprocess_exec(
+                    *command, port.address, options_json, env=environment
+                )
+                link = await port.accept(asyncio.ensure_future(process.wait()))
+            return cls(number, process, link or socket.socket())
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
         with theirs, blocked():
             process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-P", "-m", "rpcfw._cli.serve.worker", str(theirs.fileno())),
-                json.dumps(dataclasses.asdict(options)),
+                *(*command, str(theirs.fileno()), options_json),
                 # with --reload, a debugger may need the terminal
                 stdin=None if options.reload else asyncio.subprocess.DEVNULL,
-                env=os.environ | options.variables,
+                env=environment,
                 pass_fds=[theirs.fileno()],
                 # a separate process group keeps Ctrl-C from reaching the worker, so only the supervisor handles it
                 process_group=None if options.reload else 0,
@@ -55,7 +64,7 @@ class WorkerProcess:
         """Read the next line from the worker's control socket, or return None if the worker has exited."""
         loop = asyncio.get_running_loop()
         while b"\n" not in self._rest:
-            with contextlib.suppress(ConnectionError):
+            with contextlib.suppress(OSError):
                 part = await loop.sock_recv(self._link, 4096)
                 if part:
                     self._rest += part

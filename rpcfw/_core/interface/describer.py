@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from typing import Any, get_args, get_origin
 
 from rpcfw._core.custom_types import Conversion, MessageType, custom_of, described_of
+from rpcfw._core.custom_types.messages import is_message
 from rpcfw._core.hints import ARRAYS, MAPS, SETS, Namespace, UnresolvedAnnotation, aliased, is_alias
 from rpcfw._core.hints.shape import REQUIRED, Shape, if_loaded, read_shape, sort_of
 from rpcfw._core.interface.choices import describe_enum, describe_literal, with_one_literal
@@ -199,7 +200,9 @@ class Describer:
         return {"kind": "tuple", "items": items}
 
     def _set(self, arguments: tuple[Any, ...], path: str) -> Schema:
-        if arguments and getattr(get_origin(arguments[0]) or arguments[0], "__hash__", None) is None:
+        item = (get_origin(arguments[0]) or arguments[0]) if arguments else object
+        # On Windows, a protobuf class has a `__hash__` method that always raises.
+        if getattr(item, "__hash__", None) is None or (isinstance(item, type) and is_message(item)):
             raise InterfaceError(
                 f"{_at(path)}set[{label(arguments[0])}] is invalid: {label(arguments[0])} is not hashable; use a "
                 "list instead, or make the class frozen"

@@ -11,7 +11,7 @@ import importlib.util
 import itertools
 import sys
 from collections.abc import Iterator
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import NamedTuple
 
 LOCK_SUFFIX = "_proto_lock.py"
@@ -42,6 +42,17 @@ def make_importable(where: str) -> str:
         if folder not in sys.path:
             sys.path.insert(0, folder)
     return name
+
+
+def split_target(target: str) -> tuple[str, str]:
+    """Split ``module:name`` or ``file.py:name`` in two. The name is empty if it is missing.
+
+    The colon after a Windows drive letter belongs to the path.
+    """
+    path = PurePath(target)
+    start = len(path.drive) if path.root else 0
+    where, _, name = target[start:].partition(":")
+    return target[:start] + where, name
 
 
 def is_path(where: str) -> bool:
