@@ -19,8 +19,8 @@ from types import FrameType
 import hypothesis
 import pytest
 import pytest_asyncio
-import uvloop
 
+from tests.platforms import LOOPS, WINDOWS, WINE, alarm
 from tests.seed import SEED
 
 TESTS = Path(__file__).parent
@@ -53,7 +53,7 @@ def pytest_asyncio_loop_factories(config: pytest.Config, item: pytest.Item) -> M
     in_folder = item.path.is_relative_to(BOTH_LOOPS)
     marked = item.get_closest_marker("both_loops") is not None
     if (marked or in_folder) and item.get_closest_marker("one_loop") is None:
-        return {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
+        return LOOPS
     return {"asyncio": asyncio.new_event_loop}
 
 
@@ -103,6 +103,14 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(name)
 
 
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """On Windows, deselect the tests that need POSIX. Under Wine, also deselect those that need a real Windows."""
+    excluded = {"posix", "not_wine"} if WINE else {"posix"} if WINDOWS else set()
+    if deselected := {item for item in items if any(map(item.get_closest_marker, excluded))}:
+        config.hook.pytest_deselected(items=[*deselected])
+        items[:] = [item for item in items if item not in deselected]
+
+
 def implied_markers(item: pytest.Item) -> Iterator[str]:
     """Yield the markers that follow from a test's fixtures and parameters."""
     if SERVER_FIXTURES.intersection(getattr(item, "fixturenames", ())):
@@ -110,6 +118,8 @@ def implied_markers(item: pytest.Item) -> Iterator[str]:
     callspec = getattr(item, "callspec", None)
     if callspec is None:
         return
+    if callspec.params.get("place") == "unix":
+        yield "posix"
     for name in ("slow", "long"):
         if marker := item.get_closest_marker(f"{name}_cases"):
             kept = marker.kwargs.get("but")
@@ -161,16 +171,13 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
         loop.call_soon_threadsafe(lambda: None)
         cancelled = True
 
-    before = signal.signal(signal.SIGALRM, end_it)
-    # Again every five seconds: a task may block, or swallow its cancellation, and a fixture may hang after the test.
-    signal.setitimer(signal.ITIMER_REAL, limit_s, 5.0)
     faulthandler.dump_traceback_later(limit_s + GRACE_S, file=stderr, exit=True)
     try:
-        return (yield)
+        # Again every five seconds: a task may block or swallow its cancellation, and a fixture may hang afterwards.
+        with alarm(end_it, limit_s, 5.0):
+            return (yield)
     finally:
         faulthandler.cancel_dump_traceback_later()
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
 
 
 @pytest.fixture(autouse=True)

@@ -14,7 +14,6 @@ import logging
 import operator
 import os
 import pathlib
-import resource
 import sys
 import time
 import types
@@ -31,6 +30,7 @@ from rpcfw._protocols.protobuf.messages import ProtoEnum
 from rpcfw._protocols.protobuf.model_fields import varint
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
+from tests.platforms import resource
 from tests.protocols.calls.rawpeer import SERVICE, RawPeer
 from tests.protocols.grpc.raw import Peer, framed
 from tests.protocols.http.raw import Connection

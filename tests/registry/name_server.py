@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import getpass
 import os
-import pwd
 import shutil
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
@@ -160,7 +160,7 @@ class Dnsmasq:
             "--local=/test/",
             "--local-ttl=1",
             "--pid-file=",
-            f"--user={pwd.getpwuid(os.getuid()).pw_name}",
+            f"--user={getpass.getuser()}",
             f"--log-facility={self._folder / 'log'}",
         )
         await self._until_ready()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import multiprocessing
 import os
 from typing import Any
 
@@ -58,7 +59,7 @@ class Computing:
 
     @rpcfw.in_process
     def parent(self) -> int:
-        return os.getppid()
+        return multiprocessing.parent_process().pid
 
     @rpcfw.method(offload="process", raises=[OutOfStock])
     def take(self, sku: str, left: int) -> int:

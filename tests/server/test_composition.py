@@ -22,6 +22,7 @@ from rpcfw.testing.memory import in_memory
 from rpcfw.transactions import Transactions
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
 from tests.examples.transactions.conftest import Postgresql, owned
+from tests.platforms import TICK_S
 
 
 @rpcfw.service("test.Stock")
@@ -164,7 +165,7 @@ async def test_a_manual_status_and_a_check_do_not_override_each_other():
 
 @pytest.mark.parametrize("is_sync", [True, False])
 async def test_a_stuck_check_is_not_started_again(is_sync, monkeypatch):
-    monkeypatch.setattr(readiness, "TIMEOUT_S", 0.01)
+    monkeypatch.setattr(readiness, "TIMEOUT_S", 0.01 + 2 * TICK_S)
     starts, rounds = [], asyncio.Queue()
     release = threading.Event() if is_sync else asyncio.Event()
 

@@ -16,6 +16,7 @@ class Divider:
         return 1 / number
 
 
+@pytest.mark.posix(reason="the feature needs SO_REUSEPORT")
 @pytest.mark.parametrize("scheme", ["tcp", "tls"])
 async def test_servers_that_share_ports_listen_at_the_same_one(tmp_path: Path, scheme: str) -> None:
     trustme.CA().issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(

@@ -1,4 +1,4 @@
-"""A server in a process of its own, on uvloop: ``python -m tests.protocols.calls.server_process URL``.
+"""A server in a process of its own: ``python -m tests.protocols.calls.server_process URL``.
 
 It prints its endpoint once it listens. SIGTERM makes it drain, and lets those of its calls end that wait for that; at
 the end it prints how many calls it has served.
@@ -12,9 +12,8 @@ import sys
 from collections.abc import AsyncIterator
 from typing import Protocol
 
-import uvloop
-
 import rpcfw
+from tests.platforms import fastest_loop
 from tests.protocols.calls.place import QUIET
 
 GRACE_S = 20.0
@@ -81,7 +80,8 @@ async def main(url: str) -> None:
     implementation = Server()
     server = rpcfw.serve(implementation, listen=url, limits=QUIET, grace_s=GRACE_S)
     stopping = asyncio.Event()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
+    loop = asyncio.get_running_loop()
+    signal.signal(signal.SIGTERM, lambda *_: loop.call_soon_threadsafe(stopping.set))
     async with server:
         print(server.endpoint, flush=True)
         await stopping.wait()
@@ -93,5 +93,5 @@ async def main(url: str) -> None:
 
 
 if __name__ == "__main__":
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with asyncio.Runner(loop_factory=fastest_loop) as runner:
         runner.run(main(sys.argv[1]))

@@ -78,6 +78,7 @@ async def test_a_call_too_large_for_a_datagram_is_refused_with_the_mend(datagram
     assert caught.value.code is Code.INVALID_ARGUMENT
 
 
+@pytest.mark.posix(reason="the test counts descriptors in /dev/fd")
 async def test_first_calls_at_the_same_time_share_one_socket(datagrams: Datagrams) -> None:
     service, _, _, stub = datagrams
     before = len(os.listdir("/dev/fd"))

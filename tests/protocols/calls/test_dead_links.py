@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 import socket
 from collections.abc import AsyncIterator
 from typing import Any
@@ -33,9 +32,9 @@ class Shop:
 def hang_up(server: Server) -> None:
     """Close the server's ends as its host would, while the loop of this test does not turn."""
     for connection in list(server._connections):
-        end = socket.socket(fileno=os.dup(connection.session.link.get_extra_info("socket").fileno()))
+        end = socket.socket(fileno=connection.session.link.get_extra_info("socket").fileno())
         end.shutdown(socket.SHUT_RDWR)
-        end.close()
+        end.detach()
 
 
 def compute(client: Client) -> None:

@@ -10,9 +10,9 @@ from collections.abc import Callable
 from types import FrameType
 
 import pytest
-import uvloop
 
 import rpcfw
+from tests.platforms import LOOPS
 from tests.protocols.calls.place import Place
 from tests.protocols.calls.virtual import virtual_time
 
@@ -79,9 +79,7 @@ async def test_a_task_that_outlives_its_handler_does_not_inherit_the_deadline() 
     await place.close()
 
 
-@pytest.mark.parametrize(
-    "new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"]
-)
+@pytest.mark.parametrize("new_loop", LOOPS.values(), ids=LOOPS)
 @pytest.mark.parametrize(
     ("number", "ended_by"), [(signal.SIGTERM, SystemExit), (signal.SIGINT, KeyboardInterrupt)]
 )

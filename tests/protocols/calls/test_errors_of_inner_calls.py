@@ -31,7 +31,7 @@ class Outer:
 
 def asks(handler: rpcfw.Handler) -> rpcfw.Handler:
     """Server middleware that asks another service first, as one that checks tokens may."""
-    checker = rpcfw.connect("unix:///secret/login.sock", retry=None)
+    checker = rpcfw.connect("mem://secret-login.sock", retry=None)
 
     async def checked(call: rpcfw.Call) -> Any:
         async with checker:
@@ -46,7 +46,7 @@ QUICK = rpcfw.ClusterOptions(wait_s=0.0)
 
 @pytest.mark.parametrize(
     "given",
-    [("unix:///secret/a.sock",), ("unix:///secret/a.sock", "unix:///secret/b.sock")],
+    [("mem://secret-a.sock",), ("mem://secret-a.sock", "mem://secret-b.sock")],
     ids=["one", "several"],
 )
 async def test_an_outside_caller_does_not_see_where_a_servers_calls_go(
@@ -64,7 +64,7 @@ async def test_an_outside_caller_does_not_see_where_a_servers_calls_go(
         "tests.Outer/get: a downstream call failed; see the server's log for details"
     )
     assert "secret" not in f"{error}{error.details}"
-    assert "/secret/a.sock" in caplog.text
+    assert "secret-a.sock" in caplog.text
 
 
 async def test_nor_does_one_whom_a_middleware_refuses() -> None:
@@ -86,7 +86,7 @@ async def test_the_answer_of_another_service_goes_on_and_in_dev_mode_all_does() 
                 with pytest.raises(RpcError, match=r"^NOT_FOUND: there is no tea$") as caught:
                     await client.stub(Outer).get()
                 assert caught.value.details == {"sku": "tea"}
-            outer.inner = rpcfw.connect("unix:///secret/a.sock", retry=None)
+            outer.inner = rpcfw.connect("mem://secret-a.sock", retry=None)
             async with outer.inner:
-                with pytest.raises(RpcError, match=r"/secret/a\.sock"):
+                with pytest.raises(RpcError, match=r"secret-a\.sock"):
                     await client.stub(Outer).get()

@@ -332,7 +332,8 @@ async def test_ten_thousand_open_streams_are_refused_beyond_the_limit(opened: Op
 async def test_running_handlers_are_limited_over_all_connections(opened: Opened) -> None:
     shop = await opened(max_running=11)
     peers = [await shop.peer() for _ in range(3)]
-    for peer in peers:
+    for number, peer in enumerate(peers):
+        await until(lambda earlier=5 * number: shop.server.running >= 1 + earlier)
         for _ in range(5):
             await peer.write_all(peer.request("one", {"step": "wait"}))
     errors = [await asyncio.wait_for(peers[2].refusal(stream), 5) for stream in (1, 2, 3, 4, 5)]

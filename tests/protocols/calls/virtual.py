@@ -27,6 +27,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._now = START_S
         self.turns = 0
         super().__init__(_Jumping(self))
+        self._clock_resolution = 1e-9  # as on Linux; Windows would run timers 16 ms early
 
     def time(self) -> float:
         """Seconds of virtual time."""

@@ -2,15 +2,13 @@
 
 import asyncio
 import contextvars
-import resource
 import sys
 from collections.abc import AsyncIterator
 from typing import Any
 
-import uvloop
-
 import rpcfw
 from rpcfw.http import Http
+from tests.platforms import resource
 
 VARIABLE = contextvars.ContextVar("variable", default="unset")
 
@@ -130,4 +128,6 @@ async def main(spare_bytes, *others):
 
 
 if __name__ == "__main__":
+    import uvloop
+
     uvloop.run(main(int(sys.argv[1])))

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import gzip
-import resource
 import sys
 from pathlib import Path
 from subprocess import PIPE
@@ -11,6 +10,7 @@ from subprocess import PIPE
 import pytest
 
 import rpcfw
+from tests.platforms import resource
 from tests.protocols.http.form_service import END, MULTIPART, part
 from tests.protocols.http.raw import Connection, Site, request
 from tests.protocols.http.service import Service

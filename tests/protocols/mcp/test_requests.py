@@ -263,6 +263,7 @@ async def test_the_query_string_is_not_an_argument():
     assert response.json()["result"]["structuredContent"] == {"result": ["0"]}
 
 
+@pytest.mark.posix(reason="the feature needs SO_REUSEPORT")
 async def test_workers_reject_two_protocols_at_one_address():
     address = f"127.0.0.1:{free_port()}"
     server = rpcfw.serve(

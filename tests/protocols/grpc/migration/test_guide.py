@@ -14,7 +14,7 @@ TOKEN = [("authorization", "Bearer secret")]
 
 
 def migrated(source):
-    guide = (HERE.parents[3] / "docs/recipes/migrating-from-grpcio.md").read_text()
+    guide = (HERE.parents[3] / "docs/recipes/migrating-from-grpcio.md").read_text("utf-8")
     for hunk in re.search(r"```diff\n(.*?)```", guide, re.DOTALL)[1].split("...\n"):
         old, new = ("".join(line[1:] for line in hunk.splitlines(True) if line[0] != sign) for sign in "+-")
         assert source.count(old) == 1

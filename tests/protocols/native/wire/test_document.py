@@ -80,7 +80,7 @@ def with_blocks(page: str) -> str:
 
 def table(header: str) -> list[list[str]]:
     """The rows of a table of the page, by its first line."""
-    lines = PAGE.read_text().splitlines()
+    lines = PAGE.read_text("utf-8").splitlines()
     rows = []
     for line in lines[lines.index(header) + 2 :]:
         if not line.startswith("|"):
@@ -91,7 +91,7 @@ def table(header: str) -> list[list[str]]:
 
 @pytest.mark.parametrize("marker", blocks())
 def test_the_examples_are_those_of_the_code(marker: str) -> None:
-    assert f"<!-- {marker} -->\n{blocks()[marker]}\n" in PAGE.read_text(), MEND
+    assert f"<!-- {marker} -->\n{blocks()[marker]}\n" in PAGE.read_text("utf-8"), MEND
 
 
 def test_every_frame_is_listed_with_its_number() -> None:
@@ -112,7 +112,7 @@ def test_every_reference_action_is_listed_with_its_number() -> None:
 def test_the_example_tokens_and_the_reference_key_are_valid() -> None:
     tokens = [row[2].strip("`") for row in table("| owner of the object | token | example |")]
     assert [bool(_TOKEN.fullmatch(token)) for token in tokens] == [True, True]
-    assert f"`{REFERENCE_KEY}` metadata entry" in PAGE.read_text()
+    assert f"`{REFERENCE_KEY}` metadata entry" in PAGE.read_text("utf-8")
 
 
 def test_every_setting_is_listed_with_its_default() -> None:
@@ -128,7 +128,7 @@ def test_every_setting_is_listed_with_its_default() -> None:
 
 
 def test_the_codes_named_are_those_of_the_code() -> None:
-    page = PAGE.read_text()
+    page = PAGE.read_text("utf-8")
     for number, name in re.findall(r"is (\d+) \(`([A-Z_]+)`\)", page):
         assert Code[name] == int(number)
     for name in re.findall(r"`([A-Z]{2,}(?:_[A-Z]+)+)`", page):
@@ -136,5 +136,5 @@ def test_the_codes_named_are_those_of_the_code() -> None:
 
 
 if __name__ == "__main__":
-    PAGE.write_text(with_blocks(PAGE.read_text()))
+    PAGE.write_text(with_blocks(PAGE.read_text("utf-8")))
     print(f"wrote {PAGE}")
