@@ -36,16 +36,23 @@ def create(folder: Path) -> None:
         sys.exit(f"Could not create {folder}")
 
 
+def uv_settings(python: Path) -> dict[str, str]:
+    """Return the environment variables that make uv use pip's index and the system's certificates."""
+    settings = {"UV_SYSTEM_CERTS": "1"}
+    config = subprocess.run(
+        [python, "-m", "pip", "config", "list"], capture_output=True, text=True, check=False
+    )
+    if indexes := re.findall(r"(?m)^(?::env:|global|install)\.index-url='(.+)'$", config.stdout):
+        settings["UV_DEFAULT_INDEX"] = indexes[0]  # uv does not read pip's configuration
+    return {name: os.environ.get(name, value) for name, value in settings.items()}
+
+
 def install(python: Path, *requirements: str) -> bool:
     """Install with uv, which is several times faster, or with pip if uv fails. Return whether it succeeded."""
     pip, uv = (python, "-m", "pip"), python.with_name("uv")
     if uv.exists() or succeeds(*pip, "install", "--quiet", "--only-binary=uv", "uv"):
-        settings = {"UV_SYSTEM_CERTS": "1"}
-        config = subprocess.run([*pip, "config", "list"], capture_output=True, text=True, check=False).stdout
-        if indexes := re.findall(r"(?m)^(?::env:|global|install)\.index-url='(.+)'$", config):
-            settings["UV_DEFAULT_INDEX"] = indexes[0]  # uv does not read pip's configuration
         options = ("--quiet", "--compile-bytecode", "--python", python)
-        if succeeds(uv, "pip", "install", *options, *requirements, env={**settings, **os.environ}):
+        if succeeds(uv, "pip", "install", *options, *requirements, env=uv_settings(python) | os.environ):
             return True
     print("uv failed; installing with pip", flush=True)
     return succeeds(*pip, "install", "--quiet", *requirements)

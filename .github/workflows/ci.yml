@@ -40,3 +40,17 @@ jobs:
           python-version: "3.13"
       - run: make test ARGS='tests/core tests/client tests/server tests/protocols'
       - run: make demo
+
+  windows:
+    runs-on: windows-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: python -m pip install --editable ".[test]"
+      - run: python -m pytest -m "not integration" tests/portability
+      - run: python -m pytest -n auto tests/client tests/server tests/protocols
