@@ -61,7 +61,7 @@ GLIBC_PACKAGES = ["sysroot_linux-64=2.39", "libstdcxx"]
 NODE_PACKAGES = ["nodejs=22"]
 """The Node.js for MCP's conformance suite, which requires a newer one than Debian 12 has."""
 PYPI_PACKAGES = ["openapi-python-client==0.29.1"]
-"""The Python programs whose requirements conflict with those of rpcfw."""
+"""The Python programs that get their own environment, because they would hold back Typer and httpx."""
 GRPC_VERSION = "1.51.1"
 """The version of Debian's source package `grpc`, which contains gRPC's interop tests."""
 GRPC_FILES = ["src/proto/grpc/testing", "src/python/grpcio_tests/tests/interop"]
