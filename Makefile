@@ -14,7 +14,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help demo shop documents conduit test test-slow test-integration test-long test-stalled test-windows test-all-pythons pythons servers check docs build clean
+.PHONY: help demo shop documents conduit test test-slow test-integration test-long test-stalled test-windows test-lowest test-all-pythons pythons servers check docs build clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -40,6 +40,8 @@ test-stalled: servers env-integration ## all tests, with their processes paused 
 	@$(BIN)/python tests/stalls.py -- $(BIN)/python -m pytest -m '' -n 4 --dist worksteal $(ARGS)
 test-windows: env-grpc ## Windows Python under Wine (ARGS=--short runs a sample; other ARGS go to pytest)
 	@$(BIN)/python .ci/windows.py $(ARGS)
+test-lowest: ## the fast tests with the lowest declared version of each dependency
+	@$(PYTHON) .ci/lowest.py $(PARALLEL) $(ARGS)
 test-all-pythons: ## the fast tests on each version in PYTHONS
 	@$(PYTHON) .ci/pythons.py $(PYTHONS) -- $(PARALLEL) $(ARGS)
 pythons: ## show the interpreters that test-all-pythons uses

@@ -13,6 +13,20 @@ jobs:
   checks:
     uses: ./.github/workflows/ci.yml
 
+  lowest:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    container:
+      image: python:3.11-bookworm
+      options: --init
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: git config --global --add safe.directory '*'
+      - run: make test-lowest
+
   long:
     runs-on: ubuntu-latest
     timeout-minutes: 300
