@@ -7,6 +7,7 @@ uvloop silently closes connections. On Windows, asyncio stops listening if a cli
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import socket
 import ssl
@@ -90,6 +91,8 @@ class Acceptor:
         elif link is None:
             self._paused = self._loop.call_later(_PAUSE_S, self._resume)
         else:
+            with contextlib.suppress(OSError):  # asyncio does not recognize these sockets as TCP
+                link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._start_opening(link)
             self._resume()
 
