@@ -36,7 +36,14 @@ FULL = [
     ["tests/client", "tests/server", "tests/protocols"],
 ]
 """The arguments of each run of pytest."""
-SHORT = [["-m", "", "tests/portability", "-k", "quickstart or same_port or test_files"]]
+SHORT = [
+    [
+        *("-m", "", "tests/portability/test_files.py", "tests/portability/test_sockets.py"),
+        "tests/protocols/calls/test_dead_links.py",
+        "tests/portability/test_commands.py::test_the_quickstart_passes",
+        "tests/portability/test_commands.py::test_reload_serves_the_changed_file_on_the_same_port",
+    ]
+]
 
 
 def run(*command: str | Path, **variables: str) -> None:

@@ -28,7 +28,7 @@ def put(path: Path, text: str) -> None:
     """Put a file in place whole, as programs should."""
     new = path.with_name("new")
     new.write_text(text)
-    new.rename(path)
+    new.replace(path)
 
 
 class FilePlace:

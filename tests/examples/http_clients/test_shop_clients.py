@@ -33,7 +33,7 @@ CHROMIUM_OPTIONS = [
     ),
     *("--disable-background-networking", "--disable-component-update", "--disable-dev-shm-usage"),
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",
-    *(["--no-sandbox"] if os.geteuid() == 0 else []),
+    *(["--no-sandbox"] if os.name == "posix" and os.geteuid() == 0 else []),
 ]
 NGINX_CONFIG = """
 daemon off;

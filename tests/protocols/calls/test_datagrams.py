@@ -114,4 +114,4 @@ async def test_datagrams_that_are_no_calls_are_passed_over(datagrams: Datagrams)
         transport.sendto(junk)
     await stub.tell("still here")
     await service.diary.until("told")
-    transport.close()
+    transport.abort()  # on Windows, `close` leaks the socket during a write

@@ -45,7 +45,10 @@ def lazy_tasks(loop, coroutine, **options):
 
 
 @pytest.mark.both_loops
-@pytest.mark.parametrize("listen", ["tcp://127.0.0.1:0", "unix://{}/s"])
+@pytest.mark.parametrize(
+    "listen",
+    ["tcp://127.0.0.1:0", pytest.param("unix://{}/s", marks=pytest.mark.posix(reason="Unix sockets"))],
+)
 async def test_every_kind_of_call_works(listen, tmp_path_factory):
     async with served(listen=listen.format(tmp_path_factory.mktemp("g"))) as setup:
         await call_every_kind(setup.connect())

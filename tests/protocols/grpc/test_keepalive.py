@@ -121,16 +121,16 @@ def test_invalid_options_are_rejected_at_once(url, option):
     ("url", "label", "interval_s"),
     [
         ("static://{address}?scheme=grpc&keepalive_s=7", "", 7),
-        ("file://{path}?keepalive_s=7", "?keepalive_s=8", 7),
-        ("file://{path}", "?keepalive_s=8", 8),
-        ("file://{path}", "?keepalive_s=soon", None),
+        ("{file}?keepalive_s=7", "?keepalive_s=8", 7),
+        ("{file}", "?keepalive_s=8", 8),
+        ("{file}", "?keepalive_s=soon", None),
     ],
 )
 async def test_options_apply_through_registries(url, label, interval_s, tmp_path):
     async with served(listen="tcp://127.0.0.1:0") as setup:
         address, path = f"127.0.0.1:{setup.server.endpoint.port}", tmp_path / "servers.toml"
         path.write_text(f'[services]\n"t.Lab" = ["grpc://{address}{label}"]\n')
-        async with rpcfw.connect(url.format(address=address, path=path)) as client:
+        async with rpcfw.connect(url.format(address=address, file=path.as_uri())) as client:
             await client.stub(Lab).echo()
             assert client.channels[0].connections[0].session._keepalive.interval_s == interval_s
 
