@@ -182,6 +182,7 @@ def _innermost(handler: Handler, method: ServedMethod) -> Handler:
     task. It detaches the result if the method requires that.
     """
     function = handler.function if isinstance(handler, Direct) else None
+    streams_out = method.codec.spec.kind.streams_out
 
     async def begin(call: Call) -> Any:
         served = serving()
@@ -195,12 +196,12 @@ def _innermost(handler: Handler, method: ServedMethod) -> Handler:
             context.begun = True
         try:
             result = await (function(*call.arguments) if function is not None else handler(call))
+            is_stream = streams_out and hasattr(result, "__aiter__")
             if method.detaches:
-                is_stream = method.spec.kind.streams_out and hasattr(result, "__aiter__")
                 result = DetachedItems(call, result) if is_stream else detach(call, result)
                 if method.is_inspected and (own := context_of(call)) is not None:
                     own.prepared_reply = INSPECTED
-            return _Items(call, result) if changed and hasattr(result, "__aiter__") else result
+            return _Items(call, result) if changed and is_stream else result
         except Exception as error:
             detach_error(error)
             raise
