@@ -14,6 +14,7 @@ import pytest
 
 import rpcfw
 from rpcfw.auth import BearerToken, Login, Token, bearer_token, refused
+from rpcfw.auth.followed_file import FollowedText
 from tests.auth.shop import ADA, BOB, Orders, served, static_login
 from tests.protocols.calls.virtual import virtual_time
 
@@ -161,6 +162,7 @@ async def test_a_token_is_used_for_its_lifetime_even_if_the_clock_is_wrong(
         ("hunter2\nmore", "single, non-empty line of text"),
         (Token("hunter2", 0), "expires_in_s must be a positive number"),
         (ConnectionRefusedError(errno.ECONNREFUSED, "hunter2"), "ConnectionRefusedError: Connection refused"),
+        (rpcfw.RpcError(rpcfw.Code.PERMISSION_DENIED, "hunter2"), "RpcError: PERMISSION_DENIED"),
         (ValueError("hunter2"), "ValueError: its message is logged to 'rpcfw.auth' at DEBUG level"),
     ],
 )
@@ -299,3 +301,8 @@ async def test_a_login_on_the_side_of_a_client_is_told(caplog: pytest.LogCapture
     caplog.set_level(logging.ERROR)
     with pytest.raises(rpcfw.RpcError, match=r"to authenticate a client, use middleware=\[BearerToken"):
         await Login(lambda call: None)(Server())(call())
+
+
+def test_a_followed_file_is_read_before_an_event_loop_runs(tmp_path: Path):
+    (tmp_path / "token").write_text(ADA)
+    assert FollowedText(tmp_path / "token", bytes.decode)() == ADA

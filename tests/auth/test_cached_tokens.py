@@ -9,6 +9,7 @@ import pytest
 
 import rpcfw
 from rpcfw.auth import JwtTokens, Login, public, refused, requires
+from rpcfw.auth.login import _UNKNOWN
 from tests.protocols.calls.virtual import virtual_time
 from tests.seed import seeded_rng
 
@@ -121,3 +122,12 @@ async def test_a_public_method_accepts_invalid_metadata_each_time():
             METHODS["browse"], (), metadata_bytes=b"\x81\xa1n\x01", exchange=types.SimpleNamespace()
         )
         assert not (await handler(call)).name
+
+
+async def test_no_role_lets_a_cached_token_skip_the_first_check_of_a_method():
+    claims = {"sub": "ada", "roles": _UNKNOWN[0], "exp": 2**40}
+    metadata = {"authorization": f"Bearer {jwt.encode(claims, SECRETS[0], 'HS256')}"}
+    handler = Login(JwtTokens(SECRETS[0], **RULES))(name_caller)
+    assert (await outcome_of(handler, "buy", metadata)).name == "ada"
+    code, _ = await outcome_of(handler, "refund", metadata)
+    assert code is rpcfw.Code.PERMISSION_DENIED

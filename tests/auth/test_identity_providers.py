@@ -19,7 +19,9 @@ import trustme
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 import rpcfw
+from rpcfw._core.idempotency_keys import KEY
 from rpcfw.auth import JwtTokens, Login, jwks, refreshed
+from rpcfw.middleware import IdempotencyCache
 
 KEYS = {
     "ES256": ec.generate_private_key(ec.SECP256R1()),
@@ -226,6 +228,7 @@ async def test_only_https_uses_the_proxy(monkeypatch):
     ("options", "problem"),
     [
         ({"issuer": "http://login.invalid"}, "https://"),
+        ({"issuer": "ftp://127.0.0.1"}, "https://"),
         ({"issuer": ""}, "https://"),
         ({"issuer": f"https://127.0.0.1{DISCOVERY}"}, "'iss' claim"),
         ({"algorithms": ["HS256"]}, "are public"),
@@ -258,3 +261,47 @@ if __name__ == "__main__":
         used = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
         resource.setrlimit(resource.RLIMIT_AS, (used + (128 << 20),) * 2)
     asyncio.run(test_bad_responses_are_an_outage())
+
+
+def test_keep_s_must_be_a_number():
+    with pytest.raises(TypeError, match="keep_s='3600' is a string"):
+        JwtTokens.of_issuer("https://127.0.0.1", audience="api", ca=TRUST, keep_s="3600")
+
+
+async def test_localhost_does_not_require_https():
+    async with Provider() as provider:
+        url = f"{provider.url.replace('127.0.0.1', 'localhost')}/keys"
+        provider.tokens = JwtTokens.of_jwks(url, issuer=provider.url, audience="api", ca=TRUST)
+        assert await provider.outcome() == "ada"
+
+
+async def test_an_unknown_key_is_unavailable_from_the_first_failed_download():
+    async with Provider() as provider:
+        assert await provider.outcome() == "ada"
+        provider.pages = {}
+        provider.age(11)
+        assert await provider.outcome("RS256") == "UNAVAILABLE"
+
+
+async def test_a_private_key_verifies_its_own_tokens():
+    async with Provider() as provider:
+        key = jwk("RS256", is_private=True)
+        provider.tokens = JwtTokens(key, algorithms=["RS256"], issuer=None, audience="api")
+        assert await provider.outcome("RS256") == "ada"
+
+
+async def test_users_of_two_issuers_with_one_key_set_do_not_share_idempotency_keys(rpcfw_memory):
+    @rpcfw.service
+    class Issuers:
+        async def issuer(self) -> str:
+            return rpcfw.current_call().principal.claims["iss"]
+
+    async with Provider() as provider:
+        tokens = JwtTokens.of_jwks(f"{provider.url}/keys", issuer=None, audience=None, ca=TRUST)
+        async with rpcfw_memory(Issuers(), middleware=[Login(tokens), IdempotencyCache()]) as client:
+            for issuer in ("first", "second"):
+                token = jwt.encode(
+                    {"sub": "ada", "iss": issuer, "exp": time.time() + 600}, KEYS["ES256"], "ES256"
+                )
+                metadata = {"authorization": f"Bearer {token}", KEY: "same"}
+                assert await rpcfw.with_options(client.stub(Issuers), metadata=metadata).issuer() == issuer

@@ -20,6 +20,7 @@ from rpcfw.auth import (
     on_behalf_of,
     public,
     refused,
+    requires,
 )
 from rpcfw.health import Health
 from rpcfw.middleware import Propagate, only_for
@@ -256,6 +257,7 @@ async def test_tokens_in_a_file_count_from_when_it_changes(tmp_path: Path):
         ("{'a", "invalid JSON on line 1"),
         ('{"hunter2": "ada"}', "must contain a JSON object such as"),
         ('{"": {"name": "a"}}', "empty"),
+        ('{"hunter2": {"name": "a"}, "hunter2": {"name": "b"}}', "duplicate token"),
     ],
 )
 def test_a_file_of_tokens_that_cannot_be_used_is_told_without_its_text(tmp_path: Path, text: str, told: str):
@@ -325,3 +327,21 @@ async def test_a_token_is_only_accepted_with_the_bearer_scheme(scheme, is_accept
         else:
             with pytest.raises(rpcfw.RpcError, match="invalid credentials"):
                 await call
+
+
+async def test_a_server_without_delegates_rejects_calls_on_behalf_of_a_user():
+    async with served(static_login(), ADA) as ada:
+        with pytest.raises(rpcfw.RpcError, match=r"'ada' is not allowed to call on behalf of other users$"):
+            await rpcfw.with_options(ada, metadata=on_behalf_of(rpcfw.Principal("bob"))).get()
+
+
+def test_a_rule_that_applies_to_no_method_is_reported(caplog):
+    @rpcfw.service
+    class Vault:
+        @requires("admin")
+        async def open(self) -> None: ...
+
+    static_login(rules={Orders: public})
+    assert not caplog.messages
+    static_login(rules={Vault: public})
+    assert "@public has no effect, because all methods of" in caplog.text

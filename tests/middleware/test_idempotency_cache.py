@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import math
 import random
+from collections.abc import AsyncIterator
 from decimal import Decimal
 from typing import Any
 
 import msgspec
 import pytest
 
-from rpcfw import Call, Code, MethodSpec, RpcError
+from rpcfw import Call, Code, MethodSpec, RpcError, service, spec_of
 from rpcfw._core.idempotency_keys import KEY, MEMORY, SPAN
 from rpcfw._core.metadata import pack_metadata
 from rpcfw.middleware import IdempotencyCache, IdempotencyKeys, MemoryIdempotencyStore
@@ -135,9 +136,10 @@ async def test_a_result_is_what_it_was_when_the_handler_returned_it() -> None:
     assert await handler(keyed("k")) == "tea"
 
 
+@pytest.mark.parametrize("result", [object(), None], ids=["object", "None"])
 @virtual_time
-async def test_a_result_that_cannot_travel_is_an_error_when_asked_for_again() -> None:
-    fleet = Fleet(a=answers(object()))
+async def test_a_result_that_cannot_travel_is_an_error_when_asked_for_again(result: Any) -> None:
+    fleet = Fleet(a=answers(result))
     handler = IdempotencyCache()(fleet)
     await handler(keyed("k"))  # the server finds out itself
     assert (await outcome(handler, keyed("k"))).code is Code.INTERNAL
@@ -564,3 +566,51 @@ async def test_after_a_fork_the_child_draws_keys_of_its_own(monkeypatch: pytest.
     await child(fleet)(call_of("place", 1))
     first, second = (call.metadata[KEY] for _, _, call in fleet.calls)
     assert first != second
+
+
+@virtual_time
+async def test_a_second_caller_that_gives_up_does_not_interrupt_the_cleanup() -> None:
+    cleaned_up = asyncio.Event()
+
+    async def slow_to_end(call: Call) -> Any:
+        try:
+            await hangs(call)
+        finally:
+            await asyncio.sleep(5)
+            cleaned_up.set()
+
+    handler, callers = IdempotencyCache()(Fleet(a=slow_to_end)), []
+    for _ in range(2):
+        callers.append(asyncio.ensure_future(handler(keyed("k"))))
+        await asyncio.sleep(1)
+        callers[-1].cancel()
+    await asyncio.wait(callers)
+    assert cleaned_up.is_set()
+
+
+@virtual_time
+async def test_a_cancelled_run_reports_nothing_to_the_event_loop() -> None:
+    reports: list[Any] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, report: reports.append(report))
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(IdempotencyCache()(Fleet(a=hangs))(keyed("k")), 1)
+    assert reports == []
+
+
+@virtual_time
+async def test_a_caller_that_leaves_does_not_interrupt_the_write_of_the_outcome() -> None:
+    shelf = Shelf()
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(IdempotencyCache(store=shelf)(answers("done"))(keyed("k")), 0.015)
+    assert await IdempotencyCache(store=shelf)(answers("again"))(keyed("k")) == "done"
+
+
+async def test_a_stream_that_is_not_idempotent_gets_no_key() -> None:
+    @service
+    class Uploads:
+        async def upload(self, lines: AsyncIterator[str]) -> None: ...
+
+    async def metadata_of(call: Call) -> Any:
+        return call.metadata
+
+    assert await IdempotencyKeys()(metadata_of)(Call(spec_of(Uploads).methods["upload"], ())) == {}

@@ -275,3 +275,21 @@ def test_a_registered_class_as_a_default_factory_generates_its_value():
     rpcfw.register_type(Ticket, int, encode=lambda ticket: ticket.number, decode=Ticket)
     cls = dataclasses.make_dataclass("Order", [("id", Ticket, dataclasses.field(default_factory=Ticket))])
     assert len({digest_of((order,), generated=False) for order in (cls(), cls())}) == 1
+
+
+def test_the_rows_of_a_table_may_mix_lists_and_tuples():
+    rows = [[number, "a"] for number in range(40)]
+    assert digest_of((rows,)) == digest_of(([*rows[:-1], tuple(rows[-1])],))
+
+
+@pytest.mark.parametrize("default", [(), enum.Enum("Speed", "SLOW").SLOW], ids=["empty", "enum"])
+def test_a_new_field_with_its_default_does_not_change_the_digest(default):
+    old = dataclasses.make_dataclass("Order", [("count", int)])
+    new = dataclasses.make_dataclass("Order", [("count", int), ("added", Any, default)])
+    assert digest_of((old(1),)) == digest_of((new(1),)) != digest_of((new(1, [2]),))
+
+
+def test_an_array_of_objects_is_compared_by_its_values():
+    arrays = [np.array([Decimal(text)]) for text in "112"]
+    first, same, other = (digest_of((array,)) for array in arrays)
+    assert first == same != other

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from types import SimpleNamespace
@@ -22,7 +23,7 @@ from rpcfw.registry.redis.errors import COMMANDS
 from rpcfw.registry.remote import StoreUnavailable
 from tests.middleware.fleet import METHODS, Gone, answers, outcome
 from tests.middleware.test_idempotency_cache import Shelf, counted, keyed
-from tests.protocols.calls.virtual import virtual_time
+from tests.protocols.calls.virtual import now, virtual_time
 from tests.registry.servers import Redis, Relay, owned
 from tests.stored.test_idempotency import RECORD_1
 
@@ -391,3 +392,38 @@ def test_an_error_whose_details_cannot_be_serialized_keeps_its_code() -> None:
     error = RpcError(Code.NOT_FOUND, "none", {"value": object()})
     found = records.decode_outcome(PLACE, records.encode_outcome(PLACE, Outcome(error=error)))
     assert str(found.error) == "NOT_FOUND: none"
+
+
+def test_a_declared_error_that_cannot_be_serialized_is_stored_as_an_internal_error() -> None:
+    error = Gone(number=object())  # type: ignore[arg-type]
+    found = records.decode_outcome(PLACE, records.encode_outcome(PLACE, Outcome(error=error)))
+    assert str(found.error).startswith(f"INTERNAL: {PLACE.path} failed with Gone")
+
+
+async def test_first_attempts_use_half_of_max_bytes() -> None:
+    store = MemoryIdempotencyStore(max_bytes=1_250_000)
+    for number in range(100):
+        await store.begin(key := bytes([number]), PLACE, None)
+        await store.finish(key, PLACE, Outcome(bytes(50_000)))
+    assert len(store) == 12
+
+
+@virtual_time
+async def test_redis_is_checked_once_in_each_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+    store, checks = RedisIdempotencyStore("redis://127.0.0.1", lease_s=0.5), []
+
+    async def check() -> str:
+        checks.append(now())
+        await asyncio.sleep(0.25)
+        return ""
+
+    monkeypatch.setattr(store, "_check", check)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(store._monitor(), 1.6)
+    assert checks == [0.5, 1.25]
+
+
+def test_the_default_store_of_a_cache_has_the_default_limits() -> None:
+    own, default = (inspect.signature(each).parameters for each in (IdempotencyCache, MemoryIdempotencyStore))
+    for name in ("keep_s", "max_entries", "max_bytes"):
+        assert own[name].default == default[name].default

@@ -174,6 +174,31 @@ async def test_connections_above_the_limit_receive_503():
 
 
 @virtual_time
+async def test_only_64_connections_above_the_limit_stay_open():
+    async with serving(Service(), limits=limits(max_connections=2)) as site:
+        connections = [await site.connect() for _ in range(70)]
+        await asyncio.sleep(1)
+        assert sum(not each.lost.is_set() for each in connections) == 2 + 64
+
+
+@virtual_time
+async def test_the_protocol_is_not_chosen_by_a_single_byte():
+    async with serving(Service()) as site:
+        connection = await site.send(b"\r")
+        await asyncio.sleep(1)
+        connection.write(b"\n" + request("/T/add"))
+        assert (await connection.response()).status == 200
+
+
+@virtual_time
+async def test_shutdown_waits_only_briefly_for_a_silent_connection_to_a_shared_port():
+    async with serving(Service(), limits=limits(handshake_timeout_s=100), grace_s=100) as site:
+        await site.connect()
+        await site.server.drain()
+        assert now() <= 2
+
+
+@virtual_time
 async def test_bodies_share_the_memory_budget_until_their_clients_disconnect():
     body = b'{"value":"%b"}' % (b"x" * 700_000)
     async with serving(Service(), limits=limits(max_memory_bytes=1_000_000)) as site:

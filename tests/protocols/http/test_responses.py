@@ -38,6 +38,10 @@ class Site:
             raise rpcfw.RpcError(rpcfw.Code.NOT_FOUND, "no")
         return "ok"
 
+    @http.post("/unchanged", other_statuses=[304])
+    async def unchanged(self) -> str:
+        http.set_response(304)
+
     @http.get("/go", status=307)
     async def go(self, to: str) -> None:
         http.set_response(headers={"Location": to})
@@ -105,6 +109,11 @@ async def test_a_call_and_its_replays_have_the_handlers_status_and_headers(web):
     assert (await web.post("/Site/answer", json={"status": 304})).json() == "ok"
     failed = await web.post("/answer?status=201&fails=1")
     assert (failed.status_code, failed.headers["node"], len(failed.cookies)) == (404, "n", 0)
+
+
+async def test_a_response_without_a_body_is_replayed_without_a_result(web):
+    for _ in range(2):
+        assert (await web.post("/unchanged", headers={"idempotency-key": "k"})).status_code == 304
 
 
 async def test_a_redirect_has_no_body_and_an_escaped_location(web):
