@@ -119,7 +119,7 @@ class Outbox:
         return id
 
 
-async def change_messages(store: Store, action: str, ids: Sequence[str], *, may_drop: bool = False) -> None:
+async def change_messages(store: Store, action: str, ids: Sequence[str], *, may_drop: bool) -> None:
     """Retry, park or discard messages. Raises LookupError, and changes nothing, if one is not in the outbox."""
 
     async def change(connection: Connection) -> None:

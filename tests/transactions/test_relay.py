@@ -479,10 +479,53 @@ async def test_a_retried_message_does_not_wait_for_the_pause_of_a_later_one(file
     sinks = Sinks({2})
     async with sender(file) as web:
         one, _ = await send(web, 1, 2)
-        await change_messages(web._store, "park", [one])
+        await change_messages(web._store, "park", [one], may_drop=False)
     async with application(file, NUMBERS, sinks.fragile) as app:
         await error_of(app)
         sinks.broken.clear()
-        await change_messages(app._store, "retry", [one])
+        await change_messages(app._store, "retry", [one], may_drop=False)
         await app.wait_idle(60)
     assert sinks.second == [1, 2]
+
+
+async def test_redis_receives_the_output_of_a_serializer_in_place_of_a_secret(file):
+    class Card(pydantic.BaseModel):
+        number: pydantic.SecretStr
+
+        @pydantic.field_serializer("number")
+        def last_digits(self, number):
+            return number.get_secret_value()[-4:]
+
+    entries, topic = asyncio.Queue(), tx.Topic("cards", Card)
+    redis = types.SimpleNamespace(xadd=lambda stream, fields: entries.put(fields))
+    async with application(file, topic, redis_stream(redis, topic)) as app:
+        await send(app, Card(number="12345678"), topic=topic)
+        await app.wait_idle(60)
+    assert json.loads(entries.get_nowait()["body"]) == {"number": "5678"}
+
+
+async def test_a_field_is_dropped_from_a_message_that_is_older_than_every_recorded_type(file):
+    narrow, wide = (tx.Topic("refunds", MAKERS["dataclass"](names)) for names in ("a", "ab"))
+    async with sender(file) as web:
+        await send(web, wide.type(1, 2), topic=wide)
+        async with web.begin() as db:  # as release 0.3.0 leaves it
+            await db.execute(text("UPDATE rpcfw_outbox SET sent_at = sent_at - 1000"))
+            await db.execute(text("DELETE FROM rpcfw_steps"))
+    async with application(file, narrow, (received := []).append) as app:
+        await app.wait_idle(60)
+    assert received == [narrow.type(1)]
+
+
+@pytest.mark.parametrize(("age_s", "pause_s"), [(0, 0.1), (20, 5), (3600, 60)])
+def test_the_pause_before_a_retry_grows_with_the_age_of_the_message(monkeypatch, age_s, pause_s):
+    monkeypatch.setattr(_relay, "now_ms", lambda: age_s * 1000)
+    assert _relay._pause_s(types.SimpleNamespace(sent_at=0)) == pause_s
+
+
+async def test_an_instance_that_does_not_relay_logs_no_error(file, caplog):
+    first, second = [], []
+    async with application(file, NUMBERS, first.append), application(file, NUMBERS, second.append) as app:
+        await send(app, 1)
+        await app.wait_idle(60)
+    assert (first, second) == ([1], [])
+    assert not [record for record in caplog.records if record.levelname == "ERROR"]

@@ -2,18 +2,20 @@
 
 import asyncio
 import contextlib
+import json
 import random
+from typing import Protocol
 
 import pytest
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 from prometheus_client import CollectorRegistry
-from sqlalchemy import text
+from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 import rpcfw
 from rpcfw import transactions as tx
-from rpcfw.auth import BearerToken, Login, StaticTokens
+from rpcfw.auth import BearerToken, Login, StaticTokens, refused
 from rpcfw.telemetry import PrometheusMetrics
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore, metadata
 from tests.transactions.shop import SESSION, App, Declined, Order, Shop, add, eventually, raising
@@ -310,3 +312,92 @@ async def test_engine_without_transactions_is_rejected(tmp_path):
     with pytest.raises(ValueError, match="AUTOCOMMIT"):
         await tx.Transactions("shop", SqlAlchemyStore(engine)).__aenter__()
     await engine.dispose()
+
+
+def test_a_store_requires_an_async_engine():
+    with pytest.raises(TypeError, match="must be a URL, an AsyncEngine"):
+        SqlAlchemyStore(create_engine("sqlite://"))
+
+
+async def test_an_application_cannot_be_started_twice(file):
+    async with tx.Transactions("shop", SqlAlchemyStore(file)) as transactions:
+        with pytest.raises(RuntimeError, match="already started"):
+            await transactions.__aenter__()
+
+
+async def test_a_follow_up_without_a_result_parameter_does_not_decode_the_result(file, tmp_path):
+    async with App(file, tmp_path, retry_s=0.001) as app:
+        async with app.aborted() as id:
+            await app.stub.hold(5)
+            async with app.transactions.begin() as db:  # as if an earlier version had returned a string
+                await db.execute(text("UPDATE rpcfw_steps SET result = :result"), {"result": b"\xa2ok"})
+        assert ((await app.wait(id)).error, await app.value()) == ("", 100)
+
+
+async def test_an_unauthenticated_step_is_neither_sent_again_nor_undone(file, tmp_path):
+    received = []
+
+    def reject_payments(handler):
+        async def call(call):
+            received.append(call.method.name)
+            if call.method.name == "pay":
+                raise refused("the token has expired")
+            return await handler(call)
+
+        return call
+
+    async with App(file, tmp_path, server={"middleware": [reject_payments]}) as app:
+        with pytest.raises(tx.Aborted, match="the token has expired"):
+            async with app.saga() as id:
+                await app.stub.pay(ORDER)
+        assert (await app.wait(id)).is_finished
+    assert (received.count("pay"), received.count("act")) == (1, 0)
+
+
+async def test_aborted_does_not_quote_a_connection_error(file, tmp_path, caplog):
+    error = rpcfw.RpcError(
+        rpcfw.Code.UNAVAILABLE, "ledger-7 reset the connection", origin=rpcfw.Origin.CONNECTION
+    )
+    async with App(file, tmp_path, client={"middleware": [lambda handler: raising(error)]}) as app:
+        with pytest.raises(tx.Aborted, match="a downstream call failed"):
+            async with app.saga():
+                await app.stub.pay(ORDER)
+    assert "ledger-7" in caplog.text
+
+
+async def test_a_step_can_inherit_its_session_from_the_interface(file, tmp_path):
+    @rpcfw.service
+    class Payments(Protocol):
+        @tx.step()
+        async def pay(self, db: AsyncSession = SESSION) -> None: ...
+
+    class Bank(Payments):
+        async def pay(self, db: AsyncSession) -> None:
+            await add(db, -30)
+
+        @tx.compensate(Payments.pay)
+        async def refund(self, db: AsyncSession = SESSION) -> None:
+            await add(db, 30)
+
+    async with App(file, tmp_path, Bank()) as app:
+        async with app.saga():
+            await app.stub.pay()
+        assert await app.value() == 70
+
+
+async def test_a_lifespan_has_the_grace_period_to_exit(file, tmp_path):
+    @contextlib.asynccontextmanager
+    async def lifespan():
+        yield
+        await asyncio.Event().wait()
+
+    with pytest.raises(TimeoutError, match=r"0\.05 s"):
+        async with App(file, tmp_path, server={"lifespan": lifespan, "grace_s": 0.05}):
+            pass
+
+
+async def test_a_saga_has_30_seconds_by_default(file, tmp_path):
+    async with App(file, tmp_path) as app:
+        async with app.saga():
+            await app.stub.pay(ORDER)
+        assert json.loads(await app.value("SELECT state FROM rpcfw_transactions"))["timeout_s"] == 30
