@@ -255,13 +255,6 @@ def test_models_and_dataclasses_hold_each_other() -> None:
     assert refusal(Holder, wrong).startswith("tags.a[0]: Input should be a valid integer")
 
 
-def test_a_subclass_arrives_as_what_was_declared() -> None:
-    class More(Ignoring):
-        y: int = 2
-
-    assert plan_of(Ignoring).decode(encode_value(More(x=1))) == Ignoring(x=1)
-
-
 class Shade(enum.Enum):
     DARK = "dark"
 

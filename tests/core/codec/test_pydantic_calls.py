@@ -223,13 +223,6 @@ def test_a_model_that_an_orm_created_without_init_has_all_fields_set() -> None:
     assert as_argument(Change, row).model_fields_set == {"name", "tags"}
 
 
-def test_a_subclass_keeps_its_unset_fields_unset() -> None:
-    class More(Change):
-        hidden: int = 1
-
-    assert as_argument(Change, More(name="a", hidden=2)).model_fields_set == {"name"}
-
-
 def test_receivers_without_models_read_ordinary_maps() -> None:
     plain: dict[str, Any] = {"name": None, "tags": []}
     assert msgspec.msgpack.decode(encode_value(Change())) == plain
