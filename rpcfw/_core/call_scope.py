@@ -15,6 +15,8 @@ from rpcfw._core.results import context_of, detach_error
 Exit = Callable[[Any, Any, Any], Awaitable[object]]
 passed_guards: ContextVar[bool | None] = ContextVar("rpcfw_passed_guards", default=None)
 """Whether the current call has passed its guards, or None if none has started."""
+call_thread: ContextVar[tuple[object, Any]] = ContextVar("rpcfw_call_thread", default=(None, None))
+"""The `ServerContext` of a call, and the executor of the thread that its dependencies have reserved."""
 
 
 class CallScope:
@@ -52,9 +54,15 @@ class CallScope:
     ) -> None:
         if not self.exits:
             return
+        context: Any = self.call.server_context
         if error is not None:
             detach_error(error)
-        context: Any = self.call.server_context
+        elif hasattr(context, "before_commit"):  # the rest of the request may still be invalid
+            try:
+                await context.before_commit()
+            except BaseException as problem:
+                await self.__aexit__(type(problem), problem, None)
+                raise
         can_shield = hasattr(context, "shielded")  # a middleware may have replaced the `ServerContext`
         if can_shield:
             context.shielded += 1  # scopes overlap if the handler outlives its call

@@ -22,6 +22,8 @@ ResponseChange = tuple[int | Part | None, Sequence[tuple[str, Any]]]
 """The status and headers from `rpcfw.http.set_response`, or the headers or trailers of a grpcio servicer."""
 response_log: ContextVar[tuple[object, list[ResponseChange]]] = ContextVar("rpcfw_response_log")
 """The `ServerContext` of a call that may be replayed, and the changes to its response."""
+replay_guards: ContextVar[tuple[object, Any]] = ContextVar("rpcfw_replay_guards", default=(None, None))
+"""The `ServerContext` of a call, and an async function that must admit it before it receives stored changes."""
 
 
 def record_change(context: Any, change: ResponseChange) -> None:

@@ -14,7 +14,7 @@ from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType
 from typing import Any, Final
 
 from rpcfw._core.call import Call, Handler, serving
-from rpcfw._core.call_scope import CallScope, passed_guards, scoped_items
+from rpcfw._core.call_scope import CallScope, call_thread, passed_guards, scoped_items
 from rpcfw._core.hints import signature_of
 from rpcfw._core.idempotency_keys import is_replicated_method
 from rpcfw._core.interface import Marker, MethodSpec, blocking_of, is_async
@@ -417,6 +417,7 @@ class _Dependencies(CallScope):
         # every thread, while the calls that hold the connections wait for a thread. sqlite3 also requires one thread.
         thread: Executor = self._thread or await self.enter(self._executors.reserve_thread())
         self._thread = thread
+        call_thread.set((self.call.server_context, thread))
         return thread
 
     async def _enter_in_thread(self, manager: Any) -> Any:

@@ -15,6 +15,7 @@ from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.interface.markers import Guard
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.method_codec import codec_of
+from rpcfw._core.response_changes import replay_guards
 from rpcfw._core.results import context_of
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.native.server.exchange import MethodTable
@@ -129,19 +130,21 @@ def guarding_replays(
 
     run_guards = chain([wrap for wrap in middleware[place:] if isinstance(wrap, ErrorCodes)], run_guards)
 
-    async def check(call: Call) -> None:
+    async def check(call: Call, *, has_changes: bool = False) -> None:
         context: Any = context_of(call) or context_of(serving())
         if PACKED_KEY in call.metadata_bytes and not context.begun:
             context.begun = True  # an error must not tell the caller that the method has never run
-            stored = {
+            before = {
                 name: getattr(context, name) for name in ("status", "reply_headers") if hasattr(context, name)
             }
             await run_guards(call)
-            for name, value in stored.items():  # a stored HTTP response already has the changes of the guards
-                setattr(context, name, value or getattr(context, name))
+            for name in before if has_changes else ():  # the stored changes include those of the guards
+                setattr(context, name, before[name])
 
     def guard_replays(handler: Handler) -> Handler:
         async def replay(call: Call) -> Any:
+            if PACKED_KEY in call.metadata_bytes:
+                replay_guards.set((call.server_context, check))
             try:
                 result = await handler(call)
             except Exception as error:

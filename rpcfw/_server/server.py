@@ -188,6 +188,7 @@ class Server:
             self._transports,
             endpoints=lambda: self._connections.endpoints,
             native_connections=lambda: len(self._connections),
+            implementations={spec.name: implementation for implementation, spec in served},
         )
         self._connections: ServerConnections = ServerConnections(
             self.limits,

@@ -98,6 +98,7 @@ class Host:
 
     Attributes:
         specs: The user's services.
+        implementations: The object that implements each service, by the name of the service.
         transports: The transport for each URL scheme.
         endpoints: Returns the endpoints that the server listens on.
         native_connections: Returns the number of open connections of the native protocol.
@@ -114,6 +115,7 @@ class Host:
     transports: Mapping[str, Transport]
     endpoints: Callable[[], Sequence[Endpoint]]
     native_connections: Callable[[], int]
+    implementations: Mapping[str, object]
     shares_ports: bool = False
     protocols: list[BuiltinProtocol] = dataclasses.field(default_factory=list)
     connections: ConnectionSet = dataclasses.field(default_factory=ConnectionSet)

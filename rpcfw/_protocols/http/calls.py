@@ -287,7 +287,13 @@ class HttpCall(ExchangeContext, eq=False):
         """Encode a result. A method can return None instead if it has set a status that needs no body."""
         if result is None and (self.status in WITHOUT_BODY or 300 <= self.status <= 399):
             return b""
-        return self._encode(result)
+        body = self._encode(result)
+        if (
+            self.length not in (None, len(body))
+            and (self.status or self.codec.operation.status) not in WITHOUT_BODY
+        ):
+            raise self._wrong_length(len(body))
+        return body
 
     def _encode(self, value: Any) -> bytes:
         return self.codec.encode(value, self.media_type)

@@ -231,6 +231,8 @@ class FormCall(HttpCall, eq=False):
             await self.upload.aclose()
             await self.received.wait()
 
+    before_commit = _until_received
+
     def finish(self) -> None:
         """Release the form."""
         HttpCall.finish(self)

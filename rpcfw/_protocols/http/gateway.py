@@ -28,7 +28,7 @@ from rpcfw._protocols.http.encodings import (
 from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.forms import FormCall, multipart_module
-from rpcfw._protocols.http.headers import METADATA, TIMEOUT, exchange_metadata, timeout_of
+from rpcfw._protocols.http.headers import METADATA, TIMEOUT, exchange_metadata, timeout_of, with_forwarded
 from rpcfw._protocols.http.operations import Operation, is_bytes
 from rpcfw._protocols.http.router import Router
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
@@ -155,9 +155,7 @@ class Gateway:
         if length > self._limits.max_message_bytes and not operation.method.kind.streams_in:
             raise body_too_large(self._limits.max_message_bytes)
         if self._proto_calls and not operation.is_proto and operation.method.service in self.proto_services:
-            metadata = self._proto_calls.with_forwarded(
-                dict(headers), exchange, self._limits.max_metadata_bytes
-            )
+            metadata = with_forwarded(dict(headers), exchange, self._limits.max_metadata_bytes)
         timeout_s = timeout_of(headers[TIMEOUT]) if TIMEOUT in headers else operation.method.timeout_s
         call: HttpCall = cls(
             exchange, self._dispatcher, metadata, codec, values, content_type, media_type, is_gzip, timeout_s

@@ -66,6 +66,14 @@ def exchange_metadata(exchange: Exchange, max_bytes: int) -> bytes:
     return metadata
 
 
+def with_forwarded(headers: dict[str, str], exchange: Exchange, max_bytes: int) -> bytes:
+    """Return the metadata with a proxy's headers. Servicers trust the last address, because grpc-gateway adds it."""
+    host = exchange.peer.partition(" ")[0].rpartition(":")[0].strip("[]") or "unknown"
+    headers["x-forwarded-for"] = ", ".join(filter(None, [headers.get("x-forwarded-for"), host]))
+    headers.setdefault("x-forwarded-host", headers.get("host", ""))
+    return metadata_of(headers, max_bytes)
+
+
 def metadata_of(headers: Mapping[str, str], max_bytes: int) -> bytes:
     """Return the encoded call metadata for request headers. Raises HttpError if they are invalid or too large."""
     metadata: dict[str, str | bytes] = {**headers}

@@ -17,13 +17,14 @@ from typing import Any, Final
 import msgspec
 
 from rpcfw._core.call import current_call
+from rpcfw._core.call_scope import passed_guards
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.result_error import no_stream_error
 from rpcfw._protocols.http.calls import LARGE_BYTES, HttpCall
 from rpcfw._protocols.http.encodings import EVENT_STREAM, negotiate
 from rpcfw._protocols.http.errors import error_response
 from rpcfw._protocols.http.exchange import Headers
-from rpcfw._protocols.http.headers import TIMEOUT, metadata_of, timeout_of
+from rpcfw._protocols.http.headers import TIMEOUT, metadata_of, timeout_of, with_forwarded
 from rpcfw._protocols.http.schemas.json_schema import Json
 from rpcfw._protocols.mcp import messages
 from rpcfw._protocols.mcp.authorization import ProtectedResource
@@ -44,6 +45,7 @@ class Catalog:
 
     Attributes:
         running: The calls of earlier clients, by session and request ID.
+        forwarded: The services that have gateway routes on the same port. See `with_forwarded`.
     """
 
     tools: Mapping[str, Tool]
@@ -51,6 +53,7 @@ class Catalog:
     server_info: Json
     instructions: str
     running: dict[tuple[str, object], McpCall] = dataclasses.field(default_factory=dict)
+    forwarded: set[str] = dataclasses.field(default_factory=set)
 
 
 class McpCall(HttpCall, eq=False, kw_only=True):
@@ -129,11 +132,15 @@ class McpCall(HttpCall, eq=False, kw_only=True):
         )
         baggage = meta.baggage and ",".join(filter(None, [headers.get("baggage"), meta.baggage]))
         context = {"traceparent": meta.traceparent, "tracestate": meta.tracestate, "baggage": baggage}
-        if context := {name: value for name, value in context.items() if value}:
+        context = {name: value for name, value in context.items() if value}
+        if (is_forwarded := self.codec.method.spec.service in self.catalog.forwarded) or context:
             kept = {
                 name: value for name, value in headers.items() if name != "tracestate" or not meta.traceparent
             }
-            self.metadata = metadata_of(kept | context, self.dispatcher.settings.max_metadata_bytes)
+            kept, limit = kept | context, self.dispatcher.settings.max_metadata_bytes
+            self.metadata = (
+                with_forwarded(kept, self.exchange, limit) if is_forwarded else metadata_of(kept, limit)
+            )
 
     def _read(self, method: ServedMethod) -> tuple[Any, ...]:
         body, self.body = b"{}" if self.body == b"null" else bytes(self.body), b""
@@ -241,7 +248,8 @@ class McpCall(HttpCall, eq=False, kw_only=True):
         )
         headers = [pair for pair in headers if pair[0] != "www-authenticate"]
         # Clients repeat a request after 401 and 403, so a call whose handler has started must not return them.
-        is_denied = status in (401, 403) and getattr(error, "executed", None) is False
+        has_started = getattr(error, "executed", None) is not False and passed_guards.get() is not False
+        is_denied = status in (401, 403) and not has_started
         if self.tool is not None and not is_denied:
             return (
                 200,

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import inspect
 import re
 from collections.abc import Collection, Sequence
 from typing import Self
 
 from rpcfw._core.checks.arguments import check_instance
 from rpcfw._core.endpoint import Endpoint
-from rpcfw._core.interface import MethodSpec
+from rpcfw._core.interface import MethodSpec, ServiceSpec
+from rpcfw._core.interface.markers import markers_of
 from rpcfw._core.reflection import REFLECTION
 from rpcfw._protocols.dispatcher import Dispatcher
 from rpcfw._protocols.dispatcher.host import Host
@@ -111,9 +113,10 @@ class Mcp(HttpProtocol):
         """Build the tools of a server. Raises InterfaceError if there is none, or if one is invalid."""
         super().attach(host)
         tools: dict[str, Tool] = {}
-        for spec in (method for service in self._specs for method in service.methods.values()):
+        for service, spec in ((each, method) for each in self._specs for method in each.methods.values()):
             if (marker := self._marker_of(spec)) is not None:
-                tool = Tool(host.dispatcher.methods[spec.path], marker)
+                description = _description(service, spec, host.implementations[service.name])
+                tool = Tool(host.dispatcher.methods[spec.path], marker, description)
                 if (other := tools.setdefault(tool.name, tool)) is not tool:
                     problem = f"{other.spec.path} and {spec.path} are both the tool {tool.name!r}"
                     raise InterfaceError(f"{problem}; rename one with {marker!r}(name=...)")
@@ -143,6 +146,7 @@ class Mcp(HttpProtocol):
             taken = [other.path] if isinstance(other, Mcp) and other is not self else []
             if isinstance(other, Http):
                 self._policy = self._policy.with_defaults(other.policy)
+                self._catalog.forwarded.update(other._gateway.proto_services)
                 specs = [each.spec for each in dispatcher.methods.values() if other.exposes(each.spec)]
                 taken += [route.path for spec in specs for route in spec.markers if isinstance(route, Route)]
             if both := sorted({*self.paths} & {*taken}):
@@ -201,3 +205,13 @@ class Mcp(HttpProtocol):
             call.reject(exchange.path, error)
         else:
             call.begin()
+
+
+def _description(service: ServiceSpec, method: MethodSpec, implementation: object) -> str:
+    """Return the docstring of the definition that is marked as a tool, or else that of the other one."""
+    function = getattr(implementation, method.attribute, None)
+    own = inspect.cleandoc(function.__doc__ or "") if inspect.isroutine(function) else ""
+    is_declared = any(
+        isinstance(each, ToolMarker) for each in markers_of(method.attribute, service.interface)
+    )
+    return (is_declared and method.doc) or own or method.doc or ""

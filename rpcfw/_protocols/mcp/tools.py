@@ -32,7 +32,7 @@ class Tool:
         InterfaceError: The method cannot be a tool.
     """
 
-    def __init__(self, method: ServedMethod, marker: ToolMarker) -> None:
+    def __init__(self, method: ServedMethod, marker: ToolMarker, description: str) -> None:
         spec = self.spec = method.spec
         self.name, self.max_items = marker.name or spec.name, marker.max_items
         if not NAME.fullmatch(self.name):
@@ -60,7 +60,7 @@ class Tool:
         output, self._is_wrapped = _output_schema(spec)
         self.listed: Json = {
             "name": self.name,
-            "description": spec.doc or spec.path,
+            "description": description or spec.path,
             "inputSchema": {"$schema": _DIALECT, **_resolved(schemas, inputs), "additionalProperties": False},
             "outputSchema": _portable(output),
             "annotations": _hints(spec, marker),

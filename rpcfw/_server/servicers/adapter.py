@@ -11,12 +11,13 @@ import inspect
 import types
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import Executor
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_args
 
-from rpcfw._core.call_scope import passed_guards
+from rpcfw._core.call_scope import call_thread, passed_guards
 from rpcfw._core.idempotency_keys import PACKED_KEY
 from rpcfw._core.interface import CallKind, MethodSpec, blocking_of, is_async, spec_of
 from rpcfw._core.interface.dependencies import dependencies_of
+from rpcfw._core.interface.implementation.definitions import definitions_of
 from rpcfw._core.interface.markers import markers_of, record_remote
 from rpcfw._core.interface.options import NO_OPTIONS, attach, options_of
 from rpcfw._core.items import aclosing
@@ -100,11 +101,22 @@ def _implementation(servicer: object, spec: MethodSpec, interceptors: Sequence[A
         return _sent_items(functools.partial(method.run, request))
 
     function: Any = stream if spec.kind.streams_out else unary
-    function.__name__, function.__qualname__, function.__annotations__ = spec.attribute, label, {}
+    function.__name__, function.__qualname__, function.__doc__ = spec.attribute, label, written.__doc__
+    function.__annotations__ = _request_annotation(type(servicer), spec)
     attach(function, options)
     for marker in reversed(markers_of(spec.name, type(servicer))):
         function = marker(function)
     return function
+
+
+def _request_annotation(cls: type, spec: MethodSpec) -> dict[str, Any]:
+    """Return the annotation of a servicer's request as that of its wrapper, if it has validators."""
+    for each in definitions_of(spec.name, cls, object):
+        if own := each.parameters(spec).get(spec.parameters[0].name):
+            hint = each.hint(own.name, cls, None)
+            if any(hasattr(part, "__metadata__") for part in (hint, *get_args(hint))):
+                return {"request": hint}
+    return {}
 
 
 class _Method:
@@ -141,7 +153,13 @@ class _Method:
     async def _handle(self, context: ServicerContext) -> Any:
         server_context: Any = context._call.server_context
         executors: Executors = server_context.locate()[1].executors
-        handler = await self._intercept(context, executors) if self._interceptors else self._handler
+        owner, reserved = call_thread.get()
+        reserved = reserved if owner is server_context else None  # a sync guard's thread
+        handler = (
+            await self._intercept(context, lambda: reserved or executors.threads())
+            if self._interceptors
+            else self._handler
+        )
         if handler is None:
             raise RpcError(Code.UNIMPLEMENTED, f"{self._spec.path} is not available")
         for name in ("request_deserializer", "response_serializer"):
@@ -159,19 +177,20 @@ class _Method:
             request = await anext(context._requests, None)
         start = functools.partial(function, request, context)
         if is_blocking and (handler.request_streaming or handler.response_streaming):
-            async with executors.reserve_thread() as thread:  # open streams must not stall unary calls
+            # Open streams must not stall unary calls.
+            async with contextlib.nullcontext(reserved) if reserved else executors.reserve_thread() as thread:
                 if handler.response_streaming:
                     return await _write_all(thread_items(thread, lambda: _copies(start())), context)
                 result = await _in_thread(thread, lambda: _copied(start()))
+        elif is_blocking:
+            result = await _in_thread(reserved or executors.threads(), lambda: _copied(start()))
         else:
-            result = (
-                await _in_thread(executors.threads(), lambda: _copied(start())) if is_blocking else start()
-            )
+            result = start()
         if inspect.isawaitable(result):
             result = _copied(await result)
         return await _write_all(aiter(result), context) if isinstance(result, AsyncIterable) else result
 
-    async def _intercept(self, context: ServicerContext, executors: Executors) -> Any:
+    async def _intercept(self, context: ServicerContext, threads: Callable[[], Executor]) -> Any:
         path = f"/{self._spec.service}/{self._spec.name}"
 
         handler = self._handler
@@ -190,7 +209,7 @@ class _Method:
         for each in reversed(self._interceptors):
             proceed = functools.partial(each.intercept_service, proceed)
         start = functools.partial(proceed, _CallDetails(path, context.invocation_metadata()))
-        return await (_in_thread(executors.threads(), start) if is_blocking else start())
+        return await (_in_thread(threads(), start) if is_blocking else start())
 
 
 def _reporting_entry(written: Any, call: ServicerContext) -> Any:

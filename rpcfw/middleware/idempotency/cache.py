@@ -33,7 +33,7 @@ from rpcfw._core.idempotency_keys import (
 from rpcfw._core.interface import CallKind, MethodSpec
 from rpcfw._core.interface.dependencies import dependency_of, parameters_of
 from rpcfw._core.method_codec import codec_of
-from rpcfw._core.response_changes import ResponseChange, change_response, response_log
+from rpcfw._core.response_changes import ResponseChange, change_response, replay_guards, response_log
 from rpcfw._core.result_copy import decode_copy, encode_copy
 from rpcfw._core.results import (
     INSPECTED,
@@ -84,8 +84,8 @@ class IdempotencyCache:
 
     Args:
         keep_s: How long to keep an outcome, in seconds. Must be at least 30.
-        max_entries: The maximum number of stored outcomes. To cover lost connections, allow for all calls that arrive
-            within your longest timeout plus 30 seconds.
+        max_entries: The maximum number of stored outcomes. To cover lost connections, allow for twice the calls that
+            arrive within your longest timeout plus 30 seconds.
         max_bytes: The maximum total size of the stored results.
         store: A store to use instead of the in-memory one. If set, the three limits are ignored. If your handlers
             raise `Redirect`, the store should also implement `async def forget(key, method)` to release the keys of
@@ -183,6 +183,9 @@ class IdempotencyCache:
                 if run.task.cancelled():
                     raise unknown_outcome(call.method, "the handler was cancelled while running")
                 if run.response and not (call is run.call and run.reserved.done()):  # this is a replay
+                    owner, admit = replay_guards.get()
+                    if owner is call.server_context and admit:
+                        await admit(call, has_changes=True)
                     for change in run.response:
                         change_response(context_of(call) or call.server_context, *change)
                 if not run.is_shared:

@@ -24,8 +24,10 @@ import rpcfw.grpc
 from rpcfw._protocols.protobuf.method import proto_method
 from rpcfw.auth import Login, Principal, StaticTokens
 from rpcfw.http import Http
+from rpcfw.mcp import Mcp, tool
 from rpcfw_codegen import generate_from_proto, write
 from tests.protocols.http import raw
+from tests.protocols.mcp.raw import tool_call
 
 every_mode = pytest.mark.parametrize("mode", ["python", "proto_json", "pb2"])
 proto_modes = pytest.mark.parametrize("mode", ["proto_json", "pb2"])
@@ -454,6 +456,18 @@ async def test_the_last_forwarded_address_is_always_the_peer(serving, service):
                 b"", metadata=[("x-forwarded-for", "10.0.0.8")]
             )
         assert service.call.metadata["x-forwarded-for"] == "10.0.0.8, 127.0.0.1"
+
+
+async def test_the_last_forwarded_address_of_a_tool_call_is_the_peer(existing):
+    class Shelf(type(implement(existing, str))):
+        @tool
+        async def Echo(self, request):
+            return await super().Echo(request)
+
+    async with raw.serving(service := Shelf(), listen="tcp://127.0.0.1:0", protocols=[Http(), Mcp()]) as site:
+        path, body, headers = tool_call("Echo", {"request": {}})
+        await site.ask(path, body, {**headers, "x-forwarded-for": "10.0.0.9"})
+    assert service.call.metadata["x-forwarded-for"] == "10.0.0.9, 127.0.0.1"
 
 
 @proto_modes

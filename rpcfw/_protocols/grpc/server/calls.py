@@ -282,7 +282,8 @@ class GrpcCall(ExchangeContext, eq=False):
     def prepare_reply(self, spec: object, result: Any, source: Any, /) -> bytes | None:
         """Encode a result."""
         try:
-            return self.codec.encode_result(result)
+            message = self.codec.encode_result(result)
+            return self.codec.result_to_json(message) if self.dialect.is_json else message
         except Exception as error:
             raise result_error(self.method.codec, self.method.written, error, result) from None
 
@@ -293,10 +294,10 @@ class GrpcCall(ExchangeContext, eq=False):
         try:
             if self.prepared_reply is None or (message := self.prepared_body(method, result)) is None:
                 message = self.codec.encode_result(result)
+                if self.dialect.is_json:
+                    message = self.codec.result_to_json(message)
         except Exception as error:
             raise result_error(method.codec, method.written, error, result) from None
-        if self.dialect.is_json:
-            message = self.codec.result_to_json(message)
         if len(message) >= LARGE_BYTES:
             ExchangeContext.finish(self)  # the handler has returned, so the request no longer counts
             self.dispatcher.hold(self, len(message))

@@ -21,12 +21,11 @@ from rpcfw._protocols.http.calls import HttpCall
 from rpcfw._protocols.http.encodings import JSON, accepts_gzip
 from rpcfw._protocols.http.errors import EXECUTED, HttpError, fail_request, send_error
 from rpcfw._protocols.http.exchange import Exchange
-from rpcfw._protocols.http.headers import METADATA, exchange_metadata
+from rpcfw._protocols.http.headers import METADATA, exchange_metadata, with_forwarded
 from rpcfw._protocols.http.listening import HttpProtocol
 from rpcfw._protocols.http.operations import Operation
 from rpcfw._protocols.http.policies.browsers import BrowserPolicy
 from rpcfw._protocols.http.protocol import Http
-from rpcfw._protocols.http.transcoding.calls import with_forwarded
 from rpcfw._protocols.protobuf import model_fields
 from rpcfw._protocols.protobuf.descriptors import missing_locks
 from rpcfw._protocols.protobuf.method import proto_method, unavailable

@@ -25,7 +25,7 @@ from rpcfw._protocols.http.calls import HttpCall
 from rpcfw._protocols.http.encodings import BINARY
 from rpcfw._protocols.http.errors import HttpError, InvalidRequest, UnsafeToRetry, error_response
 from rpcfw._protocols.http.exchange import Exchange, Response
-from rpcfw._protocols.http.headers import headers_of, metadata_of
+from rpcfw._protocols.http.headers import headers_of, with_forwarded
 from rpcfw._protocols.http.policies.browsers import check_untyped_body
 from rpcfw._protocols.http.transcoding.codec import ProtoCodec
 from rpcfw._protocols.http.transcoding.fields import as_json
@@ -93,14 +93,6 @@ class ProtoCall(HttpCall, eq=False):
         status, headers, body = HttpCall._error_response(self, method, error)
         is_line = self.codec.method.spec.kind.streams_out and not isinstance(error, InvalidRequest)
         return status, headers, b'{"error":%b}\n' % body if is_line and not self.exchange.started else body
-
-
-def with_forwarded(headers: dict[str, str], exchange: Exchange, max_bytes: int) -> bytes:
-    """Return the metadata with a proxy's headers. Servicers trust the last address, because grpc-gateway adds it."""
-    host = exchange.peer.partition(" ")[0].rpartition(":")[0].strip("[]") or "unknown"
-    headers["x-forwarded-for"] = ", ".join(filter(None, [headers.get("x-forwarded-for"), host]))
-    headers.setdefault("x-forwarded-host", headers.get("host", ""))
-    return metadata_of(headers, max_bytes)
 
 
 def has_whole_names(operation: Any, values: Sequence[str], path: str) -> bool:
