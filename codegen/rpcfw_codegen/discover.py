@@ -19,6 +19,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from rpcfw._core.hints import is_protocol
 from rpcfw._core.interface.declare import spec_of
 from rpcfw._core.interface.spec import MethodSpec, ServiceSpec
 from rpcfw._core.text.module_files import is_path, locate, root_of
@@ -50,9 +51,7 @@ class Interface:
     @property
     def is_contract(self) -> bool:
         """Whether the interface is a Protocol or an abstract class rather than a concrete implementation."""
-        return bool(getattr(self.spec.interface, "_is_protocol", False)) or inspect.isabstract(
-            self.spec.interface
-        )
+        return is_protocol(self.spec.interface) or inspect.isabstract(self.spec.interface)
 
     def function(self, method: MethodSpec) -> Any:
         """Return the undecorated Python function that defines an RPC method."""

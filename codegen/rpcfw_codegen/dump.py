@@ -18,6 +18,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
 
+from rpcfw._core.hints import is_protocol
 from rpcfw._core.interface import Schema, ServiceSpec
 from rpcfw._core.interface.contract import contract_schema
 from rpcfw._core.interface.declare import spec_of, specs_of
@@ -180,7 +181,7 @@ def _rules_of(provider: Any) -> list[Any]:
 
 def _served_by(cls: type) -> list[ServiceSpec]:
     """Return the services that an instance of a class implements."""
-    if getattr(cls, "_is_protocol", False) or inspect.isabstract(cls):
+    if is_protocol(cls) or inspect.isabstract(cls):
         return []
     return specs_of(cls) if hasattr(cls, SERVICE_ATTRIBUTE) else []
 

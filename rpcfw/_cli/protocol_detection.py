@@ -158,10 +158,12 @@ async def _probe(endpoint: Endpoint, request: bytes, *, tls: bool = False) -> by
     """Send `request` over a new connection and return the first bytes of the reply, or None if connecting fails."""
     if endpoint.scheme == "unix" and sys.platform == "win32":
         return None
-    # skip certificate verification, because this only identifies the protocol
-    context = ssl._create_unverified_context() if tls else None
-    if context is not None and request is _HTTP2_PREFACE:
-        context.set_alpn_protocols(["h2"])
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) if tls else None
+    if context is not None:
+        context.check_hostname = False  # this connection only identifies the protocol
+        context.verify_mode = ssl.CERT_NONE
+        if request is _HTTP2_PREFACE:
+            context.set_alpn_protocols(["h2"])
     host = endpoint.host if tls else None
     connected = False
     try:

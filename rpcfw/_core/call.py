@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 import msgspec
 
 from rpcfw._core.call_route import CallRoute
-from rpcfw._core.checks.arguments import check_number, returns_nothing
+from rpcfw._core.checks.arguments import check_number
+from rpcfw._core.checks.function_bodies import returns_nothing
 from rpcfw._core.interface import CallKind, MethodSpec
 from rpcfw._core.metadata import (
     Metadata,

@@ -12,6 +12,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextvars import ContextVar
 from typing import Any, NoReturn, Protocol, Self, TypeVar
 
+from rpcfw._core.runtime.running_loop import running_loop
+
 T = TypeVar("T")
 Batch = Sequence[Any]
 """A non-empty sequence of stream items, in order."""
@@ -48,7 +50,7 @@ class StreamStart:
     def wake(self, error: BaseException | None) -> None:
         """Complete the waiter. The connection of a blocking client calls this from another thread."""
         if (waiter := self.waiter) is not None and not waiter.done():
-            if waiter.get_loop() is asyncio._get_running_loop():
+            if waiter.get_loop() is running_loop():
                 waiter.set_result(error)
             else:
                 waiter.get_loop().call_soon_threadsafe(self.wake, error)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import AsyncGenerator, Callable
 from contextvars import ContextVar
 from typing import Any, Final
@@ -9,7 +10,7 @@ from typing import Any, Final
 from rpcfw._core.call import Call
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.items import is_cancel_safe
-from rpcfw._core.snapshot import ROW, SCALARS, UNSENT, Found, snapshot
+from rpcfw._core.snapshot import ROW, SCALARS, UNSENT, Found, is_mapped, snapshot
 from rpcfw.errors import RpcError, ServiceError
 
 INSPECTED: Final = (object(), None)
@@ -104,10 +105,13 @@ def prepare(call: Call, result: Any, source: Any) -> Any:
 def has_unflushed_rows(found: Found) -> bool:
     """Return whether a commit may still assign IDs and defaults to the SQLAlchemy rows of a result."""
     rows = [row for row, kind in found if kind is ROW]
-    wrappers = [row for row in rows if not hasattr(type(row), "_sa_class_manager")]
-    rows += [part for each in wrappers for part in getattr(each, "__dict__", {}).values()]
+    mapped = {cls for cls in {*map(type, rows)} if is_mapped(cls)}
+    parts = [
+        part for row in rows if type(row) not in mapped for part in getattr(row, "__dict__", {}).values()
+    ]
+    mapped.update(filter(is_mapped, {*map(type, parts)}))
     states = [
-        getattr(row, "_sa_instance_state", None) for row in rows if hasattr(type(row), "_sa_class_manager")
+        sys.modules["sqlalchemy"].inspect(row, raiseerr=False) for row in rows + parts if type(row) in mapped
     ]
     sessions = {state.session for state in states if state is not None and state.session is not None}
     return any(session.new or session.dirty for session in sessions)

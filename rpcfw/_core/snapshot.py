@@ -97,7 +97,7 @@ class Copier(dict[type, Any]):
     def _rule(self, cls: Any) -> Any:
         if cls.__module__ != "builtins" and (interface := self.interface_of(cls)):
             return functools.partial(_share, interface)
-        if hasattr(cls, "_sa_class_manager") or cls in weakref.ProxyTypes:
+        if is_mapped(cls) or cls in weakref.ProxyTypes:
             return functools.partial(_share, ROW)
         if issubclass(cls, getattr(sys.modules.get("numpy"), "void", ())):  # a view of one row
             return lambda rules, found, value: value.copy()
@@ -256,6 +256,12 @@ def _copy_unless_circular(rules: Copier, found: Found, value: Any) -> Any:
 
 
 copy_with: Final[Any] = _copy_unless_circular if records is None else records.snapshot
+
+
+def is_mapped(cls: type) -> bool:
+    """Return whether SQLAlchemy maps a class to a table, without importing SQLAlchemy."""
+    inspect = getattr(sys.modules.get("sqlalchemy"), "inspect", None)
+    return inspect is not None and getattr(inspect(cls, raiseerr=False), "is_mapper", False) is True
 
 
 def _share(interface: Any, rules: Copier, found: Found, value: Any) -> Any:

@@ -22,7 +22,7 @@ from typing import Any
 from rpcfw._core.interface.declare import RELEASE_HOOK
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
-from rpcfw._core.snapshot import SCALARS, UNSENT, copier_of, slots_of, snapshot
+from rpcfw._core.snapshot import SCALARS, UNSENT, copier_of, is_mapped, slots_of, snapshot
 
 _MAX_DEPTH = 16
 _by_class: Callable[[Any], Callable[[type], Any]] = functools.lru_cache(maxsize=256)
@@ -178,11 +178,7 @@ def _slots(cls: Any) -> list[Any]:
 
 @_by_class
 def _is_leaf(cls: Any) -> bool:
-    return (
-        cls in (*SCALARS, bytes)
-        or issubclass(cls, BaseException | Number)
-        or hasattr(cls, "_sa_class_manager")
-    )
+    return cls in (*SCALARS, bytes) or issubclass(cls, BaseException | Number) or is_mapped(cls)
 
 
 @_by_class

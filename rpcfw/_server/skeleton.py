@@ -8,13 +8,14 @@ from __future__ import annotations
 import abc
 import contextlib
 import contextvars
-import dis
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from types import FunctionType
 from typing import Any, ClassVar
 
 from rpcfw._core.call import Call, Direct, Handler
+from rpcfw._core.checks.function_bodies import is_empty
+from rpcfw._core.hints import is_protocol
 from rpcfw._core.interface import MethodSpec, Offload, ServiceSpec, blocking_of, misfit, offload_of
 from rpcfw._core.interface.decorated import is_blocking_generator
 from rpcfw._core.interface.dependencies import dependencies_of
@@ -163,32 +164,8 @@ def _check_implemented(implementation: Any, function: Any, method: MethodSpec) -
     else:
         return  # set on the instance or provided by a descriptor
     abstract = getattr(written, "__isabstractmethod__", False)
-    if abstract or (getattr(cls, "_is_protocol", False) and _does_nothing(written)):
+    if abstract or (is_protocol(cls) and is_empty(written)):
         raise InterfaceError(
             f"{name} does not implement the method {method.attribute!r} of {method.service}: the definition in "
             f"{cls.__qualname__} has no body; override it in {name}"
         )
-
-
-def _does_nothing(function: Any) -> bool:
-    """Return whether a function's body is only `...`, `pass` or a docstring, by comparing bytecode."""
-    function = inspect.unwrap(function)
-    if not isinstance(function, FunctionType):
-        return False
-    if function.__code__.co_flags & _GENERATOR:  # an empty stream
-        return False
-    return _steps(function) in (_steps(_empty), _steps(_empty_coroutine))
-
-
-def _steps(function: Callable[..., Any]) -> list[tuple[str, Any]]:
-    # Compare by value, because a docstring shifts the indexes of the constants.
-    return [(step.opname, step.argval) for step in dis.get_instructions(function)]
-
-
-_GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
-
-
-def _empty() -> None: ...
-
-
-async def _empty_coroutine() -> None: ...

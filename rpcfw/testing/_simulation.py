@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 from rpcfw._client.client import Client
 from rpcfw._core.call import Handler
+from rpcfw._core.runtime.running_loop import running_loop
 from rpcfw.testing._faults.duplicates import LATER_S, Duplicates
 from rpcfw.testing._faults.nemesis import Nemesis
 from rpcfw.testing._faults.schedule import Schedule
@@ -267,7 +268,7 @@ def simulate(
 
 
 def _refuse_in_coroutines() -> None:
-    if asyncio._get_running_loop() is not None:
+    if running_loop() is not None:
         raise RuntimeError(
             "a simulation has its own event loop; run it from synchronous code, not from a coroutine"
         )

@@ -21,7 +21,7 @@ from rpcfw._cli.notation import DEFAULT_ENDPOINT
 from rpcfw._cli.output import CommandError, Exit, say
 from rpcfw._cli.serve.module_server import dropped_settings, server_of
 from rpcfw._core.codec.pydantic_types import nested_types
-from rpcfw._core.hints import signature_of
+from rpcfw._core.hints import is_protocol, signature_of
 from rpcfw._core.interface import spec_of, specs_of
 from rpcfw._core.references import is_reference
 from rpcfw._core.text.module_files import is_path, make_importable, split_target
@@ -252,7 +252,7 @@ def _is_service_class(value: Any, module: ModuleType) -> bool:
     """Return whether a value is a concrete service class defined in the given module."""
     if not isinstance(value, type) or value.__module__ != module.__name__ or not _is_service(value):
         return False
-    return not inspect.isabstract(value) and not getattr(value, "_is_protocol", False)
+    return not inspect.isabstract(value) and not is_protocol(value)
 
 
 def _is_service(value: Any) -> bool:
@@ -299,7 +299,7 @@ def _instance(thing: Any) -> Any:
         )
     if not isinstance(thing, type):
         return thing
-    if getattr(thing, "_is_protocol", False) or inspect.isabstract(thing):
+    if is_protocol(thing) or inspect.isabstract(thing):
         raise CommandError(f"{_name(thing)} is an interface; specify a class that implements it", Exit.USAGE)
     try:
         signature_of(thing).bind()

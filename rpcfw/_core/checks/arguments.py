@@ -7,12 +7,10 @@ policies. They only check types, and each class checks its own value ranges. Thi
 from __future__ import annotations
 
 import difflib
-import dis
 import functools
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from numbers import Real
-from types import CodeType, FunctionType
 from typing import ParamSpec, TypeVar
 
 from rpcfw._core.hints import signature_of
@@ -121,30 +119,6 @@ def explains_names(function: Callable[P, T]) -> Callable[P, T]:
             raise
 
     return call
-
-
-def returns_nothing(function: object) -> bool:
-    """Return True if the function's bytecode shows that it never returns a value."""
-    return isinstance(function, FunctionType) and _returns_nothing(function.__code__)
-
-
-@functools.lru_cache(maxsize=1024)
-def _returns_nothing(code: CodeType) -> bool:
-    if code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR):
-        return False
-    ends, before = 0, None
-    for step in dis.get_instructions(code):
-        if step.opname == "RETURN_VALUE":
-            is_none = before is not None and before.opname == "LOAD_CONST" and before.argval is None
-            if not is_none or step.is_jump_target:
-                return False
-            ends += 1
-        elif step.opname == "RETURN_CONST":  # Python 3.12 and 3.13
-            if step.argval is not None:
-                return False
-            ends += 1
-        before = step
-    return ends > 0
 
 
 def check_function(value: object, name: str, what: str, example: str) -> None:

@@ -33,7 +33,7 @@ from rpcfw._core.references import is_reference
 _ALL_SORTS: tuple[Sort, ...] = (*OUTSIDE_MODELS, "model")
 _NO_SCHEMA = ("config", "metadata", "serialization", "default", "strict_schema")
 _ENCODINGS = frozenset({"EncodedBytes", "EncodedStr", "Json", "ImportString"})
-_WRITTEN_AS_TEXT = frozenset({"_BaseUrl", "_BaseMultiHostUrl", "NameEmail"})
+_WRITTEN_AS_TEXT = frozenset({"AnyUrl", "MongoDsn", "NatsDsn", "PostgresDsn", "NameEmail"})
 _TEXT_LIKE = (
     pathlib.PurePath,
     ipaddress.IPv4Address,
@@ -51,7 +51,7 @@ def _pydantic_names(cls: Any) -> set[str]:
 
 def is_secret(cls: Any) -> bool:
     """Return whether a class is `SecretStr`, `SecretBytes` or a `Secret`."""
-    return "_SecretBase" in _pydantic_names(cls)
+    return not _pydantic_names(cls).isdisjoint(("Secret", "SecretBytes", "SecretStr"))
 
 
 def is_datetime(cls: Any) -> bool:

@@ -13,7 +13,15 @@ from rpcfw._core.hints.annotations import (
 )
 from rpcfw._core.hints.deferred import import_deferred
 from rpcfw._core.hints.scope import Namespace, UnresolvedAnnotation
-from rpcfw._core.hints.variables import Bindings, class_bindings, is_typed_dict, parts_of, rebuilt, substitute
+from rpcfw._core.hints.variables import (
+    Bindings,
+    class_bindings,
+    is_protocol,
+    is_typed_dict,
+    parts_of,
+    rebuilt,
+    substitute,
+)
 from rpcfw._core.hints.written import annotations_of, set_annotations, signature_of
 
 __all__ = [
@@ -32,6 +40,7 @@ __all__ = [
     "import_deferred",
     "is_alias",
     "is_as_written",
+    "is_protocol",
     "is_typed_dict",
     "namespace_of",
     "parts_of",

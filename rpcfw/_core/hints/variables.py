@@ -104,6 +104,14 @@ def is_typed_dict(cls: Any) -> bool:
     return isinstance(cls, type) and issubclass(cls, dict) and hasattr(cls, "__required_keys__")
 
 
+def is_protocol(cls: type) -> bool:
+    """Return whether a class is a Protocol from `typing` or `typing_extensions`, rather than an implementation."""
+    return any(
+        base.__name__ == "Protocol" and base.__module__ in ("typing", "typing_extensions")
+        for base in cls.__bases__
+    )
+
+
 def parts_of(hint: Any) -> tuple[Any, ...]:
     """Return a type's arguments, without the metadata of Annotated."""
     origin = get_origin(hint)

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from types import FrameType, FunctionType
 from typing import Any, TypeVar, overload
 
-from rpcfw._core.hints import Namespace, class_bindings, namespace_of
+from rpcfw._core.hints import Namespace, class_bindings, is_protocol, namespace_of
 from rpcfw._core.interface.decorated import function_of
 from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.fingerprint import Fingerprints
@@ -275,13 +275,12 @@ def _declarations(cls: type, namespace: Namespace) -> Iterator[Declaration]:
                     f"{cls.__qualname__}.{attribute} is a {type(value).__name__}, which cannot be called "
                     "remotely; make it an instance method, or remove the rpcfw decorator"
                 )
-        is_protocol = getattr(definer, "_is_protocol", False)
         yield Declaration(
             owner=cls.__qualname__.rpartition("<locals>.")[2],
             attribute=attribute,
             function=function,
             options=options,
-            abstract=is_protocol or getattr(value, "__isabstractmethod__", False),
+            abstract=is_protocol(definer) or getattr(value, "__isabstractmethod__", False),
             namespace=namespace,
             bindings=bindings.get(definer, {}),
             markers=markers_of(attribute, cls),

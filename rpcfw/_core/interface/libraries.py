@@ -9,9 +9,9 @@ from rpcfw._core.custom_types.described import TEXT_LIKE
 _KINDS = {
     "EmailStr": "str",
     "NameEmail": "str",
-    "_BaseUrl": "str",
-    "_BaseMultiHostUrl": "str",
-    "_SecretBase": "str",
+    **dict.fromkeys(
+        ("AnyUrl", "MongoDsn", "NatsDsn", "PostgresDsn", "Secret", "SecretBytes", "SecretStr"), "str"
+    ),
     "PaymentCardNumber": "str",
     "ImportString": "str",
     "Json": "str",

@@ -26,6 +26,14 @@ _marks: weakref.WeakSet[ThreadMark] = weakref.WeakSet()
 _PLAIN = ("asyncio", "uvloop")
 
 
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the event loop that is running in this thread, or None."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
 def mark_of_thread() -> ThreadMark:
     """Return a lock that identifies the current thread.
 
@@ -64,7 +72,7 @@ class AskedLoop:
 
     def is_running(self) -> bool:
         """Return whether the current code is running on the loop."""
-        return asyncio._get_running_loop() is self._loop
+        return running_loop() is self._loop
 
 
 def telling(loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEventLoop | AskedLoop:

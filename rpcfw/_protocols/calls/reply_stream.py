@@ -16,6 +16,7 @@ from typing import Any, Self
 
 from rpcfw._core.items import Batch, Items, StreamStart, batches_of, is_cancel_safe, stream_start
 from rpcfw._core.runtime.notifier import Notifier
+from rpcfw._core.runtime.running_loop import running_loop
 from rpcfw.errors import Code, RpcError
 
 
@@ -137,7 +138,7 @@ class _Reply:
         self._over |= over
         if loop is None or loop.is_closed():
             return
-        if asyncio._get_running_loop() is loop:
+        if running_loop() is loop:
             self._leave()
         else:
             loop.call_soon_threadsafe(self._leave, context=self._context)
@@ -220,5 +221,8 @@ class _Reply:
 
 def _current_task() -> Callable[[], asyncio.Task[Any] | None]:
     """Return a weak reference to the current task."""
-    task = asyncio.current_task() if asyncio._get_running_loop() is not None else None
+    try:
+        task = asyncio.current_task()
+    except RuntimeError:  # no loop is running
+        task = None
     return weakref.ref(task) if task is not None else lambda: None

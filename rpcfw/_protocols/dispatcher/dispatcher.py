@@ -24,6 +24,7 @@ from rpcfw._core.observers.server import ServerObservers
 from rpcfw._core.reflection import DESCRIBE
 from rpcfw._core.runtime.deadlines import Deadlines
 from rpcfw._core.runtime.exits import end_process, ends_process
+from rpcfw._core.runtime.running_loop import running_loop
 from rpcfw._core.speedups import Counts
 from rpcfw._protocols.dispatcher.context import ServerContext
 from rpcfw._protocols.dispatcher.gate import Gate
@@ -90,7 +91,7 @@ class Dispatcher(Counts):
         self.running = self.served = self.refused = 0
         self._calls: dict[int, ServerContext] = {}  # calls started by `dispatch`
         self._deadlines: Deadlines | None = None
-        self._loop = asyncio._get_running_loop()
+        self._loop = running_loop()
         self._start_task = HandlerTask if self._loop is None else task_starter(self._loop)
         self.background: object = None
         self.executors: object = None
@@ -208,7 +209,7 @@ class Dispatcher(Counts):
 
     def run_on_loop(self, function: Callable[[], None]) -> None:
         """Call a function now. From another thread, schedule it on the server's event loop instead."""
-        if self._loop is None or self._loop is asyncio._get_running_loop():
+        if self._loop is None or self._loop is running_loop():
             function()
         else:
             self._loop.call_soon_threadsafe(function)

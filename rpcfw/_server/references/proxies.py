@@ -16,6 +16,7 @@ from rpcfw._core.interface import specs_of
 from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.metadata import pack_metadata
 from rpcfw._core.references import REFERENCE_KEY
+from rpcfw._core.runtime.running_loop import running_loop
 from rpcfw._protocols.calls.attempts import deadline_passed
 from rpcfw._protocols.calls.stub import Stub, as_coroutine_function, stub_class, wrong_loop
 from rpcfw._protocols.dispatcher.outcomes import outward
@@ -255,7 +256,7 @@ def _blocking_in_threads(start: Callable[..., Any]) -> Callable[..., Any]:
         except RuntimeError:
             handle = proxy.__rpcfw_handle__
             handle.check(start.__qualname__)
-            if asyncio._get_running_loop() is not None or not handle.holder.loop.is_running():
+            if running_loop() is not None or not handle.holder.loop.is_running():
                 raise
         return asyncio.run_coroutine_threadsafe(run(proxy, arguments, named), handle.holder.loop).result()
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-import dis
 import enum
 import functools
 import inspect
@@ -16,6 +15,7 @@ from typing import Any, ClassVar, TypeVar
 import msgspec
 
 import rpcfw
+from rpcfw._core.checks.function_bodies import awaits
 from rpcfw._core.codec import plan_of
 from rpcfw._core.codec.pydantic_types import _TEXT_LIKE, nested_schemas, nested_types
 from rpcfw._core.codec.structure import OUTSIDE_MODELS, bare
@@ -203,7 +203,7 @@ def _marked(cls: type, method: MethodSpec) -> MethodSpec:
                 f"{name} is a replicated command, so its retries are already deduplicated; "
                 "remove @rpcfw.idempotent, or use @rpcfw.raft.reads if it does not change the state"
             )
-        if any(step.opname in ("GET_AWAITABLE", "GET_AITER") for step in _instructions(function)):
+        if awaits(function):
             raise InterfaceError(
                 f"{name} is a replicated command, so it cannot use `await`, `async with` or `async for`; "
                 "do the I/O in the caller and pass the result as an argument"
@@ -219,10 +219,6 @@ def _marked(cls: type, method: MethodSpec) -> MethodSpec:
     return dataclasses.replace(
         method, markers=markers, schema={**method.schema, **schema_of_markers(markers)}
     )
-
-
-def _instructions(function: Callable[..., Any]) -> list[dis.Instruction]:
-    return list(dis.get_instructions(inspect.unwrap(function)))
 
 
 def _initialize_state(cls: Any, state: Mapping[str, Any]) -> None:

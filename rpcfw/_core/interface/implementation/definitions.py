@@ -15,7 +15,14 @@ from types import BuiltinMethodType, FunctionType, MethodType
 from typing import Any, cast
 from uuid import UUID
 
-from rpcfw._core.hints import UnresolvedAnnotation, annotations_of, class_bindings, signature_of, substitute
+from rpcfw._core.hints import (
+    UnresolvedAnnotation,
+    annotations_of,
+    class_bindings,
+    is_protocol,
+    signature_of,
+    substitute,
+)
 from rpcfw._core.hints.scope import Scope
 from rpcfw._core.interface.dependencies import Dependency, dependencies_of
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE, layers_of
@@ -91,7 +98,7 @@ class Definition:
 def is_abstract(owner: type, attribute: str) -> bool:
     """Return whether a class leaves a method to its subclasses."""
     is_marked = getattr(vars(owner).get(attribute), "__isabstractmethod__", False) is True
-    return is_marked or bool(vars(owner).get("_is_protocol"))
+    return is_marked or is_protocol(owner)
 
 
 def definitions_of(

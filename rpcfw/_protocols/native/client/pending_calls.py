@@ -135,7 +135,7 @@ class PendingCalls(Caller, PooledConnection):
     def _reset(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         pending = self._pending.pop(stream, None)
         if pending is not None and not pending[0].done():
-            code = Code(extra) if extra in Code._value2member_map_ else Code.INTERNAL
+            code = Code(extra) if extra in Code.__members__.values() else Code.INTERNAL
             message = bytes(body).decode(errors="replace") or "the server reset the call"
             pending[0].set_exception(RpcError(code, message, origin=Origin.REMOTE))
         self._ended()

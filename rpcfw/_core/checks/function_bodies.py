@@ -1,0 +1,65 @@
+"""Detects three mistakes in the body of a function, so that they are reported at startup instead of during a call.
+
+This is the only module that reads bytecode instructions. Python has no other API for a function's body, and the source
+is missing in frozen applications and may have changed since the import. Unknown instructions make each check return
+False, so a new version of Python can lose an error message, but does not reject a correct program.
+"""
+
+from __future__ import annotations
+
+import dis
+import functools
+import inspect
+from collections.abc import Callable
+from types import CodeType, FunctionType
+from typing import Any
+
+_GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+
+
+def is_empty(function: Any) -> bool:
+    """Return whether a function's body is only `...`, `pass` or a docstring."""
+    function = inspect.unwrap(function)
+    if not isinstance(function, FunctionType) or function.__code__.co_flags & _GENERATOR:
+        return False
+    return _steps(function) in (_steps(_empty), _steps(_empty_coroutine))
+
+
+def awaits(function: Callable[..., Any]) -> bool:
+    """Return whether a function uses `await`, `async with` or `async for`."""
+    return any(name in ("GET_AWAITABLE", "GET_AITER") for name, _ in _steps(inspect.unwrap(function)))
+
+
+def returns_nothing(function: object) -> bool:
+    """Return whether a function returns, but never with a value."""
+    return isinstance(function, FunctionType) and _returns_nothing(function.__code__)
+
+
+@functools.lru_cache(maxsize=1024)
+def _returns_nothing(code: CodeType) -> bool:
+    if code.co_flags & _GENERATOR:
+        return False
+    ends, before = 0, None
+    for step in dis.get_instructions(code):
+        if step.opname == "RETURN_VALUE":
+            is_none = before is not None and before.opname == "LOAD_CONST" and before.argval is None
+            if not is_none or step.is_jump_target:
+                return False
+            ends += 1
+        elif step.opname == "RETURN_CONST":  # Python 3.12 and 3.13
+            if step.argval is not None:
+                return False
+            ends += 1
+        before = step
+    return ends > 0
+
+
+def _steps(function: Callable[..., Any]) -> list[tuple[str, Any]]:
+    # Compare by value, because a docstring shifts the indexes of the constants.
+    return [(step.opname, step.argval) for step in dis.get_instructions(function)]
+
+
+def _empty() -> None: ...
+
+
+async def _empty_coroutine() -> None: ...
