@@ -68,6 +68,12 @@ def test_the_help_lists_every_command(rpcfw: Rpcfw) -> None:
     assert re.search(r"\n  5  breaking changes found \(check\)", done.out)
 
 
+def test_without_arguments_the_help_is_printed_instead_of_an_error(rpcfw: Rpcfw) -> None:
+    done = rpcfw()
+    assert (done.code, done.err) == (2, "")
+    assert done.out.startswith("Usage: ")
+
+
 def test_the_version_is_that_of_the_package(rpcfw: Rpcfw) -> None:
     import rpcfw as package
     from rpcfw._core import speedups as core
