@@ -78,8 +78,9 @@ class _Writer:
             if origin is tuple and not arguments:
                 return subscript(head, ["()"])
             return subscript(head, map(self.node, arguments)) if arguments else head
-        if not isinstance(hint, typing.TypeVar) and vars(typing).get(getattr(hint, "__name__", "")) is hint:
-            return self.names.refer("typing", hint.__name__)
+        name = getattr(hint, "__name__", "")
+        if not isinstance(hint, typing.TypeVar) and name in typing.__all__ and getattr(typing, name) is hint:
+            return self.names.refer("typing", name)
         if isinstance(hint, typing.TypeVar):
             raise CodegenError(
                 f"cannot generate code for {self.homes[0]} because the type variable {hint.__name__} is "
