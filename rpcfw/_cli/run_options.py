@@ -54,7 +54,7 @@ def resolve(base: RunOptions, sources: Sequence[str], flags: dict[str, dict[str,
     options = dataclasses.replace(
         base, log_level=log.get("level"), log_format=log.get("format"), configuration=configuration, **server
     )
-    for key in ("advertise", "weight", "labels"):
+    for key in ("weight", "labels") if base.replication else ("advertise", "weight", "labels"):
         if not options.registries and getattr(options, key) != SETTINGS[key].metadata["default"]:
             raise CommandError(f"{flag_of(key)} requires a registry: add --register URL", Exit.USAGE)
     return options

@@ -145,6 +145,7 @@ class Server:
         self._transports = dict(transports or default_transports())
         self._listen = self._listenable(listen)
         self._own_lifespans = sources_of(lifespan)
+        self._has_user_lifespan = bool(self._own_lifespans)  # `Transactions.serve` passes one of its own
         self.implementations = implementations
         self.middleware = tuple(middleware)
         check_observers(observers)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Final
 
 from rpcfw._core.call import Call, Handler
@@ -214,3 +214,12 @@ class Login:
 
 
 _ADMIT: Final = Login.admit
+
+
+def logins_of(middleware: Sequence[Any], method: MethodSpec) -> Iterator[Any]:
+    """Yield the authentication middleware that applies to a method."""
+    for wrap in middleware:
+        if hasattr(wrap, "scoped_at"):
+            yield from logins_of(wrap.scoped_at(method), method)
+        elif callable(getattr(wrap, "admit", None)):
+            yield wrap

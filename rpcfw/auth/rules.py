@@ -38,7 +38,7 @@ class AccessRule(Marker, schema_name="access", middleware="rpcfw.auth.Login(...)
             return
         if replicating.get(None) is not None and not is_remote(type(instance), function):
             warn_once(  # an error would change the result of commands in the log
-                f"{function.__qualname__} has an access rule, but replicated commands run without their caller; "
+                f"{function.__qualname__} has an access rule, but a replicated command does not check it; "
                 "move the rule to the commands"
             )
         for principal in current_principals():

@@ -16,7 +16,9 @@ from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._server.lifespan import entered, sources_of
 from rpcfw._server.served_methods import services_of
 from rpcfw._server.server import Limits, Server, configured, serve
+from rpcfw.auth.login import logins_of
 from rpcfw.errors import Code, RpcError
+from rpcfw.middleware import only_for
 from rpcfw.transactions._block import run_block
 from rpcfw.transactions._branches import branches_of
 from rpcfw.transactions._enlisting import Place
@@ -141,6 +143,7 @@ class Transactions:
             hasattr(each, "admit") for wrap in middleware for each in getattr(wrap, "scoped", [wrap])
         )
         branches, steps, implemented = {}, {}, []
+        logins: dict[str, list[Any]] = {}
         for service, spec in services_of(services):
             for method in spec.methods.values():
                 if (step := method.marker(Step)) is not None:
@@ -149,6 +152,13 @@ class Transactions:
                     if step.kind != "inbox":
                         role = self._role if has_login else None
                         branches[spec.name] = branches_of(spec.name)(self._participant, role)
+                        logins[spec.name] = logins.get(spec.name) or [*logins_of(middleware, method)]
+        for (
+            name,
+            branch,
+        ) in branches.items():  # a `Login` that is scoped to the steps also covers their follow-ups
+            if logins[name] and not any(logins_of(middleware, spec_of(type(branch)).methods["act"])):
+                middleware.append(only_for(type(branch), *logins[name]))
 
         @contextlib.asynccontextmanager
         async def running() -> AsyncIterator[None]:
@@ -165,6 +175,7 @@ class Transactions:
             middleware.insert(0, _DatabaseName(self._participant, branches.values()))
         middleware.append(_Steps(self.name, self._participant, self._instance))
         server = serve(*services, *branches.values(), middleware=middleware, lifespan=running, **options)
+        server._has_user_lifespan = bool(lifespans)
         server._local_transport, server._drain.on_idle = self._local, self._instance.pause
         for each in implemented:
             guard_implementation(*each)

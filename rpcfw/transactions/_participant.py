@@ -11,7 +11,7 @@ import dataclasses
 import functools
 import hashlib
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -22,7 +22,7 @@ from rpcfw._core.interface import MethodSpec
 from rpcfw._core.interface.markers import Guard
 from rpcfw._core.metadata import pack_metadata
 from rpcfw._core.method_codec import codec_of
-from rpcfw._core.results import detach
+from rpcfw._core.results import context_of, detach
 from rpcfw._core.text.logs import get_logger
 from rpcfw._server.dependencies import guard_handler
 from rpcfw._server.executors import Executors
@@ -120,6 +120,8 @@ class Participant:
         if step.kind in ("reservation", "after_commit"):
             row["delete_at"] = None
 
+        forget_work = _work_rollback(call)
+
         async def run(connection: Connection) -> Any:
             if (found := await self._claim(connection, row)) is not None or step.kind == "after_commit":
                 with setting(current_connection, connection):
@@ -132,6 +134,7 @@ class Participant:
                 return _stored_result(method, context, found)
             if step.kind == "after_commit":
                 return None
+            forget_work()
             with setting(current_connection, connection):
                 result = await handler(msgspec.structs.replace(call, arguments=decode(arguments)))
             result = detach(call, result)
@@ -172,9 +175,11 @@ class Participant:
         method, follow_ups, _ = self.steps[path]
         follow_up = follow_ups.get(action)
         final = {"id": branch, "state": _FINAL[action], "delete_at": now_ms(self._keep_s)}
+        forget_work = _work_rollback(call)
 
         async def run(row: _Row) -> None:
             assert follow_up is not None
+            forget_work()
             names = [each.name for each in method.parameters]
             values = dict(
                 zip(
@@ -374,3 +379,15 @@ def _stored_result(method: MethodSpec, context: Context, row: _Row) -> Any:
 
 def _too_late(method: MethodSpec, context: Context) -> RpcError:
     return RpcError(Code.ABORTED, f"{method.path}: the transaction {context.id!r} has been aborted")
+
+
+def _work_rollback(call: Call) -> Callable[[], None]:
+    """Return a function that discards the `after_reply` work that rolled-back attempts add from now on."""
+    context = context_of(call)
+    kept = len(context.after_reply.starts) if context and context.after_reply else 0
+
+    def forget() -> None:
+        if context and context.after_reply:
+            del context.after_reply.starts[kept:]
+
+    return forget

@@ -287,6 +287,11 @@ def create():
 def create_server():
     return rpcfw.serve(shop)
 
+def with_transactions():
+    from rpcfw.transactions import Transactions
+    from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
+    return Transactions("shop", SqlAlchemyStore("sqlite:///shop.db")).serve(shop)
+
 async def create_later():
     return await shop.__aenter__()
 
@@ -319,6 +324,7 @@ def plain():
         ("shop", ["open", "closed"]),
         ("create", ["open", "closed"]),
         ("create_server", ["open", "closed"]),
+        ("with_transactions", ["open", "closed"]),
         ("shared", ["open", "closed"]),
         ("shared_server", ["open", "closed"]),
         ("create_later", ["open"]),  # it has entered the shop, and may have its own way to leave it

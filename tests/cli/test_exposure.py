@@ -50,7 +50,7 @@ async def test_hints_suggest_a_served_route(server_for, flags, endings):
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
-        ("--expose shop.Orders", "--expose requires --http or --grpc"),
+        ("--expose shop.Orders", "--expose requires --http, --grpc or --mcp"),
         ("--grpc --rest-only", "--rest-only requires --http$"),
         ("--http --expose shop.Typo", "shop.Typo"),
         ("--http --trusted-proxy nginx", "--trusted-proxy: .*nginx"),
@@ -65,3 +65,17 @@ def test_options_that_cannot_take_effect_are_rejected(server_for, flags, message
 def test_expose_does_not_leave_the_applications_own_protocol_open(server_for):
     with pytest.raises(CommandError, match="already configures"):
         server_for("--http --expose shop.Orders.place", protocols=[Grpc()])
+
+
+def test_a_browser_option_does_not_serve_what_the_applications_own_protocol_hides(server_for):
+    with pytest.raises(CommandError, match="already configures gRPC"):
+        server_for(
+            "--cors-origin https://shop.example",
+            protocols=[Grpc("127.0.0.1:0", expose=["shop.Orders/place"])],
+        )
+
+
+def test_a_raft_member_advertises_without_a_registry(rpcfw, monkeypatch):
+    monkeypatch.setattr("rpcfw._cli.serve.run.run", (chosen := []).append)
+    assert rpcfw("run", "app.py", "--data", "data", "--advertise", "localhost:7001").code == 0
+    assert chosen[0].advertise == ["tcp://localhost:7001"]

@@ -126,11 +126,10 @@ async def opened(thing: Any, patience_s: Callable[[], float] = lambda: PATIENCE_
         found = _served(thing)
         if isinstance(found, Server):
             implementations, has_lifespan = found.implementations, found.has_lifespan
+            is_new = is_new and not found._has_user_lifespan
         else:
             implementations, has_lifespan = tuple(found), False
-        to_enter = {
-            id(one): one for one in implementations if is_new and not has_lifespan and is_manager(one)
-        }
+        to_enter = {id(one): one for one in implementations if is_new and is_manager(one)}
         for one in to_enter.values():
             await stack.enter_async_context(entered(one, patience_s))
         yield Opened(found, has_lifespan=has_lifespan or is_around or bool(to_enter))

@@ -34,10 +34,12 @@ def add_protocols(server: Server, options: ServerSettings, target: str) -> None:
     if options.expose is not None and any(isinstance(one, BuiltinProtocol) for one in server.protocols):
         problem = f"--expose cannot be used because {target} already configures HTTP or gRPC"
         raise CommandError(f"{problem}; use expose=[...] there", Exit.USAGE)
-    # A browser option must not turn on HTTP, which serves every method, beside the server's own tools.
-    is_for_tools = any(hasattr(one, "tools") and isinstance(one, BuiltinProtocol) for one in server.protocols)
-    is_for_tools &= not (options.http or options.http_listen or options.grpc or options.grpc_listen)
-    for name, arguments in _selected(dataclasses.replace(options, mcp=options.mcp or is_for_tools)).items():
+    # A browser option must not turn on HTTP, which serves every method, beside a protocol that hides some.
+    if not (options.http or options.http_listen or options.grpc or options.grpc_listen):
+        limited = (one for one in server.protocols if getattr(one, "serves_all", None) is False)
+        names: Any = {cls.__name__.lower(): True for one in limited for cls in type(one).__mro__}
+        options = dataclasses.replace(options, **{name: names[name] for name in _TITLES if name in names})
+    for name, arguments in _selected(options).items():
         cls = _class_of(name)
         if not any(isinstance(protocol, cls) for protocol in server.protocols):
             server.reconfigure(protocols=[_create(name, arguments)])
@@ -68,7 +70,7 @@ def _selected(options: ServerSettings) -> dict[str, dict[str, Any]]:
     has_http = has_http or (not has_other and bool(options.cors_origins or options.allowed_hosts))
     shared = {key: value for key, value in given.items() if key in _SHARED}
     if not has_http and (unused := [key for key in given if not has_other or key not in shared]):
-        needed = "--http or --grpc" if unused[0] in shared else "--http"
+        needed = "--http, --grpc or --mcp" if unused[0] in shared else "--http"
         raise CommandError(f"{flag_of(unused[0])} requires {needed}", Exit.USAGE)
     protocols = [
         ("http", has_http, options.http_listen, given),

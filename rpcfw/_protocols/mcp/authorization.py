@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
@@ -17,7 +17,7 @@ from rpcfw._core.principal import Principal
 from rpcfw._protocols.http.errors import JSON_HEADERS, HttpError, send_error
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.mcp.tools import Tool
-from rpcfw.auth.login import Login
+from rpcfw.auth.login import Login, logins_of
 from rpcfw.auth.rules import AccessRule, missing_role
 from rpcfw.errors import Code, RpcError
 
@@ -45,7 +45,7 @@ class ProtectedResource:
     def attach(self, middleware: Sequence[Any], methods: Iterable[MethodSpec]) -> None:
         """Find the issuers of the tokens that a server accepts. Raises ValueError if an option has no effect."""
         self._middleware = middleware
-        logins = [login for method in methods for login in _logins(middleware, method)]
+        logins = [login for method in methods for login in logins_of(middleware, method)]
         verifiers = [each for login in logins for each in getattr(login, "authenticators", ())]
         issuers = [issuer for each in verifiers for issuer in getattr(each, "_issuers", None) or ()]
         self._servers = self._given or [*filter(_URL.fullmatch, dict.fromkeys(issuers))]
@@ -76,7 +76,7 @@ class ProtectedResource:
         """Return the WWW-Authenticate header for a response with status 401 or 403."""
         fields = {"error": "invalid_token"} if status == 401 and "authorization" in exchange.headers else {}
         if status == 403:
-            logins = [each for each in _logins(self._middleware, method) if isinstance(each, Login)]
+            logins = [each for each in logins_of(self._middleware, method) if isinstance(each, Login)]
             needed = [
                 {*roles} & {*self._scopes} for each in logins for roles in each._find_roles(method) or ()
             ]
@@ -98,12 +98,12 @@ class ProtectedResource:
 
     async def allowed(self, call: Call, tools: Iterable[Tool]) -> list[Tool]:
         """Return the tools that the caller of a listing may use. Raises RpcError if it should authenticate."""
-        applied = [*_logins(self._middleware, call.method)] if call.principal.name else []
+        applied = [*logins_of(self._middleware, call.method)] if call.principal.name else []
         callers: dict[int, Principal | RpcError] = {id(last): call.principal for last in applied[-1:]}
         found, missing = [], None
         for tool in tools:
             try:
-                for login in _logins(self._middleware, tool.spec):
+                for login in logins_of(self._middleware, tool.spec):
                     await self._admit(login, call, tool.spec, callers)
                 found.append(tool)
             except RpcError as error:
@@ -142,15 +142,6 @@ def _without_roles(method: MethodSpec) -> MethodSpec:
 
 def _knows(callers: dict[int, Principal | RpcError]) -> bool:
     return any(isinstance(each, Principal) for each in callers.values())
-
-
-def _logins(middleware: Sequence[Any], method: MethodSpec) -> Iterator[Any]:
-    """Yield the authentication middleware that applies to a method."""
-    for wrap in middleware:
-        if hasattr(wrap, "scoped_at"):
-            yield from _logins(wrap.scoped_at(method), method)
-        elif callable(getattr(wrap, "admit", None)):
-            yield wrap
 
 
 def _check(values: Sequence[str], name: str, pattern: re.Pattern[str], example: str) -> None:

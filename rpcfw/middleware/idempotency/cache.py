@@ -155,7 +155,9 @@ class IdempotencyCache:
                 if is_replicated_method(call.method) and (
                     isinstance(metadata[KEY], str) or CHOSEN in metadata
                 ):
-                    call = call.with_metadata({KEY: key.hex()})  # the members store outcomes too
+                    call = call.with_metadata({KEY: key.hex()})
+            if is_replicated_method(call.method):  # the members store its outcomes
+                return await handler(call)
             if (
                 self._scope is None
                 and call.method.path in self._with_dependencies

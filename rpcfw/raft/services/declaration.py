@@ -25,7 +25,7 @@ from rpcfw._core.hints import ARRAYS, MAPS, SETS, class_hints
 from rpcfw._core.hints.annotations import NO_NAMES
 from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.idempotency_keys import REPLICATED
-from rpcfw._core.interface import CallKind, Marker, MethodSpec
+from rpcfw._core.interface import CallKind, Marker, MethodSpec, specs_of
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.guards import checks_of
@@ -83,6 +83,11 @@ def replicated(cls: C) -> C:
     if not hasattr(cls, SERVICE_ATTRIBUTE):
         raise InterfaceError(f"@rpcfw.raft.replicated must be placed above @rpcfw.service on {cls.__name__}")
     spec = rpcfw.spec_of(cls)
+    for other in specs_of(cls):
+        if other.methods.keys() - spec.methods.keys():
+            warn_once(
+                f"{cls.__name__} is replicated, so it serves only {spec.name}; derive that from {other.name}"
+            )
     state = {
         name: declared
         for name, declared in class_hints(cls).items()

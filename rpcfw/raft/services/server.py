@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any
 
 import rpcfw
-from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
+from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE, markers_of
 from rpcfw._server.lifespan import sources_of
 from rpcfw._server.served_methods import has_several_issuers
 from rpcfw.auth import Login, StaticTokens, hash_token, requires
@@ -18,7 +18,7 @@ from rpcfw.middleware import AdaptiveLimit, ConcurrencyLimit, RateLimit, only_fo
 from rpcfw.raft.member import Member
 from rpcfw.raft.member_options import MemberOptions
 from rpcfw.raft.services.admin import Admin
-from rpcfw.raft.services.declaration import Replicated
+from rpcfw.raft.services.declaration import Reads, Replicated
 from rpcfw.raft.services.replica import Replica
 from rpcfw.raft.services.state_machine import ServiceMachine
 from rpcfw.storage import FileStorage, Storage
@@ -101,7 +101,9 @@ def _front(service: type, machine: ServiceMachine, replica: Replica) -> object:
     served = dict(spec.methods)
     by_owner: dict[str, dict[str, Any]] = {}
     for name, method in spec.methods.items():
-        codec = machine.commands.get(name)
+        # If only the implementation marks a read, it remains a command for the entries that rpcfw 0.3 logged.
+        is_read = any(isinstance(each, Reads) for each in markers_of(method.attribute, service))
+        codec = None if is_read else machine.commands.get(name)
         handle = replica.command(codec) if codec else replica.read(method.attribute)
         functools.update_wrapper(handle, getattr(service, method.attribute))
         by_owner.setdefault(handle.__qualname__.rpartition(".")[0], {})[method.attribute] = handle
@@ -113,8 +115,20 @@ def _front(service: type, machine: ServiceMachine, replica: Replica) -> object:
         handlers,
     ) in by_owner.items():  # a server finds a wrapped method much faster in a class of the same name
         front = type(service.__name__, (front,), {**handlers, "__qualname__": owner})
-    attributes = {SERVICE_ATTRIBUTE: dataclasses.replace(spec, methods=served)}
+    attributes: dict[str, Any] = {name: _outside_state(name) for name in machine.attributes.types}
+    attributes[SERVICE_ATTRIBUTE] = dataclasses.replace(spec, methods=served)
     return object.__new__(type(service.__name__, (front,), attributes))
+
+
+def _outside_state(name: str) -> property:
+    """Return a property that keeps a provider from reading a default in place of the state."""
+
+    def fail(_: object) -> None:
+        raise AttributeError(
+            f"a provider runs outside the replicated state; read {name!r} in the method instead"
+        )
+
+    return property(fail)
 
 
 def _for_clients(list_members: Callable[[], Awaitable[list[str]]]) -> Callable[..., Any]:
