@@ -96,9 +96,11 @@ def call(client: list[str | Path], server: list[str | Path], platform: str) -> N
     command = [*server, "-m", "rpcfw", "run", *options]
     with subprocess.Popen(command, cwd=ROOT, env=ENVIRONMENT, text=True, **pipes) as process:
         try:
-            first = process.stdout.readline()
-            if not (serving := re.search(r"serving .* at tcp://(\S+)", first)):
-                sys.exit(f"The server on {platform} did not start:\n{first}{process.stdout.read()}")
+            output = ""
+            while not (serving := re.search(r"serving .* at tcp://(\S+)", output)):
+                if not (line := process.stdout.readline()):
+                    sys.exit(f"The server on {platform} did not start:\n{output}")
+                output += line
             run(*client, "-m", "tests.portability.peer", serving[1], platform)
         finally:
             process.kill()

@@ -172,6 +172,26 @@ def test_a_new_project_passes_its_own_tests(tmp_path):
     command(tmp_path / "greetings", "gen", "contract.py", "-o", "stubs", "--check")
 
 
+def test_the_registry_finds_a_server_and_stops_on_ctrl_c(folder):
+    with Running(folder, "-m", "rpcfw", "registry", *ANY_PORT) as registry:
+        url = f"rpcfw://127.0.0.1:{registry.read_until(r'127.0.0.1:([0-9]+)')[1]}"
+        with serve(folder, "app.py:Work", "--register", url) as server:
+            address = server.read_until(SERVING)[2]
+            server.read_until("registered")
+            assert address in command(folder, "services", "--registry", url)
+        registry.press_ctrl_c()
+        assert "Traceback" not in registry.rest()
+        assert registry.process.returncode == 0
+
+
+def test_commands_that_start_processes_accept_absolute_paths(folder):
+    (folder / "sims.py").write_text("async def passes(simulation):\n    print(simulation.host('orders'))\n")
+    assert "2" in command(folder, "sim", "run", f"{folder / 'sims.py'}:passes", "--seeds", "2", "--jobs", "1")
+    (folder / "new").mkdir()
+    (folder / "new/app.py").write_text(APP.replace("version(self)", "version(self, of: str)"))
+    assert "version" in command(folder, "check", folder / "app.py", folder / "new/app.py", code=5)
+
+
 if WINDOWS:
 
     @pytest.mark.parametrize(
