@@ -23,7 +23,7 @@ class EveryMethod(Mcp):
             return marker
         marker = ToolMarker(name_of(method), None, None, 1000)
         try:
-            Tool(self._host.dispatcher.methods[method.path], marker)
+            Tool(self._host.dispatcher.methods[method.path], marker, "")
         except InterfaceError:
             return None
         return marker
