@@ -297,6 +297,12 @@ def parameter_differences(
     """
     if old is None or new is None:
         return
+    if [
+        "_case_sensitive",
+        "POSITIONAL_OR_KEYWORD",
+        "None",
+    ] in old:  # pydantic-settings defines and changes these
+        old, new = ([each for each in given if not str(each[0]).startswith("_")] for given in (old, new))
     named = {
         name: default for name, kind, default in new if kind in ("POSITIONAL_OR_KEYWORD", "KEYWORD_ONLY")
     }
