@@ -20,7 +20,7 @@ import hypothesis
 import pytest
 import pytest_asyncio
 
-from tests.platforms import LOOPS, WINDOWS, WINE, alarm
+from tests.platforms import LOOPS, WINDOWS, alarm
 from tests.seed import SEED
 
 TESTS = Path(__file__).parent
@@ -104,9 +104,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """On Windows, deselect the tests that need POSIX. Under Wine, also deselect those that need a real Windows."""
-    excluded = {"posix", "not_wine"} if WINE else {"posix"} if WINDOWS else set()
-    if deselected := {item for item in items if any(map(item.get_closest_marker, excluded))}:
+    """On Windows, deselect the tests that need POSIX."""
+    if WINDOWS and (deselected := {item for item in items if item.get_closest_marker("posix")}):
         config.hook.pytest_deselected(items=[*deselected])
         items[:] = [item for item in items if item not in deselected]
 

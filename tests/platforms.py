@@ -1,15 +1,13 @@
-"""The differences between POSIX, Windows and Wine that tests need to know. See also the markers in pyproject.toml."""
+"""The differences between POSIX and Windows that tests need to know. See also the marker `posix`."""
 
 import asyncio
 import contextlib
-import ctypes
 import signal
 import sys
 import threading
 import time
 
 WINDOWS = sys.platform == "win32"
-WINE = WINDOWS and hasattr(ctypes.windll.ntdll, "wine_get_version")
 TICK_S = time.get_clock_info("monotonic").resolution
 """The event loop runs a timer up to this much too early: 16 ms on Windows before Python 3.13."""
 LOOPS = {"asyncio": asyncio.new_event_loop}

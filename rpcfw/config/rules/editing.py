@@ -155,7 +155,7 @@ async def _edit(source: Source, rule: Rule, author: str, expected: Any) -> tuple
 
 
 def _author(given: str) -> str:
-    with contextlib.suppress(KeyError, OSError):  # a container's user may have no name
+    with contextlib.suppress(ImportError, KeyError, OSError):  # a container's user may have no name
         return given or getpass.getuser()
     return "unknown"
 
