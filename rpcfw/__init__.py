@@ -228,7 +228,7 @@ def __getattr__(name: str) -> Any:
         _load()
     if name in globals():
         return globals()[name]
-    if name in ("grpc", "http", "mcp", "naming", "raft"):
+    if name in ("config", "grpc", "http", "mcp", "naming", "raft", "testing"):
         return _keeper.load(f"rpcfw.{name}")[0]
     if name == "lookup":
         return _keeper.load("rpcfw.naming")[0].lookup

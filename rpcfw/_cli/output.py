@@ -112,11 +112,8 @@ def say(*lines: str) -> None:
 def say_text(text: str) -> None:
     """Print multi-line text on stderr. Does nothing if stderr is closed."""
     with contextlib.suppress(OSError):
-        if _message_formats:
-            sys.stderr.write(f"{_message_formats[-1](text)}\n")  # in one write, like a log record
-            sys.stderr.flush()
-        else:
-            print(as_text(text), file=sys.stderr, flush=True)
+        text = _message_formats[-1](text) if _message_formats else as_text(text)
+        print(f"{text}\n", end="", file=sys.stderr, flush=True)  # in one write, like a log record
 
 
 def format_messages(convert: Callable[[str], str]) -> None:

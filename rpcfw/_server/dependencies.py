@@ -163,15 +163,16 @@ def override_dependency(provider: Provider, replacement: Provider, *, enter: boo
     """
     if not callable(replacement):
         raise TypeError(f"the replacement must be a function; use `lambda: {replacement!r}`")
-    key = key_of(provider)
-    previous, _overrides[key] = _overrides.get(key), _plan(Depends(replacement, enter=enter))
+    # A service declares a method as a plain function.
+    keys = {key_of(provider), key_of(provider.__func__ if inspect.ismethod(provider) else provider)}
+    previous = {key: _overrides[key] for key in keys if key in _overrides}
+    _overrides.update(dict.fromkeys(keys, _plan(Depends(replacement, enter=enter))))
     try:
         yield
     finally:
-        if previous is None:
+        for key in keys:
             del _overrides[key]
-        else:
-            _overrides[key] = previous
+        _overrides.update(previous)
 
 
 def _plan(

@@ -97,3 +97,18 @@ async def test_calls_have_the_same_steps_with_and_without_a_scope(monkeypatch):
             patch.setattr(dependencies, "_without_scope", lambda *arguments: arguments[-1])
             assert await steps_of(seed) == (found, "run")
     assert names == {"run", "run_without_scope"}
+
+
+async def test_a_bound_method_overrides_the_provider_that_its_class_declares():
+    @rpcfw.service
+    class Rooms:
+        async def _database(self):
+            return "real"
+
+        async def name(self, database=rpcfw.Depends(_database)) -> str:
+            return database
+
+    async with rpcfw.serve(rooms := Rooms()) as server, rpcfw.connect(server.endpoint) as client:
+        with override_dependency(rooms._database, lambda: "fake"):
+            assert await client.stub(Rooms).name() == "fake"
+        assert await client.stub(Rooms).name() == "real"
