@@ -196,10 +196,11 @@ async def test_a_drain_waits_for_the_calls_of_all_protocols_and_no_longer_than_i
         peer.tell("shop.Orders/wait")
         assert await orders.diary.get() == "begun"
         draining = asyncio.create_task(server.drain())
-        with pytest.raises(OSError, match="Connect call failed"):
-            while True:
-                async with Peer(protocol):
-                    await asyncio.sleep(0)
+        while protocol._server.is_serving():  # on Windows, asyncio leaks a connection that races with `close`
+            await asyncio.sleep(0)
+        with pytest.raises(ConnectionRefusedError):
+            async with Peer(protocol):
+                pass
         assert not draining.done()
         orders.go_on.set()
         assert await peer.hear() == {"result": "done"}
@@ -226,7 +227,7 @@ async def test_a_protocol_that_cannot_start_keeps_the_server_from_starting() -> 
     server = rpcfw.serve(Orders(), protocols=[first, Taken()])
     with pytest.raises(OSError, match="the port is taken"):
         await server.start()
-    with pytest.raises(OSError, match="Connect call failed"):
+    with pytest.raises(ConnectionRefusedError):
         await Peer(first).__aenter__()
     with pytest.raises(TypeError, match=r"protocols\[0\]=<class JsonLines> is a class"):
         rpcfw.serve(Orders(), protocols=[JsonLines])  # type: ignore[list-item]  # the mistake
