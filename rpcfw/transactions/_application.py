@@ -16,7 +16,7 @@ from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._server.lifespan import entered, sources_of
 from rpcfw._server.served_methods import services_of
 from rpcfw._server.server import Limits, Server, configured, serve
-from rpcfw.auth.login import logins_of
+from rpcfw.auth import login
 from rpcfw.errors import Code, RpcError
 from rpcfw.middleware import only_for
 from rpcfw.transactions._block import run_block
@@ -152,12 +152,12 @@ class Transactions:
                     if step.kind != "inbox":
                         role = self._role if has_login else None
                         branches[spec.name] = branches_of(spec.name)(self._participant, role)
-                        logins[spec.name] = logins.get(spec.name) or [*logins_of(middleware, method)]
+                        logins[spec.name] = logins.get(spec.name) or [*login.logins_of(middleware, method)]
         for (
             name,
             branch,
         ) in branches.items():  # a `Login` that is scoped to the steps also covers their follow-ups
-            if logins[name] and not any(logins_of(middleware, spec_of(type(branch)).methods["act"])):
+            if logins[name] and not any(login.logins_of(middleware, spec_of(type(branch)).methods["act"])):
                 middleware.append(only_for(type(branch), *logins[name]))
 
         @contextlib.asynccontextmanager
