@@ -389,6 +389,9 @@ class _Dependencies(CallScope):
     async def check(self, guards: list[_Plan]) -> None:
         """Run guards. Raises the error of the first one that rejects the call."""
         passed_guards.set(bool(passed_guards.get()))
+        context: Any = self.call.server_context
+        if reports := hasattr(context, "in_guards"):
+            context.in_guards = True
         for plan in guards:
             value, provider = await self.provide(plan), plan.dependency.provider
             while type(value) is CoroutineType or isinstance(value, asyncio.Future):
@@ -403,6 +406,8 @@ class _Dependencies(CallScope):
                 name = name_of(provider)
                 raise InterfaceError(f"the guard {name} returned a callable; write guard({name}(...))")
         passed_guards.set(True)
+        if reports:
+            context.in_guards = False
 
     async def in_thread(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Run a sync provider or method, in the call's own thread if it has one."""

@@ -339,7 +339,7 @@ class Server:
         """Enter the lifespan and start listening. Does nothing if the server has already started.
 
         Exceptions from the lifespan propagate. If startup fails, everything that was opened is closed again, and you
-        can retry.
+        can retry, except with a Raft member.
 
         Raises:
             OSError: an endpoint cannot be bound.

@@ -1,6 +1,7 @@
 """Declarations on a replicated service take effect or are reported."""
 
 import itertools
+import socket
 from typing import Protocol
 
 import pytest
@@ -98,3 +99,17 @@ def test_a_second_interface_is_reported(caplog):
         async def count(self) -> int: ...
 
     assert "Both is replicated, so it serves only Stock; derive that from Prices" in caplog.text
+
+
+async def test_a_member_that_failed_to_start_says_how_to_retry(tmp_path):
+    @rpcfw.raft.replicated
+    @rpcfw.service
+    class Counter:
+        async def add(self) -> None: ...
+
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        server = rpcfw.raft.serve(Counter, f"tcp://127.0.0.1:{other.getsockname()[1]}", data=tmp_path)
+        with pytest.raises(OSError, match="in use"):
+            await server.start()
+    with pytest.raises(RuntimeError, match=r"call rpcfw\.raft\.serve\(\) again"):
+        await server.start()

@@ -9,7 +9,7 @@ import sqlalchemy
 import rpcfw
 from rpcfw import transactions as tx
 from rpcfw.auth import BearerToken, Login, Principal, StaticTokens
-from rpcfw.middleware import only_for
+from rpcfw.middleware import IdempotencyCache, only_for
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
 
 
@@ -38,6 +38,11 @@ class Stock:
         self._attempt("give_back")
 
 
+@rpcfw.service
+class Admin:
+    async def reset(self) -> None: ...
+
+
 @pytest.fixture
 def transactions(tmp_path):
     return tx.Transactions("test", SqlAlchemyStore(f"sqlite:///{tmp_path}/steps.db"))
@@ -60,4 +65,9 @@ async def test_the_background_work_of_a_rolled_back_attempt_does_not_run(transac
 async def test_a_login_that_is_scoped_to_a_service_covers_its_compensations(transactions):
     login = Login(StaticTokens({"t": Principal("shop", {"transactions"})}))
     stub = transactions.stub(Stock, middleware=[BearerToken("t")])
-    await take_and_abort(transactions, stub, Stock(), middleware=[only_for(Stock, login)])
+    await take_and_abort(transactions, stub, Stock(), middleware=[only_for(Stock, login), IdempotencyCache()])
+
+
+async def test_a_login_that_does_not_cover_the_steps_does_not_block_their_compensations(transactions):
+    login = only_for(Admin, Login(StaticTokens({"t": "admin"})))
+    await take_and_abort(transactions, transactions.stub(Stock), Stock(), middleware=[login])

@@ -17,7 +17,6 @@ from typing import Any, Final
 import msgspec
 
 from rpcfw._core.call import current_call
-from rpcfw._core.call_scope import passed_guards
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.result_error import no_stream_error
 from rpcfw._protocols.http.calls import LARGE_BYTES, HttpCall
@@ -45,7 +44,7 @@ class Catalog:
 
     Attributes:
         running: The calls of earlier clients, by session and request ID.
-        forwarded: The services that have gateway routes on the same port. See `with_forwarded`.
+        forwarded: The services that have gateway routes. See `with_forwarded`.
     """
 
     tools: Mapping[str, Tool]
@@ -60,6 +59,7 @@ class McpCall(HttpCall, eq=False, kw_only=True):
     """A request to the MCP endpoint. Until its body names a tool, `codec` is that of the reflection service."""
 
     catalog: Catalog
+    in_guards: bool = False  # set by `rpcfw.guard`, until all guards have passed
     request: Request = msgspec.field(default_factory=lambda: Request("2.0", ""))
     tool: Tool | None = None
 
@@ -131,8 +131,8 @@ class McpCall(HttpCall, eq=False, kw_only=True):
             timeout_of(headers[TIMEOUT]) if TIMEOUT in headers else self.codec.method.spec.timeout_s
         )
         baggage = meta.baggage and ",".join(filter(None, [headers.get("baggage"), meta.baggage]))
-        context = {"traceparent": meta.traceparent, "tracestate": meta.tracestate, "baggage": baggage}
-        context = {name: value for name, value in context.items() if value}
+        given = {"traceparent": meta.traceparent, "tracestate": meta.tracestate, "baggage": baggage}
+        context = {name: value for name, value in given.items() if value}
         if (is_forwarded := self.codec.method.spec.service in self.catalog.forwarded) or context:
             kept = {
                 name: value for name, value in headers.items() if name != "tracestate" or not meta.traceparent
@@ -248,8 +248,7 @@ class McpCall(HttpCall, eq=False, kw_only=True):
         )
         headers = [pair for pair in headers if pair[0] != "www-authenticate"]
         # Clients repeat a request after 401 and 403, so a call whose handler has started must not return them.
-        has_started = getattr(error, "executed", None) is not False and passed_guards.get() is not False
-        is_denied = status in (401, 403) and not has_started
+        is_denied = status in (401, 403) and (self.in_guards or getattr(error, "executed", None) is False)
         if self.tool is not None and not is_denied:
             return (
                 200,

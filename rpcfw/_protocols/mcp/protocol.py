@@ -146,13 +146,14 @@ class Mcp(HttpProtocol):
             taken = [other.path] if isinstance(other, Mcp) and other is not self else []
             if isinstance(other, Http):
                 self._policy = self._policy.with_defaults(other.policy)
-                self._catalog.forwarded.update(other._gateway.proto_services)
                 specs = [each.spec for each in dispatcher.methods.values() if other.exposes(each.spec)]
                 taken += [route.path for spec in specs for route in spec.markers if isinstance(route, Route)]
             if both := sorted({*self.paths} & {*taken}):
                 raise ValueError(
                     f"the path {both[0]} is already in use; remove its route, or move MCP with path= or listen="
                 )
+        for http in (each for each in self._host.protocols if isinstance(each, Http)):
+            self._catalog.forwarded.update(http._gateway.proto_services)
         await super().start(dispatcher)
 
     def accept(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol | None:

@@ -113,7 +113,7 @@ def _request_annotation(cls: type, spec: MethodSpec) -> dict[str, Any]:
     """Return the annotation of a servicer's request as that of its wrapper, if it has validators."""
     for each in definitions_of(spec.name, cls, object):
         if own := each.parameters(spec).get(spec.parameters[0].name):
-            hint = each.hint(own.name, cls, None)
+            hint = each.hint(own.name, cls, object)
             if any(hasattr(part, "__metadata__") for part in (hint, *get_args(hint))):
                 return {"request": hint}
     return {}

@@ -6,6 +6,7 @@ import dataclasses
 import functools
 import os
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 import rpcfw
@@ -78,12 +79,19 @@ def serve(  # noqa: PLR0913  # independent options
     elif secret is not None:
         operators = Login(StaticTokens({hash_token(secret): rpcfw.Principal("operator")}))
         middleware = [only_for(Admin, operators), *middleware]
+    unused = [replica.running()]
+
+    def running() -> AbstractAsyncContextManager[Any]:
+        if not unused:
+            raise RuntimeError("a Raft member cannot be started twice; call rpcfw.raft.serve() again")
+        return unused.pop()
+
     server = rpcfw.serve(
         _front(service, machine, replica),
         member.service,
         replica,
         admin,
-        lifespan=[*lifespans, replica.running()],
+        lifespan=[*lifespans, running],
         middleware=middleware,
         **{"listen": address, **settings},
     )

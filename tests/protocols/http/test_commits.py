@@ -11,6 +11,7 @@ from rpcfw import http
 from rpcfw.auth import refused
 from rpcfw.grpc import Grpc
 from rpcfw.mcp import Mcp, tool
+from rpcfw.middleware import IdempotencyCache
 from tests.protocols.calls.place import until
 from tests.protocols.http.raw import CHUNKED, chunk, request, serving
 from tests.protocols.mcp.raw import tool_call
@@ -60,10 +61,13 @@ class Store:
         (("/Store/Mean", {}, {"connect-protocol-version": "1"}), 500),
         (("GET /text",), 500),
         (tool_call("mine"), 401),
+        ((*tool_call("mine")[:2], {**tool_call("mine")[2], "idempotency-key": "1"}), 401),
     ],
 )
 async def test_a_failed_call_rolls_back(asked, status):
-    async with serving(store := Store(), protocols=[http.Http(), Grpc(), Mcp()]) as site:
+    async with serving(
+        store := Store(), protocols=[http.Http(), Grpc(), Mcp()], middleware=[IdempotencyCache()]
+    ) as site:
         assert (await site.ask(*asked)).status == status
     assert store.events == ["rollback"]
 

@@ -458,15 +458,23 @@ async def test_the_last_forwarded_address_is_always_the_peer(serving, service):
         assert service.call.metadata["x-forwarded-for"] == "10.0.0.8, 127.0.0.1"
 
 
-async def test_the_last_forwarded_address_of_a_tool_call_is_the_peer(existing):
+@pytest.mark.parametrize("listen", [None, "127.0.0.1:0"])
+async def test_the_last_forwarded_address_of_a_tool_call_is_the_peer(existing, listen):
     class Shelf(type(implement(existing, str))):
         @tool
         async def Echo(self, request):
             return await super().Echo(request)
 
-    async with raw.serving(service := Shelf(), listen="tcp://127.0.0.1:0", protocols=[Http(), Mcp()]) as site:
-        path, body, headers = tool_call("Echo", {"request": {}})
-        await site.ask(path, body, {**headers, "x-forwarded-for": "10.0.0.9"})
+    service, mcp, (path, body, headers) = Shelf(), Mcp(listen), tool_call("Echo", {"request": {}})
+    async with (
+        rpcfw.serve(service, protocols=[Http(), mcp]),
+        httpx.AsyncClient(trust_env=False, verify=False) as web,
+    ):
+        await web.post(
+            mcp.endpoints[0] + path,
+            content=body,
+            headers={"content-type": "application/json", **headers, "x-forwarded-for": "10.0.0.9"},
+        )
     assert service.call.metadata["x-forwarded-for"] == "10.0.0.9, 127.0.0.1"
 
 

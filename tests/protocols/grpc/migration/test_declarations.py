@@ -136,3 +136,11 @@ async def test_a_tool_has_the_docstring_of_the_marked_definition(notes):
         "Of the interface.",
         "Of the implementation.",
     ]
+
+
+def test_an_unresolved_request_annotation_is_reported(notes, caplog):
+    class Notes(notes.stubs.NotesServicer):
+        async def Get(self, request: "local_pb2.Note", context): ...  # noqa: F821
+
+    rpcfw.serve(from_servicer(Notes(), notes.pb2))
+    assert "cannot enforce the annotation of 'request'" in caplog.text
