@@ -69,5 +69,5 @@ async def test_a_login_that_is_scoped_to_a_service_covers_its_compensations(tran
 
 
 async def test_a_login_that_does_not_cover_the_steps_does_not_block_their_compensations(transactions):
-    login = only_for(Admin, Login(StaticTokens({"t": "admin"})))
+    login = only_for(Admin, Login(StaticTokens({"t": Principal("admin")})))
     await take_and_abort(transactions, transactions.stub(Stock), Stock(), middleware=[login])
