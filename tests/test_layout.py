@@ -6,6 +6,8 @@ import graphlib
 import re
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[1]
 SOURCES = sorted(path for path in (ROOT / "rpcfw").rglob("*") if path.suffix in (".py", ".c", ".h"))
 MODULES = {
@@ -26,6 +28,7 @@ def imports_of(path):
                 yield submodule if submodule in MODULES else node.module
 
 
+@pytest.mark.slow
 def test_there_is_no_import_cycle():
     graph = {name: {*imports_of(path)} & MODULES.keys() for name, path in MODULES.items()}
     assert "rpcfw._server.server" in graph["rpcfw"]

@@ -65,6 +65,7 @@ def test_the_architecture_page_lists_each_private_name():
     assert names - DOCUMENTED - set(re.findall(r"\w+", page.partition("## Private APIs")[2])) == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("logs", [True, False])
 def test_log_destroy_pending_decides_whether_a_dropped_task_is_reported(logs):
     loop, reports = asyncio.new_event_loop(), []

@@ -13,6 +13,21 @@ jobs:
   checks:
     uses: ./.github/workflows/ci.yml
 
+  plain:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - run: make test test-slow
+        env:
+          RPCFW_CORE: plain
+
   lowest:
     runs-on: ubuntu-latest
     timeout-minutes: 60

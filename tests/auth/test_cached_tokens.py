@@ -44,6 +44,7 @@ async def outcome_of(handler, method, metadata):
         return error.code, error.message
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("source", ["fixed", "file", "function", "download"])
 @virtual_time
 async def test_cached_tokens_have_the_same_outcome_as_with_the_full_check(source, tmp_path, monkeypatch):

@@ -132,6 +132,7 @@ def caller_class(request):
     return CALLERS[request.param]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("name", FOREIGN_CALLS)
 async def test_a_foreign_call_runs_only_with_a_sufficient_token(caller_class, name):
     (method, options, expected), shop = FOREIGN_CALLS[name], Orders()
@@ -146,6 +147,7 @@ async def test_a_foreign_call_runs_only_with_a_sufficient_token(caller_class, na
     assert len(shop.ran) == expected.count(OK)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.both_loops
 async def test_a_foreign_caller_is_identified_by_its_certificate(caller_class, tmp_path):
     authority, configs = trustme.CA(), {}

@@ -124,6 +124,7 @@ def test_when_all_weights_are_0_they_say_nothing(make: Make) -> None:
         assert len(picked) == 3
 
 
+@pytest.mark.slow_cases
 @pytest.mark.usefixtures("small_heap")
 def test_nodes_that_are_gone_are_let_go(make: Make) -> None:
     clock = Clock()

@@ -118,7 +118,7 @@ class Walk(RuleBasedStateMachine):
         self.modelled.advance(max(0.0, self.modelled.retry_at - self.modelled.now))
 
 
-TestWalk: Any = Walk.TestCase
+TestWalk: Any = pytest.mark.slow(Walk.TestCase)
 TestWalk.settings = settings(max_examples=150, stateful_step_count=40)
 
 

@@ -87,6 +87,7 @@ async def served(target: str) -> list[str]:
         return [f"{type(thing).__name__}{getattr(thing, 'count', '')}" for thing in found.served]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("thing", "expected"),
     [

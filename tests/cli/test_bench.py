@@ -196,6 +196,7 @@ def test_the_warm_up_is_not_counted(bench: Bench, options: list[str]) -> None:
     assert bench.made() - before > 50
 
 
+@pytest.mark.slow
 def test_an_open_loop_makes_rate_times_seconds_calls(bench: Bench) -> None:
     before = bench.made()
     told = bench.told(
@@ -319,6 +320,7 @@ def test_the_report_for_people_is_aligned(bench: Bench) -> None:
     assert len(bounds) == 10
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("arguments", "code", "said"),
     [
@@ -503,6 +505,7 @@ def test_the_rows_of_the_histogram_are_the_calls_by_latency() -> None:
     assert {row.split()[-1] for row in bars[1:5] + bars[6:9]} == {"0"}
 
 
+@pytest.mark.slow
 def test_progress_shows_calls_rate_p99_and_errors() -> None:
     results = Results(elapsed_s=4.0)
     assert _progress_line(results) == "4 s: 0 calls, 0/s, p99 -, errors 0"

@@ -228,6 +228,7 @@ def test_an_undeclared_error_exits_with_1_and_shows_no_traceback_of_ours(at_shop
     assert "Traceback" in at_shop("call", "shop.Orders.fail", "--debug").err
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
@@ -365,6 +366,7 @@ def test_an_argument_given_twice_is_refused(at_shop: Rpcfw) -> None:
     assert "duplicate argument 'order_id' in 'order_id=2'" in done.err
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("written", ['"{}"\r', " '{}'", "{}\n", "TCP{}"])
 def test_an_endpoint_of_the_environment_may_be_written_as_files_of_settings_have_it(
     rpcfw: Rpcfw, shop: str, written: str

@@ -54,6 +54,7 @@ def token(folder: Path) -> str:
     return "token.txt"
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
 def test_every_command_logs_in_by_a_file_or_the_environment(
     rpcfw: Rpcfw, guarded: str, token: str, command: Sequence[str]
@@ -110,6 +111,7 @@ def test_a_value_with_an_at_that_names_no_file_is_sent_as_it_is(
     assert done.err == "--metadata trace=@ada: no such file; sending the literal value '@ada' instead\n"
 
 
+@pytest.mark.slow
 def test_what_is_sent_to_a_registry_s_servers_lets_in_as_well(
     rpcfw: Rpcfw, guarded: str, token: str, folder: Path
 ) -> None:

@@ -32,6 +32,7 @@ class Greeter:
     async def hello(self) -> str: ...
 
 
+@pytest.mark.slow
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("loop", ["--uvloop", "--no-uvloop"])
 def test_a_server_without_descriptors_refuses_clients_with_a_reason_until_others_have_gone(
@@ -66,6 +67,7 @@ def test_a_server_without_descriptors_refuses_clients_with_a_reason_until_others
     assert len(running.lines) < 10
 
 
+@pytest.mark.slow
 def test_a_process_that_serves_may_open_as_many_files_as_the_system_allows(
     folder: Path, start: Start
 ) -> None:

@@ -82,6 +82,7 @@ def test_a_stream_that_does_not_end_is_given_up_and_its_items_count(method: str,
     assert results.items == pytest.approx(items, abs=8)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("method", "timeout_s", "ends_s"),
     [

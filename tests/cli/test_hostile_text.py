@@ -126,6 +126,7 @@ COMMANDS = [
 ]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("command", COMMANDS)
 def test_no_command_prints_what_a_stranger_said_raw(ask: Callable[..., Done], command: str) -> None:
     done = ask(*command.split())
@@ -207,6 +208,7 @@ def test_letters_and_spaces_of_all_scripts_stay() -> None:
     assert as_text(text) == as_line(text) == as_cell(text) == text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["ascii", "latin-1"])
 def test_a_terminal_that_lacks_a_letter_gets_json_that_is_right_and_text_that_can_be_read(
     encoding: str, monkeypatch: pytest.MonkeyPatch

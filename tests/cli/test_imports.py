@@ -49,6 +49,7 @@ def test_call_loads_no_other_command(shop):
     }
 
 
+@pytest.mark.slow
 def test_first_public_name_loads_all_others_and_no_optional_feature():
     code = """
 import rpcfw
@@ -61,6 +62,7 @@ assert rpcfw.connect is not connect
     assert "pydantic" not in loaded(code)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", ["rpcfw.middleware.Retry", "'Server' in dir(rpcfw)"])
 def test_names_and_submodules_are_visible_after_a_bare_import(check):
     assert "rpcfw._server.server" in loaded(f"import rpcfw; assert {check}")

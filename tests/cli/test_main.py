@@ -113,6 +113,7 @@ def test_wrong_usage_is_told_in_a_line_with_the_value_and_for_programs_as_json(
         assert said in told["message"]
 
 
+@pytest.mark.slow
 def test_a_shell_can_complete_commands() -> None:
     code = "from rpcfw._cli.main import main; main()"
     environment = {"_RPCFW_COMPLETE": "complete_bash", "COMP_WORDS": "rpcfw de", "COMP_CWORD": "1"}

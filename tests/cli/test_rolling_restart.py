@@ -151,6 +151,7 @@ def test_old_workers_stay_until_a_release_starts(folder, rpcfw):
         running.end()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("before", "closed_s", "effect"),
     [

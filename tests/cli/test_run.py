@@ -34,6 +34,7 @@ class Orders(Protocol):
     async def fail(self) -> None: ...
 
 
+@pytest.mark.slow
 def test_a_file_is_served_and_called_with_what_it_says_itself(folder: Path, start: Start) -> None:
     (folder / "app.py").write_text(TEN_LINES)
     running = start("run", "app.py", *FREE_PORT)

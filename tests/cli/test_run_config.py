@@ -146,6 +146,7 @@ OPTIONS = {
 """For each key: its flag, its value in TOML, and the value that the server receives."""
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("key", SETTINGS)
 def test_a_flag_and_its_key_set_the_same_option_and_no_other(rpcfw, monkeypatch, key):
     served = []

@@ -121,6 +121,7 @@ def test_the_schema_of_one_method_is_refused(at_shop: Rpcfw) -> None:
     assert "rpcfw describe shop.Orders --schema" in done.err
 
 
+@pytest.mark.slow
 def test_a_schema_that_branches_without_end_has_a_short_sample() -> None:
     fields = [{"name": f"f{n}", "type": {"kind": "ref", "name": "Tree"}, "required": True} for n in range(9)]
     definitions = {"Tree": {"kind": "object", "name": "Tree", "layout": "map", "fields": fields}}

@@ -142,6 +142,7 @@ def test_a_replay_as_json_is_the_outcome_with_the_timeline_if_asked(rpcfw: Rpcfw
     assert "still there" in traced["timeline"][-1]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [

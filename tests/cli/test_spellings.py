@@ -83,6 +83,7 @@ def parse_registry(listen, lease_s, options):
     registry._peers(options)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("command", "flag"), [*address_flags(typer.main.get_command(app))])
 def test_an_address_is_a_url_or_a_host_and_port(command, flag, rpcfw, folder, monkeypatch):
     parse = Endpoint.parse
@@ -107,6 +108,7 @@ def test_an_address_is_a_url_or_a_host_and_port(command, flag, rpcfw, folder, mo
                 pytest.fail(rpcfw(*command.split(), *[flag] * flag.startswith("-"), typed, *rest).err)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("name", NAMES)
 async def test_commands_accept_a_spelling(name, rpcfw):
     async with serve(Orders(), protocols=[Grpc()]) as server:
@@ -120,6 +122,7 @@ def test_bench_accepts_a_spelling(start, shop):
     assert start("bench", shop, "/shop.Orders/Pid", "--seconds", "0.1", "--warm-up", "0").code() == 0
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("selector", ["rules", "only_for"])
 async def test_selectors_accept_a_spelling(name, selector, tmp_path):
@@ -142,6 +145,7 @@ async def test_selectors_accept_a_spelling(name, selector, tmp_path):
         assert caught.value.code is Code.DEADLINE_EXCEEDED
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("name", NAMES)
 def test_another_spelling_edits_the_same_rule(name, rpcfw, folder):
     rpcfw("rules", "set", "rules.toml", "/shop.Orders/get_order", "retries", "1")

@@ -193,6 +193,7 @@ def test_the_health_that_every_server_tells_can_be_called_and_is_not_listed(at_s
     assert "rpcfw." not in at_shop("list", "--json").out
 
 
+@pytest.mark.slow
 def test_files_of_options_take_the_place_of_those_in_the_url_one_by_one(tmp_path):
     shop = write_certificate(trustme.CA(), tmp_path, "127.0.0.1")
     url = f"tls://127.0.0.1:7443?ca={shop.ca}&cert=other.pem&key=other.key"

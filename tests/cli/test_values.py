@@ -65,6 +65,7 @@ async def received(declared: Any, *words: str) -> Any:
     return seen.pop()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("declared", "text", "expected"),
     [

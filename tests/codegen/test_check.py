@@ -118,6 +118,7 @@ def test_a_change_inside_a_message_names_the_message(versions: Project) -> None:
     assert finding.breaking
 
 
+@pytest.mark.slow
 def test_a_folder_is_read_without_its_tests_and_broken_scripts(versions: Project) -> None:
     versions.module("old/setup.py", "raise SystemExit('ran')")
     versions.module("old/test_orders.py", "raise SystemExit('ran')")

@@ -231,6 +231,7 @@ def test_a_default_that_replaces_zero_is_a_warning_without_a_lock_file(save):
     assert found() == {("default added", "warning")}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("declaration", "was", "now"),
     [

@@ -79,6 +79,7 @@ def write(format, key, value):
     return save(f"shop.{format}", text)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("format", FORMATS)
 @pytest.mark.parametrize(
     ("key", "value", "field"),
@@ -100,6 +101,7 @@ def test_a_value_arrives_unchanged(format, key, value, field, caplog):
     assert not caplog.text
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("format", FORMATS)
 @pytest.mark.parametrize("table", ["rpcfw/server/", "rpcfw.server/", "rpcfw/server.", "rpcfw.server."])
 def test_addresses_expand_variables_outside_their_password(format, table):

@@ -241,6 +241,7 @@ def server_of(name, placement, folder):
     return module, serve(module.Service(), middleware=[login], protocols=[Http(), Grpc(), mcp.EveryMethod()])
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("placement", PLACEMENTS)
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[pytest.mark.slow] * (name == "in_process")) for name in ROWS]

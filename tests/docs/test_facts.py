@@ -259,6 +259,7 @@ def test_the_layers_are_those_of_the_import_contract() -> None:
     )
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("page", pages(), ids=name_of)
 def test_every_link_leads_to_a_file_and_a_heading(page: Path) -> None:
     for target in _LINK.findall(_without_code(page)):

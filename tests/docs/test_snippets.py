@@ -39,6 +39,7 @@ def marks_of(page: Path) -> list[pytest.MarkDecorator]:
     return [] if page.name in _QUICK else [pytest.mark.slow]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "page",
     [pytest.param(page, marks=marks_of(page)) for page in pages() if any(blocks_of(page))],

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from tests.docs.messages import is_said, texts_of
 from tests.docs.pages import ROOT
 
@@ -15,6 +17,7 @@ OF_OTHERS = {
 }
 
 
+@pytest.mark.slow
 def test_every_message_of_the_troubleshooting_page_is_one_that_the_code_has() -> None:
     page = (ROOT / "docs/operations/troubleshooting.md").read_text(encoding="utf-8")
     messages = re.findall(r"(?m)^\| `([^`]+)` \|", page)

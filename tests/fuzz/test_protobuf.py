@@ -16,6 +16,7 @@ from tests.protocols.grpc.raw import codec_of
 from tests.seed import SEED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [SEED, 1])
 def test_generated_and_mutated_messages(seed):
     generator = Generator(random.Random(seed))

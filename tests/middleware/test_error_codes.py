@@ -73,6 +73,7 @@ async def error_of(call):
     return caught.value
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("protocol", CALLERS)
 @pytest.mark.parametrize("method", ["unary", "blocking", "entry", "commit", "group", "empty_stream"])
 async def test_http_and_grpc_callers_get_the_code_without_the_text(protocol, method):

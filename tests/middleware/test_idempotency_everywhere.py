@@ -306,6 +306,7 @@ async def test_a_provider_that_cannot_be_a_scope_is_rejected(caplog):
     assert "returned Order; return its ID" in caplog.text
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("decorate", "validator"),
     [(lambda cls: cls, pydantic.PlainValidator), (dataclasses.dataclass, pydantic.BeforeValidator)],
@@ -342,6 +343,7 @@ async def test_an_object_that_a_validator_looks_up_is_compared_by_its_serialized
     assert wallets["a"].spent == 1
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("origin", [rpcfw.Origin.CONNECTION, rpcfw.Origin.REMOTE])
 @pytest.mark.parametrize("status", [400, 500, 503])
 async def test_a_lost_downstream_call_stays_an_unknown_outcome(origin, status):

@@ -52,6 +52,7 @@ def test_contract_in_simulation(check: Check[Store], seed: int, count: int) -> N
     simulate(scenario, seed=seed)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("check", CHECKS)
 def test_contract_of_a_replicated_registry_in_simulation(check: Check[Store]) -> None:
     async def scenario(simulation: Simulation) -> None:

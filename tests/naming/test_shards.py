@@ -70,6 +70,7 @@ def test_a_rejected_lease_does_not_affect_the_others() -> None:
     simulate(scenario, seed=1)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("replace", [False, True])
 def test_a_name_can_move_to_another_lease_of_its_process(replace: bool) -> None:
     async def scenario(simulation: Simulation) -> None:

@@ -304,6 +304,7 @@ async def setup(make_setup):
         yield setup
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("how", OUTCOMES)
 async def test_the_caller_and_the_observers_get_the_outcome_of_the_handler(setup, how):
     expected, metadata = OUTCOMES[how], {}
@@ -319,6 +320,7 @@ async def test_the_caller_and_the_observers_get_the_outcome_of_the_handler(setup
     await setup.check(expected.code, expected.code, reply_bytes)
 
 
+@pytest.mark.slow_cases
 async def test_a_cancelled_call_cancels_its_handler(setup):
     calling = asyncio.ensure_future(setup.call("hang"))
     await setup.shop.started.wait()
@@ -329,6 +331,7 @@ async def test_a_cancelled_call_cancels_its_handler(setup):
     assert setup.shop.cancellations == 1
 
 
+@pytest.mark.slow_cases
 @virtual_time
 async def test_a_handler_is_cancelled_at_the_deadline(make_setup):
     async with make_setup("mem://outcomes") as setup:
@@ -339,6 +342,7 @@ async def test_a_handler_is_cancelled_at_the_deadline(make_setup):
         assert setup.shop.cancellations == 1
 
 
+@pytest.mark.slow_cases
 async def test_a_handler_is_cancelled_when_its_caller_is_gone(setup):
     calling = asyncio.ensure_future(setup.call("hang"))
     await setup.shop.started.wait()
@@ -439,6 +443,7 @@ def foreign(request, caller_class):
     return ForeignSetup(caller_class, PATHS[request.param])
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "how", [how for how in OUTCOMES if how != "too large"]
 )  # a limit of the native client
@@ -456,6 +461,7 @@ async def test_a_foreign_caller_and_the_observers_get_the_outcome_of_the_handler
         await foreign.check(expected.code)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.both_loops
 async def test_a_handler_is_cancelled_when_a_foreign_caller_gives_up(foreign):
     async with foreign.serving():

@@ -63,6 +63,7 @@ def power_on(disk):
     return was_off
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("data", [b"word", bytes(1100)], ids=["text", "zeros"])
 def test_no_flipped_bit_looks_like_a_torn_write(data):
     segment = HEADER + encode(HardState(1), 0) + encode(entry(1, data=data), 0)

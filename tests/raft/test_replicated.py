@@ -375,6 +375,7 @@ async def test_a_bad_request_fails_alike_on_every_member(tmp_path):
                 assert await client.stub(Seats).total() == number
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("role", ["follower", "leader"])
 async def test_a_member_stops_if_a_command_fails_only_there(tmp_path, monkeypatch, role):
     async with cluster(tmp_path) as servers, rpcfw.connect(*servers, timeout_s=30) as client:

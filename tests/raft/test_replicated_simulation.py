@@ -12,5 +12,6 @@ def test_a_replicated_service_keeps_its_history_and_recovers(seed):
     assert simulate(scenario, seed=seed) > 5
 
 
+@pytest.mark.slow
 def test_a_member_sends_its_stored_snapshot_while_it_waits_to_take_the_next():
     assert simulate(scenario, seed=79) > 5

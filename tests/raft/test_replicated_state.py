@@ -179,6 +179,7 @@ def checksums(layout, value, parts, paths=None):
     return [layout.checksum(value, paths or {each.path for each in layout}, at, parts) for at in range(parts)]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("case", range(4 * len(LEAVES)))
 def test_a_generated_state_is_restored_and_compared(case, monkeypatch):
     rng = random.Random(case)

@@ -105,6 +105,7 @@ async def test_proxies_of_one_object_are_equal_and_released_separately(pair):
     await closed_once(local)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("outcome", ["result", "error", "timeout", "cancel", "stream", "unread stream"])
 async def test_dropping_a_proxy_releases_it_without_the_cycle_collector(pair, outcome):
     async def use(proxy):
@@ -213,6 +214,7 @@ async def test_sync_methods_and_hooks_run_in_threads():
     assert threading.current_thread() not in threads
 
 
+@pytest.mark.slow
 async def test_objects_of_many_classes_share_a_connection():
     def make(name):
         class Local(LocalFile):

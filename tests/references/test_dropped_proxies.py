@@ -101,6 +101,7 @@ SETUPS = {
 }
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "ending", ["declared", *(pytest.param(each, marks=pytest.mark.long) for each in ENDINGS)]
 )

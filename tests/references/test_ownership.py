@@ -91,6 +91,7 @@ USES = {
 MIDDLEWARE = {"none": list, "cache": lambda: [IdempotencyCache()], "shield": lambda: [shielding]}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("ending", ["result", "cancelled", "lost"])
 @pytest.mark.parametrize("middleware", MIDDLEWARE)
 @pytest.mark.parametrize("use", USES)
@@ -235,6 +236,7 @@ async def endless():
     await asyncio.Event().wait()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("hops", [0, 1, 2])
 @pytest.mark.parametrize("ending", ["released", "lost", "lost during the call"])
 @pytest.mark.parametrize("kind", CALLS)

@@ -323,6 +323,7 @@ FAULTS: dict[Callable[..., object], list[type[Faulty]]] = {
 PLANTED = [(check, kind) for check, kinds in FAULTS.items() for kind in kinds]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("check", "kind"), PLANTED, ids=[f"{kind.__name__}-{check.__name__}" for check, kind in PLANTED]
 )

@@ -220,6 +220,7 @@ async def test_a_broken_file_keeps_what_was_known_and_names_the_line(
     await watched.close()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("suffix", [".toml", ".json", ".TOML", ".Json"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])

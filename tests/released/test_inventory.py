@@ -15,6 +15,7 @@ from tests.released import inventory
 from tests.released.releases import RELEASES
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 def test_every_name_parameter_value_command_and_flag_of_the_release_is_there(release: Path) -> None:
     released = json.loads((release / "inventory.json").read_text())
@@ -28,6 +29,7 @@ def import_from(module: str, name: str) -> Any:
     return scope[name]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("module", "names"),
     [

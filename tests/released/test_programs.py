@@ -42,6 +42,7 @@ def loops(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(asyncio.events, "new_event_loop", request.param)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # an old name may say that there is a newer one
 @pytest.mark.parametrize(
     "loops",

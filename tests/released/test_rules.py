@@ -14,6 +14,7 @@ from tests.released.releases import RELEASES
 STORED = [path for release in RELEASES for path in release.glob("stored/rules.toml")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stored", STORED, ids=lambda path: path.parts[-3])
 @pytest.mark.parametrize("restore", ["set", "undo"])
 async def test_rewriting_every_rule_gives_the_document_of_the_release(stored, restore, tmp_path):

@@ -68,6 +68,7 @@ def normalize_http(release: Path, response: Message) -> Message:
     return {"status": response["status"], "headers": response["headers"], "body": body}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("release", "case", "recorded"), cases("http.json"))
 async def test_an_http_request_gets_the_recorded_response(
     release: Path, case: str, recorded: Message
@@ -150,6 +151,7 @@ def normalize_grpc(release: Path, exchange: Message, side: str) -> Message:
     return {"headers": headers, "messages": messages}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("release", "scene", "recorded"), cases("grpc.json"))
 async def test_a_grpc_request_gets_the_recorded_response(
     release: Path, scene: str, recorded: list[Message]

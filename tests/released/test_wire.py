@@ -31,6 +31,7 @@ SCENES = [
 ]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("release", "scene"), SCENES)
 async def test_a_server_answers_a_client_of_the_release_as_its_own_did(release: Path, scene: str) -> None:
     scenes, said = scenes_of(release), load(release / "wire" / f"{scene}.json")
@@ -61,6 +62,7 @@ def _known(end: Any, old: Any) -> Any:
     return flags, {name: told for name, told in metadata.items() if name in old[1]}, value
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("release", "scene"), SCENES)
 async def test_a_client_understands_a_server_of_the_release(release: Path, scene: str) -> None:
     scenes, said = scenes_of(release), load(release / "wire" / f"{scene}.json")

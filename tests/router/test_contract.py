@@ -43,6 +43,7 @@ def some(count: int, rng: random.Random, prefix: str = "n") -> list[FakeNode]:
     ]
 
 
+@pytest.mark.slow_cases
 def test_it_gives_some_of_the_nodes_each_once_and_leaves_what_it_got_alone(router: Router) -> None:
     print(f"seed {SEED}")
     rng = random.Random(SEED)

@@ -122,6 +122,7 @@ async def calling(jobs, protocol):
         yield server, call
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("protocol", ["native", *CALLERS])
 @pytest.mark.parametrize("name", ["at_once", "later", "blocking", "large", "stream"])
 async def test_work_runs_once_after_each_call(protocol, name):
@@ -167,6 +168,7 @@ async def test_work_runs_if_the_idempotency_cache_completes_a_call_that_lost_its
     assert jobs.log == ["work"]
 
 
+@pytest.mark.slow
 @virtual_time
 async def test_work_keeps_context_variables_but_not_the_deadline_or_the_connection():
     async def work():
@@ -300,6 +302,7 @@ async def test_blocking_work_delays_neither_the_loop_nor_blocking_handlers():
     assert jobs.log == [True] * 3
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("protocol", ["native", *CALLERS])
 @pytest.mark.parametrize("name", ["at_once", "later"])
 @pytest.mark.both_loops

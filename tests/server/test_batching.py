@@ -200,6 +200,7 @@ async def test_a_blocking_method_runs_in_a_thread():
     assert await outcomes(*map(Model().run, range(2))) == [(2, False)] * 2
 
 
+@pytest.mark.slow
 def test_instances_have_separate_batches_and_keep_no_state_between_event_loops():
     one, other = Doubler(), Doubler()
 

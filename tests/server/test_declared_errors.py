@@ -63,6 +63,7 @@ async def test_a_subclass_of_a_declared_exception_without_fields_arrives_with_pl
     assert (type(wrong.value), len(wrong.value.args)) == (ValueError, 1)
 
 
+@pytest.mark.slow
 async def test_the_log_says_how_to_declare_an_error_that_was_meant_for_the_caller(
     client: rpcfw.Client, stub: Any, caplog: pytest.LogCaptureFixture
 ) -> None:

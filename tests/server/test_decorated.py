@@ -114,6 +114,7 @@ async def test_a_method_under_a_plain_decorator_works_and_runs_where_it_would_wi
         assert await stub.cached(6) == ("thread", 6)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("made", "where"),
     [

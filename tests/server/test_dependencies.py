@@ -428,6 +428,7 @@ async def test_exit_code_runs_after_the_method_and_before_the_reply(service, pro
         assert service.events == ["work acme", "committing", "committed"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("how", "code", "events"),
     [
@@ -445,6 +446,7 @@ async def test_errors_reach_the_provider_and_the_caller(service, protocol, name,
         assert service.events == events
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("how", "count", "events"),
     [

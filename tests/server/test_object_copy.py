@@ -173,6 +173,7 @@ def restored(snapshot: Snapshot) -> Any:
         return snapshot.copy(error.args).restore()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("change", ["none", "in place", "assigned", "assigned before serving"])
 @pytest.mark.parametrize("layer", LAYERS)
 @pytest.mark.parametrize("kind", [Network, ConfigurableNetwork])

@@ -73,6 +73,7 @@ async def test_nothing_that_a_method_raises_ends_its_process(
     assert await stub.pid() == pid
 
 
+@pytest.mark.slow
 async def test_a_process_answers_from_the_served_object(client: rpcfw.Client) -> None:
     assert await client.stub(Choosy).get_size() == 3
 

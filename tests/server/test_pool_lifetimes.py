@@ -47,6 +47,7 @@ async def outliving(folder):
     assert (folder / "ended").exists()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("ending", ["drain", "close"])
 @pytest.mark.parametrize("kind", [*KINDS, "hook"])
 async def test_the_lifespan_outlives_abandoned_work(kind, ending, folder, monkeypatch):

@@ -69,6 +69,7 @@ def redact(handler):
     return handle
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("place", ["dependency", "around", "background"])
 @pytest.mark.parametrize(
     "result",
@@ -751,6 +752,7 @@ async def test_a_wrong_result_does_not_leave_a_proxy_to_the_cycle_collector(monk
         gc.enable()
 
 
+@pytest.mark.slow
 async def test_the_error_of_a_thread_whose_call_was_cancelled_twice_is_not_reported_as_unhandled():
     loop, started, resume, reports = asyncio.get_running_loop(), asyncio.Event(), threading.Event(), []
 

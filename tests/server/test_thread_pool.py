@@ -49,6 +49,7 @@ def switch_interval(request):
     sys.setswitchinterval(before)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.usefixtures("switch_interval")
 async def test_blocked_jobs_delay_no_other_job_or_result_while_a_thread_is_free():
     rng = seeded_rng()

@@ -70,6 +70,7 @@ async def counted(place: Place, order: str, seed: float, monkeypatch: pytest.Mon
     }
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("order", ["ps", "sp"])
 async def test_each_counter_sees_every_call(
     place: Place, order: str, monkeypatch: pytest.MonkeyPatch

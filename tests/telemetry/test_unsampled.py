@@ -156,6 +156,7 @@ async def run(
     return witness.seen, ended
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("side", ["client", "server"])
 @pytest.mark.parametrize(
     ("sampler", "ratio"), [*itertools.product(SAMPLERS, [0.3]), ("default", None), ("ratio", None)]
@@ -274,6 +275,7 @@ def test_a_custom_propagator_is_never_skipped() -> None:
 REPLACE = "from opentelemetry import propagate as p; p.set_global_textmap(type(p.get_global_textmap())([]))"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after", "variable", "skips"),
     [
@@ -308,6 +310,7 @@ print(tracing.skips_served(unsampled))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("sampler", "skips"), [("DEFAULT_ON", b"True"), ("ALWAYS_ON", b"False")])
 def test_a_global_provider_that_is_set_later_decides(sampler: str, skips: bytes) -> None:
     assert subprocess.check_output([sys.executable, "-c", LATE_PROVIDER % sampler]).strip() == skips

@@ -98,6 +98,7 @@ def test_asyncio_streams_talk_over_it_and_a_trip_takes_the_latency() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("number", range(20))
 def test_bytes_arrive_whole_and_in_order_however_many_segments_are_lost(number: int) -> None:
     rough = Conditions(Latency(0.02, 1.0), bandwidth_bytes_s=1e6, loss=0.1, segment_bytes=1_000)

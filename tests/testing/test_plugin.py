@@ -210,6 +210,7 @@ def test_no_seeds_at_all_are_refused(session: Session) -> None:
 # ------------------------------------------------------------------------------------------------ fixtures
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("mode", ["auto", "strict"])
 def test_an_async_test_that_takes_a_simulation_is_a_scenario(session: Session, mode: str) -> None:
     result = session(

@@ -56,6 +56,7 @@ def lost_commits(settings: str, losses: int, seed: int) -> int:
     return lost
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("settings", [WAL, "PRAGMA synchronous=extra"])
 def test_no_acknowledged_commit_is_lost_in_hundreds_of_power_losses(settings: str) -> None:
     assert lost_commits(settings, 150, seed=1) == 0

@@ -116,6 +116,7 @@ MAKERS = {
 }
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("make", MAKERS.values(), ids=MAKERS)
 @pytest.mark.parametrize("change", ["added", "removed"])
 async def test_an_added_field_waits_for_a_new_instance_but_a_removed_one_does_not(file, make, change):
@@ -421,6 +422,7 @@ SECRETS = {
 }
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("model", SECRETS)
 async def test_redis_receives_secrets(file, model):
     entries, topic = asyncio.Queue(), tx.Topic("secrets", model)

@@ -55,6 +55,7 @@ async def commits_after_a_rollback(db, amounts):
     await db.commit()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "body", [catches_an_error, leaves_a_savepoint_open, begins, commits_after_a_rollback]
 )

@@ -97,6 +97,7 @@ async def finished(app, id):
     await eventually(check)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["commit", "abort", "crash", "crash of 0.3.0"])
 @pytest.mark.parametrize("layout", ["shared", "sharded", "cloned"])
 async def test_random_steps_balance_in_each_database(tmp_path, layout, ending):
@@ -125,6 +126,7 @@ async def test_random_steps_balance_in_each_database(tmp_path, layout, ending):
     assert (min(changes) >= 0, sum(changes)) == (True, spent * (ending == "commit"))
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("database", ["a", "b"])
 async def test_only_a_server_with_the_same_database_replaces_one_that_is_gone(tmp_path, database):
     async with participant(tmp_path, "a") as a:
@@ -223,6 +225,7 @@ async def test_a_copied_shard_does_not_confirm_the_undo_of_a_shard_that_is_down(
             assert (await a.value(), await b.value()) == (100, 100)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("registers", ["late", "never"])
 async def test_a_saga_without_a_stored_place_waits_for_its_shard_to_register(
     tmp_path, monkeypatch, caplog, registers
@@ -458,6 +461,7 @@ async def test_a_step_stays_on_its_shard_after_its_token_is_replaced(tmp_path):
     assert (tokens, attempts) == ([], attempts[:1] * 2)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("needs_metadata", [False, True])
 async def test_follow_ups_prefer_the_servers_that_routers_allow(tmp_path, needs_metadata):
     class Router:
@@ -480,6 +484,7 @@ async def test_follow_ups_prefer_the_servers_that_routers_allow(tmp_path, needs_
         assert needs_metadata or b.service.events == ["refund"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("diverts", [False, True])
 @pytest.mark.parametrize(
     "scope", [lambda each: each, lambda each: only_for(Shop, each)], ids=["plain", "scoped"]

@@ -22,6 +22,7 @@ TURNS_TO_SETTLE = 200
 SETTING: ContextVar[str] = ContextVar("SETTING", default="unset")
 
 
+@pytest.mark.slow_cases
 async def test_bytes_arrive_whole_and_in_order_both_ways(meeting: Meeting, rng: random.Random) -> None:
     def sizes() -> int:
         return rng.choice((1 << 10, 1 << 14, 1 << 18))
@@ -43,6 +44,7 @@ async def test_bytes_arrive_whole_and_in_order_both_ways(meeting: Meeting, rng: 
     assert await ends[0].until_received(len(sent[1])) == sent[1]
 
 
+@pytest.mark.slow_cases
 async def test_a_receiver_with_tiny_buffers_gets_every_byte(meeting: Meeting, rng: random.Random) -> None:
     client, server = await meeting.pair(lambda: rng.randrange(1, 8))
     data = rng.randbytes(30_000)
@@ -291,6 +293,7 @@ async def test_wait_closed_waits_for_close(meeting: Meeting) -> None:
     await waiting
 
 
+@pytest.mark.slow_cases
 async def test_a_connect_cancelled_at_any_turn_leaves_nothing_behind(meeting: Meeting) -> None:
     endpoint = await meeting.listen()
     first, accepted = await meeting.pair()  # the first link of a loop opens more than itself

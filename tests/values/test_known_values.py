@@ -134,6 +134,7 @@ async def test_a_model_keeps_the_members_of_its_unions_and_can_hold_a_struct():
         assert (await web.post("/Values/give")).json() == {"amount": "5", "level": 1, "point": {"x": 1}}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("sent", [{"emial": "a"}, Point(1)])
 @pytest.mark.parametrize("declared", [Change, Reading])
 @pytest.mark.parametrize("scheme", SCHEMES)
@@ -159,6 +160,7 @@ async def test_json_literals_change_only_where_the_type_requires_it():
     assert reading.at.isoformat() == "2026-12-31T23:59:59.999999+02:00"
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "text", ["NaN", "-sNaN12", " inf", "+Infinity ", "N_aN", "\\u004eaN", "\\tnan", "\u2003nan"]
 )
@@ -180,6 +182,7 @@ def split(values):
     return [part for value in values for part in value.split(",")]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("declared", "query", "expected"),
     [
@@ -282,6 +285,7 @@ class Name(NamedTuple):
     name: str
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("declared", "sent", "is_valid"),
     [
@@ -436,6 +440,7 @@ class KeyRecord:
     key: pydantic.SecretStr | None
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("declared", "sent"),
     [
@@ -807,6 +812,7 @@ class Form(pydantic.BaseModel):
     patches: pydantic.Json[list[UserUpdate]]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("declared", "sent", "find"),
     [

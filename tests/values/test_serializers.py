@@ -111,6 +111,7 @@ async def results(declared, value):
         return [await stub.give() for stub in stubs.values()], (await web.post("/Values/give")).json()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("item", ITEMS)
 @pytest.mark.parametrize("name", TRANSPARENT)
 async def test_a_serializer_that_changes_nothing_has_no_effect(name, item):

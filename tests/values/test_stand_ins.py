@@ -114,6 +114,7 @@ CASES = [
 ]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("declared", "result", "expected"), CASES)
 async def test_every_caller_receives_the_converted_value(declared, result, expected):
     async with serving(declared, result) as (stubs, web, _):
@@ -179,6 +180,7 @@ def test_a_subclass_of_a_declared_os_error_is_sent():
     assert instance_maker(Denied)(Banned("ada")) == Denied("ada")
 
 
+@pytest.mark.slow
 def test_many_numbers_in_extra_fields_are_within_the_memory_limit():
     rows, plan = [NumericExtras(**{f"m{n}": 1.5 for n in range(20)})] * 4000, plan_of(list[NumericExtras])
     assert plan.decode(plan.encode(rows)) == rows

@@ -416,6 +416,7 @@ def test_a_secret_that_is_stored_with_its_value_skips_a_masking_serializer():
     assert plan.decode_stored(plan.encode(Card(number="4111"))) == Card(number="4111")
 
 
+@pytest.mark.slow
 async def test_a_replayed_result_may_exceed_the_limits_for_received_messages():
     class Table(BaseModel):
         cells: list[int] = pydantic.Field(default_factory=lambda: [0] * 600_000)

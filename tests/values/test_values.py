@@ -14,6 +14,7 @@ from tests.seed import SEED
 from tests.values.differences import DIFFERENCES
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("core", ["default", "plain"])
 @pytest.mark.parametrize("examples", [120, pytest.param(320, marks=pytest.mark.slow)])
 def test_a_value_arrives_unchanged_or_is_rejected_clearly(core, examples):

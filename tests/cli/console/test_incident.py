@@ -53,6 +53,7 @@ async def post(web, method, **body):
     return reply.json() if reply.is_success else reply.json()["message"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("first", "last"), [*itertools.product([{}, {"retries": 1}], [{}, {"retries": 2}])])
 async def test_an_edit_takes_effect_or_says_why_not(tmp_path, quick, capsys, first, last):
     sources = [
@@ -135,6 +136,7 @@ def test_each_error_since_the_start_of_the_console_is_counted_once(uptime_s, cou
     assert errors.take(61) == {(server, "a/b", "UNIMPLEMENTED"): counted for server in ("s", "")}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("others", "query", "change", "warning"),
     [

@@ -26,6 +26,7 @@ GOODBYES: dict[str, tuple[dict[str, Any], ConnectionOptions]] = {
 }
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("goodbye", GOODBYES)
 def test_a_goodbye_of_a_server_that_is_well_is_no_failure(goodbye: str) -> None:
     @virtual_time

@@ -68,6 +68,7 @@ async def offered(
         yield
 
 
+@pytest.mark.slow_cases
 @pytest.mark.both_loops
 @pytest.mark.parametrize("kind", ["memory", "zeroconf"])
 async def test_with_mutual_tls_no_call_reaches_an_impostor(kind: str, tmp_path: Path) -> None:

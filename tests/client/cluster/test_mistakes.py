@@ -170,6 +170,7 @@ MISTAKES: list[tuple[Callable[[], Any], str]] = [
 ]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("make", "words"), MISTAKES, ids=[words for _, words in MISTAKES])
 def test_a_mistake_is_told_where_it_is_made_with_the_value_and_the_mend(
     make: Callable[[], Any], words: str

@@ -184,6 +184,7 @@ def test_the_first_call_to_every_node_waits_until_each_has_been_tried() -> None:
         simulate(scenario, seed)
 
 
+@pytest.mark.slow
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("servers", [1, 3])
 @pytest.mark.parametrize("limits", [{"max_age_s": 3.0}, {"idle_s": 1.0}])
@@ -212,6 +213,7 @@ def test_limits_on_age_and_idleness_cost_no_call(
         simulate(scenario, seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [0.99, 1.01])
 def test_clocks_that_drift_lose_no_node(rate: float) -> None:
     async def scenario(simulation: Simulation) -> None:

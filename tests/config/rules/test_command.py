@@ -130,6 +130,7 @@ def test_set_says_when_it_creates_a_source(tmp_path):
     assert not rules("set", tmp_path / "new.toml", "shop.Orders retries 2").stderr
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("invalid", ["timeot = 1", "timeout_s = nan", "retries = 2026-01-01", "weight = 3"])
 def test_an_invalid_rule_and_an_unwritable_history_do_not_block_a_rollback(path, invalid):
     path.write_text(f'[rpcfw.rules.services."shop.Orders"]\n{invalid}\n')
@@ -142,6 +143,7 @@ def test_an_invalid_rule_and_an_unwritable_history_do_not_block_a_rollback(path,
     assert "warning: cannot record" in result.stderr
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("way", ["option", "client.servers", "server.registries"])
 async def test_rules_that_match_nothing_are_reported(path, way, monkeypatch):
     monkeypatch.setattr(rule_check, "TIMEOUT_S", 30)

@@ -18,6 +18,7 @@ from tests.config.rules.simulation import scenario
 from tests.config.rules.test_routing import virtual_time
 
 
+@pytest.mark.slow
 def test_no_call_reaches_an_excluded_instance():
     assert sum(simulate(scenario, seed=seed) for seed in range(10)) > 1000
 
@@ -95,6 +96,7 @@ def test_the_reason_names_what_is_missing(target, table, reason):
     assert reason in found
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("subset", [None, 1, 2])
 @pytest.mark.parametrize("zone", ["eu", "nowhere"])
 @pytest.mark.parametrize("tag", ["", "unknown"])
@@ -151,6 +153,7 @@ async def test_failback_delivers_by_the_current_rules(is_late):
     assert (kept.count, drained.count) == (30, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("percent", [0, 10])
 @virtual_time
 async def test_an_edit_does_not_turn_a_route_into_a_preview(percent):

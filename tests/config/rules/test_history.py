@@ -87,6 +87,7 @@ async def test_only_one_of_two_edits_of_the_same_value_succeeds(source):
     assert sum(isinstance(each, StaleRule) for each in outcomes) == len(await changes(source)) == 1
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("event", ["crash", "reader", "writer"])
 @pytest.mark.parametrize("writes", [1, 2])
 async def test_a_writer_can_crash_or_pause_between_its_writes(source, monkeypatch, writes, event):

@@ -23,6 +23,7 @@ def seed():
     asyncio.get_running_loop().new_rng = lambda: random.Random(seeds.random())
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("stable", "canaries"), [(1, 1), (4, 1), (1, 4)])
 @virtual_time
 async def test_canary_share_does_not_depend_on_group_sizes(stable, canaries):
@@ -182,6 +183,7 @@ async def test_enabled_instance_gets_calls_again_after_the_balancer_changes():
         assert await spread(stub) == {"a": 20, "b": 10}
 
 
+@pytest.mark.slow
 @virtual_time
 async def test_no_call_fails_or_mixes_versions_during_1000_reloads():
     def version(number):

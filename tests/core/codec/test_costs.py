@@ -136,6 +136,7 @@ def test_a_flat_list_of_floats_is_limited():
         plan_of(list[float]).decode(b"\xdd" + (9_000_000).to_bytes(4, "big") + bytes(9_000_000))
 
 
+@pytest.mark.slow
 def test_flags_that_earlier_messages_created_count_towards_the_limit():
     rpcfw.set_message_limits(max_decoded_bytes=64 << 20)
     decode = plan_of(list[enum.IntFlag("Mode", ["READ"])]).decode
@@ -358,6 +359,7 @@ def test_a_large_json_tree_is_not_converted_at_every_level():
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("alias", [None, str.upper])
 def test_the_copies_of_missing_fields_are_priced_if_the_validator_cannot_be_copied(alias):
     rpcfw.set_message_limits(max_decoded_bytes=64 << 20)

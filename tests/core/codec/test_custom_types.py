@@ -144,6 +144,7 @@ CASES["set"] = (frozenset[Money], frozenset([Money(5, "EUR")]), [SAMPLES["record
 CASES["root model"] = (pydantic.RootModel[list[ObjectId]], pydantic.RootModel[list[ObjectId]](["ab"]), ["ab"])
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("scheme", ["tcp", "grpc"])
 @pytest.mark.parametrize("case", CASES)
 async def test_values_round_trip_as_arguments_results_and_items(case, scheme):
@@ -157,6 +158,7 @@ async def test_values_round_trip_as_arguments_results_and_items(case, scheme):
         assert [comparable(item) async for item in stub.each(values())] == [comparable(value)]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("case", CASES)
 async def test_json_has_the_wire_form(case):
     declared, value, text = CASES[case]

@@ -137,6 +137,7 @@ CASES = [
 ]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("declared", "value"), CASES, ids=str)
 async def test_member_arrives_as_its_own_class(declared, value):
     @rpcfw.service("Echo")

@@ -119,6 +119,7 @@ async def check_class(rng: random.Random) -> None:
             assert fields_set_in(received[-1]) == fields_set_in(expected)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("batch", range(3))
 async def test_generated_classes_arrive_as_from_pydantics_round_trip(batch: int) -> None:
     rng = seeded_rng()

@@ -140,6 +140,7 @@ def test_the_cases_cover_all_of_pydantics_types() -> None:
     assert names - CASES.keys() == {*NOT_TYPES, "SocketPath"}  # the same code as FilePath
 
 
+@pytest.mark.slow_cases
 @pytest.mark.filterwarnings("ignore:The `PaymentCardNumber` class is deprecated")
 @pytest.mark.parametrize("name", CASES)
 def test_a_pydantic_type_arrives_unchanged(name: str) -> None:

@@ -39,6 +39,7 @@ def test_a_value_lies_on_the_wire_as_specified(declared: Any, value: Any, record
     assert plan.decode(bytes.fromhex(recorded)) == value
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("declared", "value"), list(each()))
 def test_a_value_arrives_as_it_was(declared: Any, value: Any) -> None:
     plan = plan_of(declared)
@@ -47,6 +48,7 @@ def test_a_value_arrives_as_it_was(declared: Any, value: Any) -> None:
     assert repr(arrived) == repr(value), "equal, but of another type inside"
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("declared", "value"), list(each()))
 def test_a_value_arrives_from_any_buffer_in_arguments_and_in_items(declared: Any, value: Any) -> None:
     arguments = plan_of_arguments("call", [("first", int, REQUIRED), ("value", declared, REQUIRED)], REQUIRED)

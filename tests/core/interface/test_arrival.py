@@ -212,6 +212,7 @@ async def test_a_generic_type_arrives_as_it_was(
     assert repr(arrived) == repr(sent)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("source", "declared", "value"), ALIASES.values(), ids=ALIASES.keys())
 async def test_a_named_alias_arrives_as_what_it_stands_for(
     declare: Declare, source: str, declared: str, value: str

@@ -451,12 +451,14 @@ def edited(old: str, new: str) -> str:
     return ORIGINAL.replace(old, new)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("old", "new", "message"), SAFE.values(), ids=SAFE.keys())
 def test_a_safe_change_is_told_as_such(declare: Declare, old: str, new: str, message: str) -> None:
     changes = changes_between(declare, ORIGINAL, edited(old, new))
     assert [(c.message, c.breaking, c.warning) for c in changes] == [(message, False, False)]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("old", "new", "message"), BREAKING.values(), ids=BREAKING.keys())
 def test_a_breaking_change_is_told_with_what_breaks(
     declare: Declare, old: str, new: str, message: str
@@ -479,6 +481,7 @@ def test_what_the_wire_does_not_show_is_no_change(declare: Declare, old: str, ne
     assert changes_between(declare, ORIGINAL, edited(old, new)) == []
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("old", "new", "_"),
     [*SAFE.values(), *WARNINGS.values(), *BREAKING.values()],

@@ -235,6 +235,7 @@ class AsObject:
         return self.function(*args)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("outer", [timed, without_wraps, AsObject])
 @pytest.mark.parametrize("inner", [timed, without_wraps, AsObject])
 @pytest.mark.parametrize("missing", ["a", "b", "c"])

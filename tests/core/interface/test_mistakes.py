@@ -873,6 +873,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("source", "message"), MISTAKES.values(), ids=MISTAKES.keys())
 def test_a_mistake_is_told_with_its_place_and_its_fix(declare: Declare, source: str, message: str) -> None:
     with pytest.raises(InterfaceError) as caught:

@@ -39,6 +39,7 @@ VALUES: dict[Any, list[Any]] = {
 }
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("writer", "reader"), [*itertools.permutations(VALUES, 2)], ids=str)
 def test_a_verdict_about_two_types_is_what_the_codec_reads(writer: Any, reader: Any) -> None:
     are_read = []

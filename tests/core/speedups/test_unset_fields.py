@@ -126,6 +126,7 @@ def pure_decoder(declared, monkeypatch):
     return decode_purely
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("part", range(4))
 def test_random_messages_have_the_same_values_set_fields_and_validator_calls(part, monkeypatch):
     seeds = seeded_rng()

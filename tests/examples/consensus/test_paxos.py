@@ -26,6 +26,7 @@ def test_a_scenario_notices_an_acceptor_that_forgets_its_promise():
         assert "accept 1.p1 tea     accepted\n  chosen: tea" in play(text, Script())
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_random_seeds_notice_a_broken_rule(mutant):
     assert found_by(mutant, range(200))

@@ -23,11 +23,13 @@ def no_middleware(_: Any) -> Any:
     return lambda handler: handler
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("name", command.NAMES)
 def test_a_lesson_shows_what_it_says(name: str) -> None:
     simulate(command.lesson(name).play, seed=1)  # the documentation runs seed 0
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("lesson", "owner", "name", "mutant"),
     [

@@ -274,6 +274,7 @@ def test_random_transactions_side_by_side_leave_what_the_committed_ones_did() ->
         simulate(use, seed=seed)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("ends_by", ["resume", "abandon"])
 def test_a_row_that_an_outsider_has_changed_waits_for_an_operator(ends_by: str) -> None:
     async def buy(simulation: Simulation) -> None:
@@ -336,6 +337,7 @@ class UndoLater:
         return result
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_mutant", [False, True], ids=["at", "undo records apart"])
 def test_a_crash_after_the_local_commit_is_undone(is_mutant: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     run = At.run

@@ -41,6 +41,7 @@ class RecordedWorld(World):
             await server.wait_closed()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("scheme", SCHEMES, ids=lambda scheme: scheme.scheme)
 def test_besides_telling_it_what_to_do_a_branch_costs_two_calls_at_most(scheme: Any) -> None:
     record = io.BytesIO()

@@ -88,6 +88,7 @@ async def test_all_that_a_database_can_do_is_refused_to_an_old_coordinator(tmp_p
     await database.close()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_decided", [False, True], ids=["before the decision", "after the decision"])
 def test_another_coordinator_goes_on_where_one_has_died(
     is_decided: bool, monkeypatch: pytest.MonkeyPatch

@@ -29,6 +29,7 @@ def mode(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Non
                     monkeypatch.setattr(marker, "locks", "")
 
 
+@pytest.mark.slow_cases
 @modes
 def test_changes_survive_a_crash_after_the_decision_only_with_redo_records(is_kept: bool) -> None:
     async def play(simulation: Simulation) -> None:

@@ -69,6 +69,7 @@ def test_a_step_is_either_compensated_or_retried() -> None:
         saga(compensate="give_back", retriable=True)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("ends_by", ["resume", "abandon"])
 def test_a_poison_compensation_waits_for_an_operator(ends_by: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(delivery, "RETRY_S", 10.0)

@@ -84,6 +84,7 @@ async def buy(world: World) -> str:
     return str(unknown.value.gid)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("action", "told", "outcome"),
     [

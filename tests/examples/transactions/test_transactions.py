@@ -44,6 +44,7 @@ COMMIT, DECIDE = Transactions._commit, CoordinatorServer.decide
 shops = pytest.mark.parametrize("shop", SHOPS.values(), ids=SHOPS)
 
 
+@pytest.mark.slow_cases
 @shops
 def test_an_order_changes_all_three_databases_or_none(shop: Any) -> None:
     async def buy(simulation: Simulation) -> None:

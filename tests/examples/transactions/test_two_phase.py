@@ -47,6 +47,7 @@ def test_a_commit_needs_the_promise_of_every_branch() -> None:
         assert played(Decide(True), yes[0], no, yes[1]) == ("aborted", [*asked, "abort a", "abort b"])
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("point", "outcome"),
     [("sqlite sync shop.db-wal", "aborted"), ("transactions are written", "committed")],

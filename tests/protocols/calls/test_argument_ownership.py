@@ -144,6 +144,7 @@ ENDINGS = ("timeout", "cancelled", "early error", "closed", "queued", "forking",
            "one-way", "one-way with a reference", "upload", "download")  # fmt: skip
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("ending", ENDINGS)
 async def test_a_stalled_server_never_sees_later_content(here: Place, ending: str) -> None:
     for size in SIZES[:2]:

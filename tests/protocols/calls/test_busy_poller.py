@@ -156,6 +156,7 @@ async def test_each_attempt_that_did_not_pay_makes_the_next_pause_twice_as_long(
         pause *= 2
 
 
+@pytest.mark.slow_cases
 async def test_pauses_end_at_their_longest(core: Core) -> None:
     poller = BusyPoller(TURNS)
     for _ in range(20):

@@ -266,6 +266,7 @@ def level_between(old: ModuleType, new: ModuleType) -> str:
     return "warning" if any(change.warning for change in changes) else "safe"
 
 
+@pytest.mark.slow_cases
 @pytest.mark.one_loop
 @pytest.mark.parametrize("kind", HEADS)
 @pytest.mark.parametrize("change", CHANGES)
@@ -315,6 +316,7 @@ async def failures(place: Place, client: ModuleType, server: ModuleType) -> list
     return outcomes
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("change", METHODS)
 async def test_the_check_says_what_happens_to_calls(memory: Place, module: Module, change: str) -> None:
     before, after, level = METHODS[change]

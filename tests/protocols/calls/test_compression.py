@@ -114,6 +114,7 @@ def test_unknown_algorithms_are_ignored(entry, offered):
     assert Hello.unpack(msgpack.packb({**fields, "compression": entry})).compression is offered
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "sizes",
     [

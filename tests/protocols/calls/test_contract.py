@@ -43,11 +43,13 @@ def with_options(stub: Contract, **options: Any) -> Contract:
 # ---------------------------------------------------------------------------------------------- success and errors
 
 
+@pytest.mark.slow_cases
 @each_kind
 async def test_a_call_gives_its_result(served: Served, kind: CallKind) -> None:
     assert await call(served.stub, kind, Step.SUCCEED) == SUCCESS[kind]
 
 
+@pytest.mark.slow_cases
 @each_kind
 async def test_a_declared_error_arrives_as_itself_with_its_fields(served: Served, kind: CallKind) -> None:
     got: list[int] = []
@@ -69,6 +71,7 @@ async def test_an_undeclared_error_tells_its_name_and_keeps_its_text_on_the_serv
     assert error.remote_traceback is None
 
 
+@pytest.mark.slow_cases
 @each_kind
 async def test_an_rpc_error_arrives_with_code_message_and_details(served: Served, kind: CallKind) -> None:
     got: list[int] = []
@@ -94,6 +97,7 @@ async def test_in_dev_mode_an_undeclared_error_brings_its_traceback(place: Place
     assert "in _play" in (caught.value.remote_traceback or "")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("what", ["object", "number", "date", "text"])
 async def test_an_error_whose_details_cannot_travel_still_arrives(served: Served, what: str) -> None:
     with pytest.raises(RpcError) as caught:
@@ -115,6 +119,7 @@ async def test_defaults_keywords_and_none_are_as_in_a_local_call(served: Served)
     assert await cast(Any, stub).nothing() is None
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("arguments", "named", "complaint"),
     [
@@ -131,6 +136,7 @@ async def test_a_wrong_call_is_a_type_error_that_names_the_parameter(
         await cast(Any, served.stub).add(*arguments, **named)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("method", "value"), VALUES, ids=[f"{m}-{number}" for number, (m, _) in enumerate(VALUES)]
 )
@@ -261,6 +267,7 @@ async def test_each_call_has_its_own_metadata_whatever_came_before(served: Serve
     assert await stubs[1].metadata() == {"a": "1"}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("metadata", [{"Upper": "x"}, {"": "x"}, {"number": 7}, {7: "x"}])
 async def test_metadata_that_cannot_travel_is_refused_by_name(served: Served, metadata: Any) -> None:
     with pytest.raises(RpcError, match=r"metadata") as caught:
@@ -293,6 +300,7 @@ async def test_empty_and_large_payloads_come_back_equal(served: Served) -> None:
         assert await served.stub.blob(data) == data
 
 
+@pytest.mark.slow_cases
 async def test_large_payloads_do_not_mix(served: Served) -> None:
     blobs = [bytes([number]) * (MB + number) for number in range(20)]
     assert await asyncio.gather(*map(served.stub.blob, blobs)) == blobs
@@ -348,6 +356,7 @@ async def test_large_items_go_both_ways_at_once(served: Served) -> None:
 # ---------------------------------------------------------------------------------------------- many at a time
 
 
+@pytest.mark.slow_cases
 @each_kind
 async def test_many_calls_go_on_at_the_same_time(served: Served, kind: CallKind) -> None:
     results = await asyncio.gather(*(call(served.stub, kind, Step.SUCCEED, n, 2, 3) for n in range(200)))
@@ -357,6 +366,7 @@ async def test_many_calls_go_on_at_the_same_time(served: Served, kind: CallKind)
     assert served.server.connections == 1
 
 
+@pytest.mark.slow_cases
 async def test_long_streams_arrive_whole_and_in_order(served: Served) -> None:
     assert await served.stub.into(Step.SUCCEED, numbers(*range(20_000))) == sum(range(20_000))
     got = await call(served.stub, CallKind.BIDIRECTIONAL, Step.SUCCEED, *range(20_000))

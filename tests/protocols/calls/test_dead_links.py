@@ -42,6 +42,7 @@ def compute(client: Client) -> None:
     connection_of(client).session.heard_at -= 1
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("place", ["tcp", "unix", "tls"], indirect=True)
 @pytest.mark.parametrize("cluster", [None, ClusterOptions()], ids=["single", "cluster"])
 async def test_the_first_call_after_a_long_computation_goes_over_a_new_connection(

@@ -51,6 +51,7 @@ def assert_nothing_left(chain: Chain, tasks: int) -> None:
         assert_unused(client)
 
 
+@pytest.mark.slow_cases
 @KIND
 async def test_calls_pass_over_four_hops(place: Place, kind: CallKind) -> None:
     chain = Chain(place)
@@ -101,6 +102,7 @@ async def test_time_spent_on_the_way_is_gone_for_the_hops_below() -> None:
     await place.close()
 
 
+@pytest.mark.slow_cases
 @KIND
 async def test_cancelling_at_the_head_reaches_the_leaf_and_leaves_nothing(
     place: Place, kind: CallKind

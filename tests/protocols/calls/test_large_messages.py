@@ -183,6 +183,7 @@ async def test_a_handler_that_makes_room_in_a_message_obeys_the_credit_that_is_l
     assert peer.items(1) == blobs_of(sizes)
 
 
+@pytest.mark.slow_cases
 async def test_a_caller_with_credit_stops_where_the_link_takes_no_more(hands: Hands) -> None:
     size, yielded = 10_000, 0
     peer, stub = await hands.serve(window_bytes=PLENTY)

@@ -181,6 +181,7 @@ async def test_a_bomb_among_items_is_refused(opened: Opened) -> None:
 # ---------------------------------------------------------------------------------------------- sizes
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", [REQUEST, CHUNK, PING, 0, 77])
 async def test_a_length_of_four_gigabytes_is_refused_at_its_header(
     opened: Opened, memory: Any, kind: int
@@ -421,6 +422,7 @@ async def test_a_flood_of_pings_is_sent_away(opened: Opened) -> None:
     assert sum(kind == PONG for kind, *_ in peer.frames) <= 11
 
 
+@pytest.mark.slow_cases
 async def test_a_client_that_reads_no_replies_is_read_no_more(opened: Opened, memory: Any) -> None:
     shop = await opened()
     peer = await shop.peer()

@@ -384,6 +384,7 @@ async def test_a_stranger_gets_no_memory_for_a_long_hello_and_is_told_so(opened:
     assert b"the handshake is 4,097 bytes, which exceeds the limit of 4,096" in said
 
 
+@pytest.mark.slow
 async def test_a_server_may_say_more_in_its_hello_than_a_stranger(here: Place) -> None:
     async def nothing(self: Any) -> None:
         pass

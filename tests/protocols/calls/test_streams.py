@@ -200,6 +200,7 @@ async def test_leaving_a_stream_both_ways_closes_the_callers_own(served: Served)
     assert closed.is_set()
 
 
+@pytest.mark.slow_cases
 async def test_a_stream_left_amid_a_large_item_harms_no_other_call(served: Served) -> None:
     await served.stub.nothing()
     connection = connection_of(served.client)
@@ -213,6 +214,7 @@ async def test_a_stream_left_amid_a_large_item_harms_no_other_call(served: Serve
 # ---------------------------------------------------------------------------------------------- the caller's errors
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", [CallKind.CLIENT_STREAM, CallKind.BIDIRECTIONAL], ids=["into", "both"])
 @pytest.mark.parametrize("wait", [False, True], ids=["at_once", "later"])
 async def test_an_error_in_the_callers_own_stream_is_the_callers(
@@ -235,6 +237,7 @@ async def test_an_error_in_the_callers_own_stream_is_the_callers(
 KIND = pytest.mark.parametrize("kind", list(CallKind), ids=lambda kind: kind.value.replace(" ", "_"))
 
 
+@pytest.mark.slow_cases
 @KIND
 async def test_cancelling_a_call_cancels_its_handler(served: Served, kind: CallKind) -> None:
     calling = asyncio.create_task(call(served.stub, kind, Step.WAIT))
@@ -247,6 +250,7 @@ async def test_cancelling_a_call_cancels_its_handler(served: Served, kind: CallK
         await served.service.diary.until("closed")
 
 
+@pytest.mark.slow_cases
 @KIND
 async def test_a_timeout_of_asyncio_cancels_the_handler(served: Served, kind: CallKind) -> None:
     async def bounded() -> None:
@@ -260,6 +264,7 @@ async def test_a_timeout_of_asyncio_cancels_the_handler(served: Served, kind: Ca
     await served.service.diary.until("cancelled")
 
 
+@pytest.mark.slow_cases
 @KIND
 async def test_a_deadline_ends_the_call_and_its_handler(served: Served, kind: CallKind) -> None:
     stub = cast(Any, served.stub).with_options(timeout_s=0.02)
@@ -271,6 +276,7 @@ async def test_a_deadline_ends_the_call_and_its_handler(served: Served, kind: Ca
         await served.service.diary.until("cancelled")
 
 
+@pytest.mark.slow_cases
 @KIND
 async def test_a_call_cancelled_at_any_turn_leaves_nothing_and_keeps_the_connection(
     served: Served, kind: CallKind
@@ -315,6 +321,7 @@ async def test_a_large_message_cancelled_at_any_turn_keeps_the_connection(served
     assert connection_of(served.client) is connection
 
 
+@pytest.mark.slow_cases
 @pytest.mark.long_cases(but="uvloop-tcp")
 @pytest.mark.parametrize("side", ["client", "server"])
 async def test_links_closed_amid_much_traffic_make_no_complaint(served: Served, side: str) -> None:

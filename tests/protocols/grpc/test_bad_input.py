@@ -70,6 +70,7 @@ async def test_a_bad_item_ends_a_client_stream_after_the_good_ones(name):
         assert (await peer.ask(PATH, BODY)).code == "OK"
 
 
+@pytest.mark.slow
 @virtual_time
 async def test_a_message_that_expands_when_decoded_is_rejected():
     async with served() as setup:

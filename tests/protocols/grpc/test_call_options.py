@@ -29,6 +29,7 @@ NAMES = ("tag", "id-bin", "absent")
 both_protocols = pytest.mark.parametrize("url", ["mem://lab", "mem://lab?protocol=grpc"])
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.text(max_size=3) | st.binary(max_size=3)), max_size=30))
 def test_repeated_values_survive_changes_and_older_peers_read_one_value(pairs):
     packed = add_metadata(add_metadata(b"", pairs), {"other": "1"})

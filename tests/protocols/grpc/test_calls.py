@@ -84,6 +84,7 @@ async def test_closing_a_client_does_not_wait_forever_for_one_way_calls():
         await asyncio.wait_for(asyncio.gather(closing, peers[0].lost.wait()), 10)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.both_loops
 @pytest.mark.parametrize("listen", [None, "grpcs://127.0.0.1:0"], ids=["shared port", "own port"])
 async def test_tls_negotiates_http2(listen, tmp_path):
@@ -386,6 +387,7 @@ async def test_a_request_that_is_split_into_single_bytes_is_understood():
             assert (await peer.response(stream)).body == framed(codec.encode_result(b"abc"))
 
 
+@pytest.mark.slow_cases
 @pytest.mark.both_loops
 async def test_context_variables_do_not_leak_between_calls():
     variable = contextvars.ContextVar("variable", default="unset")

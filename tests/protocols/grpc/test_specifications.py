@@ -222,6 +222,7 @@ async def check(rule, *others, **options):
     assert_idle(server)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("name", RULES)
 @virtual_time
 async def test_the_server_follows_the_rule_with_and_without_http(name):

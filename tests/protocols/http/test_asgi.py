@@ -80,6 +80,7 @@ def client_of(rpc, **options):
     return TestClient(app)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.filterwarnings("ignore:The `root_path` parameter")  # deprecated in FastAPI, but widely used
 @pytest.mark.parametrize("root_path", ["", "/api"])
 @pytest.mark.parametrize("has_lifespan", [False, True])
@@ -171,6 +172,7 @@ class Pages:
         return f"title {name}"
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("target", "rewritten", "result"),
     [

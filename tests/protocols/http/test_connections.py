@@ -56,6 +56,7 @@ INVALID = {
 }
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("step", [1, 1000])
 @pytest.mark.parametrize("name", VALID)
 @virtual_time
@@ -68,6 +69,7 @@ async def test_a_valid_request_is_answered_however_it_is_split(name, step):
         assert [(await connection.response()).json() for _ in range(2)] == ["hi", "hi"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("name", INVALID)
 @virtual_time
 async def test_an_invalid_request_is_rejected_and_closes_the_connection(name):
@@ -272,6 +274,7 @@ def sockets(request, tmp_path):
     return {"listen": "tls://127.0.0.1:0", "transports": {"tls": TlsTransport(config)}}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.both_loops
 async def test_native_and_http_calls_share_a_port(sockets):
     async with (

@@ -211,6 +211,7 @@ REJECTED = {
 }
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("name", REJECTED)
 async def test_an_unsupported_request_is_rejected_before_the_method_runs(name):
     status, body, headers = REJECTED[name]

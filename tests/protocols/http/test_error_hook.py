@@ -132,6 +132,7 @@ async def test_unauthenticated_callers_do_not_see_invalid_fields():
         assert isinstance(response.json()["detail"], str)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("key", "count"), [(1, 1), (1, 50_000), (100_000, 2000)])
 async def test_listing_invalid_fields_takes_little_memory_and_shows_no_secrets(key, count):
     body = msgspec.json.encode({"value": {"k" * key: [{"password": "hunter2"}, *[{}] * count]}})

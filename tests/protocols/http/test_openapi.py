@@ -147,6 +147,7 @@ async def test_a_response_includes_defaults_that_the_request_omitted():
     assert response.json() == {"a": {"items": [{"sku": "tea", "amount": 1, "tags": []}], "following": None}}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("text", "status"), [("2.0", 201), ("2e1", 201), ("2.5", 400), ("1e999999999", 400)])
 async def test_a_number_without_a_fraction_is_an_integer(text, status):
     async with serving(Catalog()) as web:

@@ -126,6 +126,7 @@ def inputs_of(document, path, verb):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("verb", ["delete", "get"])
 @pytest.mark.parametrize("name", MARKERS)
@@ -160,6 +161,7 @@ ROUTES = [
 ]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: f"{route.verb} {route.path} {route.body}")
 @pytest.mark.parametrize("encoding", ["json", "msgpack"])
 async def test_a_value_in_any_place_is_used_or_rejected(route, encoding):
@@ -175,6 +177,7 @@ async def test_a_value_in_any_place_is_used_or_rejected(route, encoding):
                     assert response.status == 400 or b"77" in response.body, (declared, target, query, body)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("target", "body", "problem"),
     [
@@ -203,6 +206,7 @@ async def test_a_misplaced_value_is_accepted_only_if_it_repeats_the_argument(tar
 IDS = Annotated[list[int] | None, Query()]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("first", "second", "body", "status"),
     [

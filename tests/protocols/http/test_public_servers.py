@@ -50,6 +50,7 @@ async def serving(**options):
         yield web, grpc
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("rest_only", [False, True])
 @pytest.mark.parametrize(
     ("expose", "expected"),

@@ -100,6 +100,7 @@ CASES = [
 ]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("default", [(), (None,)])
 @pytest.mark.parametrize(("theirs", "ours", "requests"), CASES)
 async def test_a_handler_receives_the_same_values_as_in_fastapi(theirs, ours, requests, default):

@@ -161,6 +161,7 @@ def requests_for(field, value, mode, query=None):
         yield "GET", f"/{field.name}/{text}", None, False
 
 
+@pytest.mark.slow
 @every_mode
 async def test_every_field_arrives_from_every_location_as_it_does_over_grpc(serving, service, book, mode):
     async with (
@@ -184,6 +185,7 @@ async def test_every_field_arrives_from_every_location_as_it_does_over_grpc(serv
                     assert result[field.json_name] == proto
 
 
+@pytest.mark.slow
 @every_mode
 async def test_values_that_the_proto_forbids_or_a_route_cannot_read_are_rejected(
     serving, service, book, mode
@@ -233,6 +235,7 @@ async def test_values_that_the_proto_forbids_or_a_route_cannot_read_are_rejected
     assert (accepted, service.seen) == ([], [])
 
 
+@pytest.mark.slow_cases
 @every_mode
 async def test_names_masks_and_response_bodies(serving, service):
     async with serving() as web:
@@ -367,6 +370,7 @@ async def test_the_asgi_app_authenticates_with_either_header(service):
             ] == "books/a%2Fb"
 
 
+@pytest.mark.slow
 @every_mode
 async def test_responses_match_the_openapi_document(serving, mode):
     full = {name: python if mode == "python" else proto for name, proto, python, *_ in SCALARS + COMPOUNDS}
@@ -417,6 +421,7 @@ async def test_a_rule_without_a_proto_file_keeps_rpcfws_json():
                 pass
 
 
+@pytest.mark.slow_cases
 @every_mode
 async def test_no_spelling_or_zero_value_is_dropped(serving, service, mode):
     async with serving() as web:

@@ -185,6 +185,7 @@ Json = TypeAliasType("Json", "dict[str, Json] | list[Json] | int | float")
 Loose = TypeAliasType("Loose", "list[Loose] | dict[str, Any]")
 
 
+@pytest.mark.slow
 def test_a_recursive_alias_keeps_unset_fields_and_whole_floats():
     for each in received([[Change(limit=10)]], Tree):
         assert each[0][0].model_fields_set == {"limit"}

@@ -114,6 +114,7 @@ def outcome(parse):
         return None
 
 
+@pytest.mark.slow
 def test_random_documents_are_accepted_and_rejected_as_by_json_format():
     rng, cls, accepted = random.Random(1), GetMessageClass(DESCRIPTOR), 0
     for _ in range(5_000):

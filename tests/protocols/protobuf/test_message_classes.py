@@ -136,6 +136,7 @@ async def once(value):
     yield value
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("position", "message"),
     [
@@ -171,6 +172,7 @@ async def test_a_message_arrives_unchanged(position, message):
     assert message is not NODE or not validator.is_valid(wrap[-1]({"children": [{"bigId": "x"}]}))
 
 
+@pytest.mark.slow_cases
 @positions
 @pytest.mark.parametrize("field", [CHILD, EXTENSION], ids=["field", "extension"])
 def test_the_limits_apply_to_all_messages_together(position, field, monkeypatch):

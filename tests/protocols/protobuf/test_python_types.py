@@ -116,6 +116,7 @@ def orders(name):
     return proto_method(rpcfw.spec_of(Orders).methods[name])
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("declared", "values"),
     [
@@ -184,6 +185,7 @@ def test_absent_fields_get_their_python_defaults():
     assert method.decode_request(request(method, line={})) == (Line("", 1), 3, "none", Color.RED)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("declared", "value", "problem"),
     [

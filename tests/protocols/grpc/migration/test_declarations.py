@@ -82,6 +82,7 @@ async def test_a_rejected_replay_receives_no_stored_metadata(notes):
             assert [name for name, value in pairs if value == "secret"] == ["x-session", "x-url"] * has_access
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("form", ["module", "local", "inherited"])
 async def test_the_validator_of_a_request_runs_once(notes, form):
     seen = []

@@ -145,6 +145,7 @@ async def call(notes, client, method, use):
     return [await result] if method in ("Get", "Import") else [each async for each in result]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("style", ["generators", "writers", "blocking"])
 async def test_the_outcome_equals_that_of_grpcio(notes, style):
     with ThreadPoolExecutor(2) as threads:
@@ -217,6 +218,7 @@ async def test_decorators_take_effect_and_missing_methods_are_unimplemented(note
                 await call(notes, client, method, "")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("method", METHODS)
 async def test_cancellation_releases_a_waiting_thread(notes, method):
     started, ended = threading.Event(), threading.Event()
@@ -275,6 +277,7 @@ async def test_another_task_can_abort_and_a_blocking_handler_can_amend_its_statu
                 await call(notes, client, method, "")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("method", ["Get", "List"])
 async def test_a_reused_message_does_not_reach_another_caller(notes, method):
     together = asyncio.Barrier(3)
@@ -306,6 +309,7 @@ def test_a_replicated_service_rejects_messages(notes):
         rpcfw.raft.replicated(Notes)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("scheme", ["tcp", "grpc"])
 @pytest.mark.parametrize("use", ["headers", "trailers", "code"])
 async def test_a_replay_has_the_metadata_of_the_first_reply(notes, scheme, use):

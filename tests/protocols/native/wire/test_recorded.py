@@ -201,6 +201,7 @@ def test_a_stream_cut_at_any_byte_gives_the_same_frames(scene: str, side: str) -
         assert read_by.error is None
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("scene", "side"), SIDES)
 def test_a_stream_that_comes_byte_by_byte_gives_the_same_frames(scene: str, side: str) -> None:
     data = bytes_of(load(scene), side)
