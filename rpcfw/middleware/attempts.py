@@ -186,7 +186,7 @@ class Attempts:
         elif error.executed is None:
             fix = "middleware=[IdempotencyCache()]"
             why = f"the call may have run and the server does not deduplicate calls; configure the server with {fix}"
-            _explain(error, why, unless=fix)
+            _explain(error, f"{why}, and use the native protocol", unless=fix)
         else:
             why = "the call ran on the server and failed"
         return why

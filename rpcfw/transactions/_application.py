@@ -11,16 +11,14 @@ from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar
 from rpcfw._client.client import connect
 from rpcfw._core.call import Call, Handler, outside_call
 from rpcfw._core.checks.arguments import check_function, check_number, check_object
-from rpcfw._core.interface import MethodSpec, spec_of, specs_of
+from rpcfw._core.interface import spec_of, specs_of
 from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._server.lifespan import entered, sources_of
 from rpcfw._server.served_methods import services_of
 from rpcfw._server.server import Limits, Server, configured, serve
-from rpcfw.auth import login
 from rpcfw.errors import Code, RpcError
-from rpcfw.middleware import only_for
 from rpcfw.transactions._block import run_block
-from rpcfw.transactions._branches import branches_of
+from rpcfw.transactions._branches import branches_of, extend_logins
 from rpcfw.transactions._enlisting import Place
 from rpcfw.transactions._instance import Instance
 from rpcfw.transactions._link import Link
@@ -139,16 +137,21 @@ class Transactions:
         # Configured rate limits must reject a step before its database transaction starts.
         middleware = [*configured(Limits(), [*options.pop("middleware", ())])[1]]
         lifespans = sources_of(options.pop("lifespan", None))
-        branches, steps, implemented = {}, {}, []
+        classes, steps, implemented = {}, {}, []
         for service, spec in services_of(services):
-            methods = [(each, step) for each in spec.methods.values() if (step := each.marker(Step))]
-            for method, step in methods:
-                steps.update(self._participant.entries_of(service, method, step))
-                implemented.append((type(service), method.attribute, step))
-            if called := [method for method, step in methods if step.kind != "inbox"]:
-                cls = branches_of(spec.name)
-                has_login = _extend_login(middleware, called, cls)
-                branches[spec.name] = cls(self._participant, self._role if has_login else None)
+            for method in spec.methods.values():
+                if (step := method.marker(Step)) is not None:
+                    steps.update(self._participant.entries_of(service, method, step))
+                    implemented.append((type(service), method.attribute, step))
+                    if step.kind != "inbox":
+                        classes[spec.name] = branches_of(spec.name)
+        methods = {path: entry[0] for path, entry in steps.items()}
+        open_steps = extend_logins(middleware, methods, [*classes.values()])
+        has_login = any(
+            hasattr(each, "admit") for wrap in middleware for each in getattr(wrap, "scoped", [wrap])
+        )
+        role = self._role if has_login else None
+        branches = {name: cls(self._participant, role, open_steps) for name, cls in classes.items()}
 
         @contextlib.asynccontextmanager
         async def running() -> AsyncIterator[None]:
@@ -346,14 +349,3 @@ class _Steps:
             return handler(call) if step is None else self._participant.call(call, step, handler)
 
         return guard
-
-
-def _extend_login(middleware: list[Any], steps: list[MethodSpec], branches: type) -> bool:
-    """Apply a `Login` that is scoped to steps to their follow-ups too. Return whether those have a `Login`."""
-    if any(True for _ in login.logins_of(middleware, spec_of(branches).methods["act"])):
-        return True
-    for index, wrap in enumerate(middleware):
-        if found := next(filter(None, ([*login.logins_of([wrap], step)] for step in steps)), None):
-            middleware.insert(index + 1, only_for(branches, *found))
-            return True
-    return False

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Collection, Mapping, Sequence
 from typing import Annotated
 
 import msgspec
 
-from rpcfw._core.call import current_call
-from rpcfw._core.interface import method, service
+from rpcfw._core.call import Handler, Middleware, chain, current_call
+from rpcfw._core.interface import MethodSpec, method, service, spec_of
 from rpcfw._core.text.logs import get_logger
+from rpcfw.auth import login
 from rpcfw.errors import Code, RpcError
+from rpcfw.middleware import only_for
 from rpcfw.transactions._context import DATABASE_KEY
 from rpcfw.transactions._participant import ABSENT, ABSENT_IN_COPY, ELSEWHERE, FOUND, Participant
 from rpcfw.transactions._store import describe
@@ -23,8 +26,8 @@ class Branches:
 
     _is_internal = True  # HTTP and gRPC expose it only by name
 
-    def __init__(self, participant: Participant, role: str | None) -> None:
-        self._participant, self._role = participant, role
+    def __init__(self, participant: Participant, role: str | None, open_steps: Collection[str] = ()) -> None:
+        self._participant, self._role, self._open_steps = participant, role, open_steps
 
     @method(idempotent=True)
     async def database(self) -> str:
@@ -44,7 +47,7 @@ class Branches:
         With the metadata `saga-database`, the result is "found", "absent", "absent in copy" or "elsewhere".
         """
         call = current_call()
-        if self._role is not None and self._role not in call.principal.roles:
+        if self._role is not None and self._role not in call.principal.roles and step not in self._open_steps:
             raise RpcError(
                 Code.PERMISSION_DENIED,
                 f"{call.method.path} requires the role {self._role!r}, which {call.principal.name!r} does not have",
@@ -71,3 +74,27 @@ class Branches:
 def branches_of(name: str) -> type[Branches]:
     """Return the class for a service. Each has its own name, so that a registry finds the right servers."""
     return service(f"{name}.Transactions")(type("Branches", (Branches,), {"__doc__": Branches.__doc__}))
+
+
+def extend_logins(
+    middleware: list[Middleware], steps: Mapping[str, MethodSpec], classes: Sequence[type]
+) -> set[str]:
+    """Apply each `Login` that is scoped to steps to their follow-ups too, and return the steps that have none."""
+    acts, open_steps = {cls: spec_of(cls).methods["act"] for cls in classes}, {*steps}
+    for index, wrap in reversed([*enumerate(middleware)]):
+        logins = {path: found for path, step in steps.items() if (found := [*login.logins_of([wrap], step)])}
+        open_steps -= logins.keys()
+        for cls, act in acts.items():  # each of these services can reach every step
+            if [*login.logins_of([wrap], act)]:
+                open_steps.clear()
+            elif logins:
+                middleware.insert(index + 1, only_for(cls, _by_step(logins), methods=["act"]))
+    return open_steps
+
+
+def _by_step(logins: Mapping[str, Sequence[Middleware]]) -> Middleware:
+    def authenticate_follow_up(handler: Handler) -> Handler:
+        handlers = {path: chain(each, handler) for path, each in logins.items()}
+        return lambda call: handlers.get(call.argument("step"), handler)(call)
+
+    return authenticate_follow_up

@@ -22,7 +22,7 @@ from rpcfw._core.interface import MethodSpec
 from rpcfw._core.interface.markers import Guard
 from rpcfw._core.metadata import pack_metadata
 from rpcfw._core.method_codec import codec_of
-from rpcfw._core.results import context_of, detach
+from rpcfw._core.results import context_of, detach, encode_early
 from rpcfw._core.text.logs import get_logger
 from rpcfw._server.dependencies import guard_handler
 from rpcfw._server.executors import Executors
@@ -128,6 +128,9 @@ class Participant:
                     await self._run_guards(call)
             if found is not None:
                 if step.kind == "inbox" and found.arguments != row["arguments"]:
+                    if _stored_result(method, context, found) is not None:  # it may be another sender's
+                        problem = f"the message ID {context.id!r:.100} was used with other arguments; send a unique ID"
+                        raise RpcError(Code.INVALID_ARGUMENT, f"{method.path}: {problem}")
                     _logger.warning(
                         "%s skipped the repeated message %r, whose arguments differ", method.path, context.id
                     )
@@ -138,9 +141,9 @@ class Participant:
             with setting(current_connection, connection):
                 result = await handler(msgspec.structs.replace(call, arguments=decode(arguments)))
             result = detach(call, result)
-            await _seal(
-                connection, "result = :result", context.key, "done", result=_encode_result(method, result)
-            )
+            stored = _encode_result(method, result)
+            encode_early(call, result)
+            await _seal(connection, "result = :result", context.key, "done", result=stored)
             crash_point("step is to commit")
             return result
 
@@ -275,7 +278,7 @@ class Participant:
     def _context_of(self, call: Call, step: Step) -> Context:
         metadata, path = call.metadata, call.method.path
         if step.kind == "inbox":
-            if isinstance(id := metadata.get(MESSAGE_KEY), str):
+            if isinstance(id := metadata.get(MESSAGE_KEY), str) and id:
                 return _message_context(path, id)
             problem = f"receives outbox messages; route a topic to it, or send the metadata {MESSAGE_KEY!r}"
         else:

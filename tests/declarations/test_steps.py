@@ -1,15 +1,20 @@
 """Declarations around the steps of a transaction take effect."""
 
 import asyncio
+import contextlib
+import itertools
 import sqlite3
 
+import httpx
 import pytest
 import sqlalchemy
 
 import rpcfw
 from rpcfw import transactions as tx
 from rpcfw.auth import BearerToken, Login, Principal, StaticTokens
+from rpcfw.http import Http
 from rpcfw.middleware import IdempotencyCache, only_for
+from rpcfw.transactions._branches import branches_of
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
 
 
@@ -71,3 +76,71 @@ async def test_a_login_that_is_scoped_to_a_service_covers_its_compensations(tran
 async def test_a_login_that_does_not_cover_the_steps_does_not_block_their_compensations(transactions):
     login = only_for(Admin, Login(StaticTokens({"t": Principal("admin")})))
     await take_and_abort(transactions, transactions.stub(Stock), Stock(), middleware=[login])
+
+
+async def test_each_follow_up_has_the_login_of_its_step(transactions):
+    @rpcfw.service
+    class Open:
+        @tx.step()
+        async def hold(self, db=rpcfw.Depends(tx.session)) -> None: ...
+
+        @tx.compensate(hold)
+        async def release(self) -> None: ...
+
+    first, second = (Login(StaticTokens({token: Principal("shop", {"transactions"})})) for token in "ab")
+    middleware = [only_for(Admin, first), only_for(Stock, second)]
+    async with transactions.serve(Stock(), Open(), middleware=middleware) as server:
+        for token in ("a", "b"):
+            async with rpcfw.connect(server.endpoint, middleware=[BearerToken(token)]) as client:
+                for service, step in itertools.product(("Stock", "Open"), ("Stock/take", "Open/hold")):
+                    is_denied = token == "a" and step == "Stock/take"
+                    with (
+                        pytest.raises(rpcfw.RpcError, match="UNAUTH")
+                        if is_denied
+                        else contextlib.nullcontext()
+                    ):
+                        await client.stub(branches_of(service)).act("1", "0" * 32, step, "undo")
+
+
+async def test_a_compensated_step_runs_again_with_the_same_key(transactions):
+    stub, stock = transactions.stub(Stock).with_options(metadata={":key": "order 1"}), Stock()
+    async with transactions.serve(stock, middleware=[IdempotencyCache()]), asyncio.timeout(60):
+        with contextlib.suppress(KeyError):
+            async with transactions.saga():
+                await stub.take()
+                raise KeyError
+        await transactions.wait_idle(60)
+        async with transactions.saga():
+            await stub.take()
+    assert stock.failures == {"take": -2, "give_back": -1}
+
+
+@pytest.mark.parametrize(
+    ("messages", "statuses", "runs"),
+    [
+        ([("1", "1"), ("1", "1"), ("1", "2")], [200, 200, 400], 1),
+        ([("", "1")], [400], 0),
+        ([("1", "nan")] * 2, [500] * 2, 2),
+    ],
+    ids=["other arguments", "empty ID", "result cannot be sent"],
+)
+async def test_an_inbox_only_returns_the_result_of_the_same_message(transactions, messages, statuses, runs):
+    seen = []
+
+    @rpcfw.service
+    class Ledger:
+        @tx.inbox()
+        async def book(self, amount: str, db=rpcfw.Depends(tx.session)) -> float:
+            seen.append(amount)
+            return float(amount)
+
+    async with (
+        transactions.serve(Ledger(), protocols=[http := Http()]),
+        httpx.AsyncClient(trust_env=False, verify=False) as web,
+    ):
+        for (id, amount), status in zip(messages, statuses, strict=True):
+            reply = await web.post(
+                f"{http.endpoints[0]}/Ledger/book", json={"amount": amount}, headers={"message-id": id}
+            )
+            assert reply.status_code == status
+    assert len(seen) == runs
