@@ -120,14 +120,14 @@ def guarding_replays(
 ) -> Sequence[Middleware]:
     """Return the middleware for a method, so that its guards also run if `IdempotencyCache` answers the call."""
     place = next((index for index, wrap in enumerate(middleware) if isinstance(wrap, IdempotencyCache)), None)
-    if place is None:
+    if place is None or not method.marker(Guard):
         return middleware
-    kinds = [cast(Any, each).kind for each in method.markers if each.middleware.startswith("transactions")]
-    # A step detects its own duplicates, and a stored result may have been compensated since. Guards need its session.
-    if kinds and (kinds != ["inbox"] or method.marker(Guard)):
-        return [*middleware[:place], *middleware[place + 1 :]]
-    if not method.marker(Guard):
-        return middleware
+    if any(marker.middleware.startswith("transactions") for marker in method.markers):
+        return [
+            *middleware[:place],
+            *middleware[place + 1 :],
+        ]  # a step checks its duplicates, with its session
+
     run_guards = chain([wrap for wrap in middleware[place:] if isinstance(wrap, ErrorCodes)], run_guards)
 
     async def check(call: Call, *, has_changes: bool = False) -> None:

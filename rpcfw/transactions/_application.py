@@ -145,13 +145,11 @@ class Transactions:
                     implemented.append((type(service), method.attribute, step))
                     if step.kind != "inbox":
                         classes[spec.name] = branches_of(spec.name)
-        methods = {path: entry[0] for path, entry in steps.items()}
-        open_steps = extend_logins(middleware, methods, [*classes.values()])
-        has_login = any(
-            hasattr(each, "admit") for wrap in middleware for each in getattr(wrap, "scoped", [wrap])
+        has_login = extend_logins(
+            middleware, {path: each[0] for path, each in steps.items()}, [*classes.values()]
         )
         role = self._role if has_login else None
-        branches = {name: cls(self._participant, role, open_steps) for name, cls in classes.items()}
+        branches = {name: cls(self._participant, role) for name, cls in classes.items()}
 
         @contextlib.asynccontextmanager
         async def running() -> AsyncIterator[None]:

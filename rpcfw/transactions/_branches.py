@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Annotated
 
 import msgspec
@@ -26,8 +26,8 @@ class Branches:
 
     _is_internal = True  # HTTP and gRPC expose it only by name
 
-    def __init__(self, participant: Participant, role: str | None, open_steps: Collection[str] = ()) -> None:
-        self._participant, self._role, self._open_steps = participant, role, open_steps
+    def __init__(self, participant: Participant, role: str | None) -> None:
+        self._participant, self._role = participant, role
 
     @method(idempotent=True)
     async def database(self) -> str:
@@ -47,7 +47,7 @@ class Branches:
         With the metadata `saga-database`, the result is "found", "absent", "absent in copy" or "elsewhere".
         """
         call = current_call()
-        if self._role is not None and self._role not in call.principal.roles and step not in self._open_steps:
+        if self._role is not None and self._role not in call.principal.roles:
             raise RpcError(
                 Code.PERMISSION_DENIED,
                 f"{call.method.path} requires the role {self._role!r}, which {call.principal.name!r} does not have",
@@ -78,23 +78,32 @@ def branches_of(name: str) -> type[Branches]:
 
 def extend_logins(
     middleware: list[Middleware], steps: Mapping[str, MethodSpec], classes: Sequence[type]
-) -> set[str]:
-    """Apply each `Login` that is scoped to steps to their follow-ups too, and return the steps that have none."""
-    acts, open_steps = {cls: spec_of(cls).methods["act"] for cls in classes}, {*steps}
+) -> bool:
+    """Apply each `Login` that is scoped to steps to their follow-ups too. Return whether follow-ups have a `Login`.
+
+    Each of the services can reach every step, so the follow-ups of steps without a `Login` get that of another step.
+    """
+    acts = {cls: spec_of(cls).methods["act"] for cls in classes}
+    covered = {cls for cls, act in acts.items() if [*login.logins_of(middleware, act)]}
+    protected = {path for path, step in steps.items() if [*login.logins_of(middleware, step)]}
+    needs_default = True
     for index, wrap in reversed([*enumerate(middleware)]):
         logins = {path: found for path, step in steps.items() if (found := [*login.logins_of([wrap], step)])}
-        open_steps -= logins.keys()
-        for cls, act in acts.items():  # each of these services can reach every step
-            if [*login.logins_of([wrap], act)]:
-                open_steps.clear()
-            elif logins:
-                middleware.insert(index + 1, only_for(cls, _by_step(logins), methods=["act"]))
-    return open_steps
+        for cls, act in acts.items():
+            if logins and not [*login.logins_of([wrap], act)]:
+                default = next(iter(logins.values())) if needs_default and cls not in covered else []
+                by_step = {path: logins.get(path, []) for path in protected}
+                middleware.insert(index + 1, only_for(cls, _by_step(by_step, default), methods=["act"]))
+        needs_default &= not logins
+    return bool(covered or protected)
 
 
-def _by_step(logins: Mapping[str, Sequence[Middleware]]) -> Middleware:
+def _by_step(logins: Mapping[str, Sequence[Middleware]], default: Sequence[Middleware]) -> Middleware:
     def authenticate_follow_up(handler: Handler) -> Handler:
-        handlers = {path: chain(each, handler) for path, each in logins.items()}
-        return lambda call: handlers.get(call.argument("step"), handler)(call)
+        handlers, other = (
+            {path: chain(each, handler) for path, each in logins.items()},
+            chain(default, handler),
+        )
+        return lambda call: handlers.get(call.argument("step"), other)(call)
 
     return authenticate_follow_up

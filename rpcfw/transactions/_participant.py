@@ -115,8 +115,8 @@ class Participant:
         arguments = codec.encode_arguments(call.arguments)
         decode = codec.arguments.decode  # an attempt may change its arguments
         row["arguments"] = hashlib.sha256(arguments).digest() if step.kind == "inbox" else arguments
-        if step.kind != "inbox":
-            row["metadata"] = msgspec.msgpack.encode(context.metadata) if context.metadata else None
+        sender = _sender_of(call, context) if step.kind == "inbox" else None
+        row["metadata"] = msgspec.msgpack.encode(context.metadata) if context.metadata else sender
         if step.kind in ("reservation", "after_commit"):
             row["delete_at"] = None
 
@@ -128,13 +128,14 @@ class Participant:
                     await self._run_guards(call)
             if found is not None:
                 if step.kind == "inbox" and found.arguments != row["arguments"]:
-                    if _stored_result(method, context, found) is not None:  # it may be another sender's
-                        problem = f"the message ID {context.id!r:.100} was used with other arguments; send a unique ID"
-                        raise RpcError(Code.INVALID_ARGUMENT, f"{method.path}: {problem}")
                     _logger.warning(
                         "%s skipped the repeated message %r, whose arguments differ", method.path, context.id
                     )
-                return _stored_result(method, context, found)
+                result = _stored_result(method, context, found)
+                if result is not None and sender and found.metadata and bytes(found.metadata) != sender:
+                    problem = f"another caller has used the message ID {context.id!r:.100}; send a unique ID"
+                    raise RpcError(Code.INVALID_ARGUMENT, f"{method.path}: {problem}")
+                return result
             if step.kind == "after_commit":
                 return None
             forget_work()
@@ -378,6 +379,13 @@ def _stored_result(method: MethodSpec, context: Context, row: _Row) -> Any:
     if row.state not in ("done", "completed"):
         raise _too_late(method, context)
     return _decode_result(method, row)
+
+
+def _sender_of(call: Call, context: Context) -> bytes | None:
+    """Return a digest of the user who chose a message ID. Any relay may repeat a generated ID."""
+    if not (user := call.principal) or re.fullmatch("[0-9a-f]{32}", context.id):
+        return None
+    return hashlib.sha256(ascii((user.name, user.claims.get("iss"))).encode()).digest()
 
 
 def _too_late(method: MethodSpec, context: Context) -> RpcError:

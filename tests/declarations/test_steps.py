@@ -93,7 +93,7 @@ async def test_each_follow_up_has_the_login_of_its_step(transactions):
         for token in ("a", "b"):
             async with rpcfw.connect(server.endpoint, middleware=[BearerToken(token)]) as client:
                 for service, step in itertools.product(("Stock", "Open"), ("Stock/take", "Open/hold")):
-                    is_denied = token == "a" and step == "Stock/take"
+                    is_denied = token == "a"
                     with (
                         pytest.raises(rpcfw.RpcError, match="UNAUTH")
                         if is_denied
@@ -118,11 +118,12 @@ async def test_a_compensated_step_runs_again_with_the_same_key(transactions):
 @pytest.mark.parametrize(
     ("messages", "statuses", "runs"),
     [
-        ([("1", "1"), ("1", "1"), ("1", "2")], [200, 200, 400], 1),
-        ([("", "1")], [400], 0),
-        ([("1", "nan")] * 2, [500] * 2, 2),
+        ([("ada", "1", "1"), ("ada", "1", "2"), ("bob", "1", "1")], [200, 200, 400], 1),
+        ([("ada", "a" * 32, "1"), ("bob", "a" * 32, "1")], [200, 200], 1),
+        ([("ada", "", "1")], [400], 0),
+        ([("ada", "1", "nan")] * 2, [500] * 2, 2),
     ],
-    ids=["other arguments", "empty ID", "result cannot be sent"],
+    ids=["another user", "another relay", "empty ID", "result cannot be sent"],
 )
 async def test_an_inbox_only_returns_the_result_of_the_same_message(transactions, messages, statuses, runs):
     seen = []
@@ -134,13 +135,13 @@ async def test_an_inbox_only_returns_the_result_of_the_same_message(transactions
             seen.append(amount)
             return float(amount)
 
-    async with (
-        transactions.serve(Ledger(), protocols=[http := Http()]),
-        httpx.AsyncClient(trust_env=False, verify=False) as web,
-    ):
-        for (id, amount), status in zip(messages, statuses, strict=True):
+    login = Login(StaticTokens({name: Principal(name) for name in ("ada", "bob")}))
+    server = transactions.serve(Ledger(), protocols=[http := Http()], middleware=[login])
+    async with server, httpx.AsyncClient(trust_env=False, verify=False) as web:
+        for (user, id, amount), status in zip(messages, statuses, strict=True):
+            headers = {"message-id": id, "authorization": f"Bearer {user}"}
             reply = await web.post(
-                f"{http.endpoints[0]}/Ledger/book", json={"amount": amount}, headers={"message-id": id}
+                f"{http.endpoints[0]}/Ledger/book", json={"amount": amount}, headers=headers
             )
             assert reply.status_code == status
     assert len(seen) == runs
