@@ -33,7 +33,7 @@ test: env-test ## the fast tests, in TESTERS=2 processes (ARGS='-k breaker' sele
 test-slow: env-test ## tests that take seconds each: processes, the command line, the manual
 	@$(PYTEST) -m 'slow and not long and not integration' $(ARGS)
 test-integration: servers env-integration ## tests that need real servers, other programs or the type checkers
-	@$(PYTEST) -m integration $(ARGS)
+	@$(PYTEST) -m 'integration and not long' $(ARGS)
 test-long: env-test ## long simulations, further seeds and floods; without ARGS, also a sample of each sim-* and faults-* target
 	@$(PYTEST) -m 'long and not integration' $(or $(ARGS),&& sh .ci/long-runs.sh)
 test-stalled: servers env-integration ## all tests, with their processes paused at random (Linux)

@@ -51,6 +51,7 @@ def assert_alike(answers: Counter[str], healthy: int) -> None:
     assert all(abs(count - mean) <= 0.1 * mean for count in answers.values()), answers
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("policy", [name for name in POLICIES if name not in UNEVEN])
 @pytest.mark.parametrize(("count", "refusing"), [(3, 1), (4, 1), (4, 2), (5, 1), (7, 3)])

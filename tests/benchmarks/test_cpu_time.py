@@ -110,6 +110,7 @@ def test_the_full_benchmark_includes_the_further_comparisons(
     assert saved == ([PRODUCTION, "HTTP"] if is_included else [])
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "peer"),

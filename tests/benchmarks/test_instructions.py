@@ -35,6 +35,7 @@ def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_rows_are_counted_and_compared_with_their_targets(
     tree: Path, capsys: pytest.CaptureFixture[str]

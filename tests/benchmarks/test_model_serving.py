@@ -44,6 +44,7 @@ def test_a_failed_subject_is_reported(monkeypatch, capsys):
     assert capsys.readouterr().err == "error: array, bytes, grpc: No module named 'grpc'\n"
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["array", pytest.param("grpc", marks=pytest.mark.integration)])
 def test_an_array_is_echoed_between_two_processes(monkeypatch, name):

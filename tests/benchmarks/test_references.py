@@ -28,6 +28,7 @@ def test_a_failed_subject_is_reported(monkeypatch, capsys):
     assert capsys.readouterr().err == "error: calls: No module named 'Pyro5'\n"
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("direction", ["calls", "callbacks"])
 def test_rpcfw_is_measured_in_both_directions(monkeypatch, direction):

@@ -13,6 +13,7 @@ def test_rpcfw_must_match_the_fastest_configuration_of_dbos(capsys, rate, ratio,
     assert capsys.readouterr().out.splitlines()[4].split()[5] == ratio
 
 
+@pytest.mark.long
 @pytest.mark.integration
 def test_rpcfw_is_measured_and_its_counters_are_checked(monkeypatch):
     monkeypatch.setattr(
@@ -25,6 +26,7 @@ def test_rpcfw_is_measured_and_its_counters_are_checked(monkeypatch):
             server.check("sized_pool", 0)
 
 
+@pytest.mark.long
 @pytest.mark.integration
 def test_a_growth_run_has_aborts_and_messages(monkeypatch, capsys):
     monkeypatch.setattr(sagas.growth, "_REPORTS", 1)

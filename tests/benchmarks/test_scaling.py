@@ -10,6 +10,7 @@ def test_only_cases_with_equal_batching_have_a_target(monkeypatch, many, status)
     assert scaling.main([]) == status
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_client_is_measured_with_few_and_many_nodes(monkeypatch):
     monkeypatch.setenv(WARM_UP, "0")

@@ -16,6 +16,7 @@ def test_steady_growth_counts_but_warm_up_and_peaks_do_not(mib, blocks, is_flat)
     assert report("server", list(map(Memory, mib, blocks))) is is_flat
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_every_protocol_gets_the_expected_outcomes(monkeypatch, capsys):
     monkeypatch.setattr(soak, "_SAMPLES", 3)

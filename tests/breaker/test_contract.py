@@ -130,6 +130,7 @@ def test_a_listener_sees_the_new_state_and_may_use_the_breaker(make: Make) -> No
     assert all(after is state for after, state in seen)
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize("make", ALL)
 @given(data=st.data())

@@ -160,6 +160,7 @@ def bench(rpcfw: Rpcfw, counter: tuple[str, Path], monkeypatch: pytest.MonkeyPat
     return Bench(rpcfw, counter[0])
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
@@ -403,6 +404,7 @@ def test_an_endpoint_that_is_none_or_where_nobody_is_is_told(rpcfw: Rpcfw, tmp_p
     assert json.loads(done.err)["error"] == "UNAVAILABLE"
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", ["1", "2"])
 def test_ctrl_c_reports_what_was_measured_so_far(start: Start, folder: Path, processes: str) -> None:
@@ -428,6 +430,7 @@ def test_ctrl_c_in_the_warm_up_measures_nothing(start: Start, folder: Path) -> N
     assert re.search(r"^calls +0  interrupted by Ctrl-C$", running.text, re.MULTILINE)
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", ["1", "2"])
 def test_a_server_that_goes_away_meanwhile_is_an_error_of_the_calls(

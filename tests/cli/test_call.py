@@ -77,6 +77,7 @@ def test_arguments_come_as_an_object_from_an_option_or_stdin_and_pairs_win(at_sh
     assert json.loads(by_option.out)["sku"] == "blue-2"
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("locale", ["C.utf8", "POSIX"])
 @pytest.mark.slow

@@ -104,6 +104,7 @@ def test_the_flag_keeps_the_http_settings_of_the_target(start, folder):
     assert "/docs" not in running.text
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "options", "code", "message"),

@@ -116,6 +116,7 @@ def test_stubs_are_written_for_a_namespace_package(
     assert "from ..models import Order\n" in text
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("target", ["src/corp/team/api.py", "src/corp", "src", "corp.team.api"])
 @pytest.mark.slow
 def test_versions_of_a_namespace_package_are_compared(rpcfw: Rpcfw, tree: Tree, target: str) -> None:

@@ -195,6 +195,7 @@ def test_invalid_options_are_usage_errors(rpcfw, text, arguments, message):
     assert message in done.err
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize("target", ["server", "started", "raft", "transactions"])
 def test_the_applications_server_gets_the_limits_and_follows_the_rules(start, rpcfw, target):

@@ -84,6 +84,7 @@ def signal_all(running: Running, number: signal.Signals) -> None:
         os.kill(pid, number)
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "workers", "times"),
@@ -139,6 +140,7 @@ async def test_a_worker_that_is_told_to_stop_by_itself_is_replaced(start: Start,
     await asyncio.to_thread(running.serving)
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize("workers", [(), WORKERS])
@@ -178,6 +180,7 @@ async def test_a_second_ctrl_c_ends_a_process_whose_loop_is_blocked(
         await call
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("method", ["block", "ignore", "wait", "compute"])
 @pytest.mark.slow
 async def test_no_handler_keeps_the_process_beyond_the_grace(start: Start, fifo: Path, method: str) -> None:

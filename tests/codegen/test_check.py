@@ -145,6 +145,7 @@ def test_a_dotted_name_is_imported_from_the_folder(versions: Project) -> None:
     assert check("shop", "old", directory=versions.root).findings == ()
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("side", "message"),
     [

@@ -191,6 +191,7 @@ async def answers(module, caller):
     return seen
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("was", "now"), EDITS)
 async def test_an_edit_is_breaking_if_an_old_caller_notices_it(save, was, now):

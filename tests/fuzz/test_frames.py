@@ -94,6 +94,7 @@ def _frames_hang(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(serving, "split_metadata", hang)
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("plant", "found"),

@@ -42,6 +42,7 @@ async def test_contract_at_a_real_process(check: Check[Store], place: ServerPlac
     await check(place)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("count", [1, 2])
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("check", registry_contract.ALL, ids=registry_contract.name_of)
@@ -52,6 +53,7 @@ def test_contract_in_simulation(check: Check[Store], seed: int, count: int) -> N
     simulate(scenario, seed=seed)
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("check", CHECKS)
 def test_contract_of_a_replicated_registry_in_simulation(check: Check[Store]) -> None:

@@ -174,6 +174,7 @@ async def test_a_signal_ends_the_command_although_somebody_watches(number: signa
         assert f"{number.name}: draining" in (await process.stdout.read()).decode()
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "why"),

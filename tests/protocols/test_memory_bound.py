@@ -7,6 +7,7 @@ from tests.protocols.amplifiers import AMPLIFYING, INVALID, ORDINARY, PROTOCOLS,
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 async def test_an_amplifying_request_is_rejected_and_the_server_survives(protocol):
     names = [name for name, shape in AMPLIFYING.items() if carries(protocol, shape)]
@@ -25,6 +26,7 @@ async def test_an_amplifying_request_is_rejected_and_the_server_survives(protoco
             assert "rpcfw.set_message_limits(max_decoded_bytes=...)" in message, name
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("protocol", ["native", "json", "grpc"])
 async def test_a_request_full_of_errors_reports_the_first_one(protocol):
     names = [name for name, shape in INVALID.items() if carries(protocol, shape)]
@@ -35,6 +37,7 @@ async def test_a_request_full_of_errors_reports_the_first_one(protocol):
             assert "rows" in message, (name, message[:200])
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("protocol", ["native", "json", "grpc"])
 async def test_an_ordinary_large_request_succeeds(protocol):
     async with capped_server(*ORDINARY) as server:
@@ -42,6 +45,7 @@ async def test_an_ordinary_large_request_succeeds(protocol):
             assert await server.send(protocol, name) == ("OK", ""), name
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("protocol", ["native", "msgpack"])
 async def test_integers_of_one_byte_are_rejected_before_they_exhaust_the_memory(protocol):
     async with capped_server("most_ints") as server:

@@ -87,6 +87,7 @@ def _in_a_process_of_its_own(seed: int, permute: bool, noise: int) -> list[str]:
     ).stdout.splitlines()
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize("permute", [False, True])
 def test_one_seed_is_one_run_in_every_process(permute: bool) -> None:

@@ -61,6 +61,7 @@ def test_which():
 """
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["auto", "strict"])
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ DAMAGE = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.integration
 @pytest.mark.time_limit(300)
 async def test_the_audit_balances_after_faults_and_detects_damage():

@@ -126,6 +126,7 @@ def bank_for(kind):
     return Bank
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow
 @in_and_outside_models
 async def test_replicated_log_and_outcomes_are_not_serialized(kind, tmp_path):

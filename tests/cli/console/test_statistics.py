@@ -62,6 +62,7 @@ def test_a_server_requires_one_strong_token():
         rpcfw.serve(Stock(), observers=[Statistics(STATISTICS), Statistics(STATISTICS)])
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize("in_code", [False, True], ids=["option", "code"])
 async def test_any_worker_reports_the_calls_of_all_workers(tmp_path, in_code):

@@ -184,6 +184,7 @@ def test_the_first_call_to_every_node_waits_until_each_has_been_tried() -> None:
         simulate(scenario, seed)
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("servers", [1, 3])

@@ -112,6 +112,7 @@ class Course:
         return [event.endpoint for event in self.events if event.kind is kind]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("policy", POLICIES)
 @pytest.mark.slow
 def test_no_call_fails_or_waits_for_a_second_while_a_server_hangs(policy: str) -> None:
@@ -132,6 +133,7 @@ def test_no_call_fails_or_waits_for_a_second_while_a_server_hangs(policy: str) -
     simulate(scenario, 1)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("policy", ["PowerOfTwo", "LeastInFlight", "ShortestResponse"])
 @pytest.mark.slow
 def test_a_server_whose_handlers_hang_attracts_no_calls_though_it_answers_pings(policy: str) -> None:

@@ -251,6 +251,7 @@ ENTRIES = b"".join(b"\xcd" + number.to_bytes(2, "big") + b"\x90" for number in r
 MAPS_OF_LISTS = b"\xdf" + (1 << 20).to_bytes(4, "big") + ENTRIES * 16
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "bomb", [EMPTY_LISTS, EMPTY_MAPS, NESTED, MAPS_OF_LISTS], ids=["lists", "maps", "nested", "keys"]
@@ -273,6 +274,7 @@ def test_refusing_a_bomb_takes_no_memory() -> None:
     assert grown() < 3 * len(EMPTY_LISTS)
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("depth", [50_000, FOUR_MB // 10])
 @pytest.mark.parametrize("declared", [Any, list[Any], Node, Model, Link], ids=str)

@@ -63,6 +63,7 @@ def test_an_order_changes_all_three_databases_or_none(shop: Any) -> None:
     simulate(buy)
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow
 @shops
 @pytest.mark.seeds(2)

@@ -17,6 +17,7 @@ KIND = pytest.mark.parametrize("kind", list(CallKind), ids=lambda kind: kind.val
 TURNS_TO_END = 10
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow_cases
 @KIND
 @pytest.mark.parametrize("step", [Step.DECLARED, Step.UNDECLARED, Step.REFUSE, Step.WAIT])

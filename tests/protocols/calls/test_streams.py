@@ -294,6 +294,7 @@ async def test_a_call_cancelled_at_any_turn_leaves_nothing_and_keeps_the_connect
     assert connection_of(served.client) is connection
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow_cases(but="uvloop-tcp")
 @pytest.mark.parametrize("way", ["up", "down", "items_up", "items_down"])
 async def test_a_large_message_cancelled_at_any_turn_keeps_the_connection(served: Served, way: str) -> None:

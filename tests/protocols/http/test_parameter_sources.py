@@ -126,6 +126,7 @@ def inputs_of(document, path, verb):
     )
 
 
+@pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("verb", ["delete", "get"])
