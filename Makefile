@@ -34,8 +34,8 @@ test-slow: env-test ## tests that take seconds each: processes, the command line
 	@$(PYTEST) -m 'slow and not long and not integration' $(ARGS)
 test-integration: servers env-integration ## tests that need real servers, other programs or the type checkers
 	@$(PYTEST) -m 'integration and not long' $(ARGS)
-test-long: env-test ## long simulations, further seeds and floods; without ARGS, also a sample of each sim-* and faults-* target
-	@$(PYTEST) -m 'long and not integration' $(or $(ARGS),&& sh .ci/long-runs.sh)
+test-long: servers env-integration ## long simulations, further seeds and floods; without ARGS, also a sample of each sim-* and faults-* target
+	@$(PYTEST) -m long $(or $(ARGS),&& sh .ci/long-runs.sh)
 test-stalled: servers env-integration ## all tests, with their processes paused at random (Linux)
 	@$(BIN)/python tests/stalls.py -- $(BIN)/python -m pytest -m '' -n 4 --dist worksteal $(ARGS)
 test-windows: env-grpc ## Windows Python under Wine (ARGS=--short runs a sample; other ARGS go to pytest)

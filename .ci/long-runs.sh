@@ -15,7 +15,6 @@ make faults-coordinators FAILOVERS=4
 make elections KILLS=3 ARGS="--p50 1 --p99 2" # higher limits, because the machine may be busy
 make demo-consensus ARGS="--rest 0.5"
 # These come last, because they need PostgreSQL, etcd and Redis.
-make test-integration ARGS="-m 'long and integration'"
 make faults-sagas KILLS=10
 make faults-idempotency ARGS="--keys 1000 --kills 4"
 make faults-registries ROUNDS=1

@@ -57,6 +57,6 @@ jobs:
         with:
           init-shell: none
       - run: git config --global --add safe.directory '*'
-      - run: make servers env-integration test-long
+      - run: make test-long
         env:
           RPCFW_TEST_SEED: ${{ github.run_number }}
