@@ -9,14 +9,13 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
-from rpcfw._core import idempotency_keys
 from rpcfw._core.call import current_call
 from rpcfw._core.metadata import Metadata
 from rpcfw.errors import Code, ServiceError
 
 T = TypeVar("T")
 
-TRANSACTION_KEY, STEP_KEY, MESSAGE_KEY = "saga-id", idempotency_keys.STEP_KEY, "message-id"
+TRANSACTION_KEY, STEP_KEY, MESSAGE_KEY = "saga-id", "saga-step", "message-id"
 DATABASE_KEY = "saga-database"
 OUTAGE = " (outage)"
 """The end of such an `Aborted.cause`. Another field would change the contracts that declare the error."""

@@ -18,11 +18,13 @@ import msgspec
 
 from rpcfw._core.call import Call, Handler, serving
 from rpcfw._core.codec import Encoded, plan_of
+from rpcfw._core.idempotency_keys import KEY
 from rpcfw._core.interface import MethodSpec
+from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.interface.markers import Guard
 from rpcfw._core.metadata import pack_metadata
 from rpcfw._core.method_codec import codec_of
-from rpcfw._core.results import context_of, detach, encode_early
+from rpcfw._core.results import context_of, detach
 from rpcfw._core.text.logs import get_logger
 from rpcfw._server.dependencies import guard_handler
 from rpcfw._server.executors import Executors
@@ -110,13 +112,18 @@ class Participant:
     async def call(self, call: Call, step: Step, handler: Handler) -> Any:
         """Handle the call of a step or inbox method."""
         context, method = self._context_of(call, step), call.method
+        if step.kind != "inbox" and isinstance(call.metadata.get(KEY), str):
+            warn_once(
+                f"{method.path} is a step with an idempotency key, so IdempotencyCache can replay it to another saga "
+                "after it was undone; use transactions.saga(id=...) instead"
+            )
         row = self._new_row(context, "running" if step.external else "done")
         codec = codec_of(method, stored=True)
         arguments = codec.encode_arguments(call.arguments)
         decode = codec.arguments.decode  # an attempt may change its arguments
         row["arguments"] = hashlib.sha256(arguments).digest() if step.kind == "inbox" else arguments
-        sender = _sender_of(call, context) if step.kind == "inbox" else None
-        row["metadata"] = msgspec.msgpack.encode(context.metadata) if context.metadata else sender
+        if step.kind != "inbox":
+            row["metadata"] = msgspec.msgpack.encode(context.metadata) if context.metadata else None
         if step.kind in ("reservation", "after_commit"):
             row["delete_at"] = None
 
@@ -131,20 +138,16 @@ class Participant:
                     _logger.warning(
                         "%s skipped the repeated message %r, whose arguments differ", method.path, context.id
                     )
-                result = _stored_result(method, context, found)
-                if result is not None and sender and found.metadata and bytes(found.metadata) != sender:
-                    problem = f"another caller has used the message ID {context.id!r:.100}; send a unique ID"
-                    raise RpcError(Code.INVALID_ARGUMENT, f"{method.path}: {problem}")
-                return result
+                return _stored_result(method, context, found)
             if step.kind == "after_commit":
                 return None
             forget_work()
             with setting(current_connection, connection):
                 result = await handler(msgspec.structs.replace(call, arguments=decode(arguments)))
             result = detach(call, result)
-            stored = _encode_result(method, result)
-            encode_early(call, result)
-            await _seal(connection, "result = :result", context.key, "done", result=stored)
+            await _seal(
+                connection, "result = :result", context.key, "done", result=_encode_result(method, result)
+            )
             crash_point("step is to commit")
             return result
 
@@ -379,13 +382,6 @@ def _stored_result(method: MethodSpec, context: Context, row: _Row) -> Any:
     if row.state not in ("done", "completed"):
         raise _too_late(method, context)
     return _decode_result(method, row)
-
-
-def _sender_of(call: Call, context: Context) -> bytes | None:
-    """Return a digest of the user who chose a message ID. Any relay may repeat a generated ID."""
-    if not (user := call.principal) or re.fullmatch("[0-9a-f]{32}", context.id):
-        return None
-    return hashlib.sha256(ascii((user.name, user.claims.get("iss"))).encode()).digest()
 
 
 def _too_late(method: MethodSpec, context: Context) -> RpcError:

@@ -5,14 +5,12 @@ import contextlib
 import itertools
 import sqlite3
 
-import httpx
 import pytest
 import sqlalchemy
 
 import rpcfw
 from rpcfw import transactions as tx
 from rpcfw.auth import BearerToken, Login, Principal, StaticTokens
-from rpcfw.http import Http
 from rpcfw.middleware import IdempotencyCache, only_for
 from rpcfw.transactions._branches import branches_of
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
@@ -102,46 +100,19 @@ async def test_each_follow_up_has_the_login_of_its_step(transactions):
                         await client.stub(branches_of(service)).act("1", "0" * 32, step, "undo")
 
 
-async def test_a_compensated_step_runs_again_with_the_same_key(transactions):
-    stub, stock = transactions.stub(Stock).with_options(metadata={":key": "order 1"}), Stock()
-    async with transactions.serve(stock, middleware=[IdempotencyCache()]), asyncio.timeout(60):
-        with contextlib.suppress(KeyError):
-            async with transactions.saga():
-                await stub.take()
-                raise KeyError
-        await transactions.wait_idle(60)
-        async with transactions.saga():
-            await stub.take()
-    assert stock.failures == {"take": -2, "give_back": -1}
+async def test_a_chosen_key_on_a_step_is_reported(transactions, caplog):
+    stub = transactions.stub(Stock).with_options(metadata={":key": "order 1"})
+    async with transactions.serve(Stock(), middleware=[IdempotencyCache()]), transactions.saga():
+        await stub.take()
+    assert "use transactions.saga(id=...) instead" in caplog.text
 
 
-@pytest.mark.parametrize(
-    ("messages", "statuses", "runs"),
-    [
-        ([("ada", "1", "1"), ("ada", "1", "2"), ("bob", "1", "1")], [200, 200, 400], 1),
-        ([("ada", "a" * 32, "1"), ("bob", "a" * 32, "1")], [200, 200], 1),
-        ([("ada", "", "1")], [400], 0),
-        ([("ada", "1", "nan")] * 2, [500] * 2, 2),
-    ],
-    ids=["another user", "another relay", "empty ID", "result cannot be sent"],
-)
-async def test_an_inbox_only_returns_the_result_of_the_same_message(transactions, messages, statuses, runs):
-    seen = []
-
+async def test_an_inbox_rejects_an_empty_message_id(transactions):
     @rpcfw.service
     class Ledger:
         @tx.inbox()
-        async def book(self, amount: str, db=rpcfw.Depends(tx.session)) -> float:
-            seen.append(amount)
-            return float(amount)
+        async def book(self, db=rpcfw.Depends(tx.session)) -> None: ...
 
-    login = Login(StaticTokens({name: Principal(name) for name in ("ada", "bob")}))
-    server = transactions.serve(Ledger(), protocols=[http := Http()], middleware=[login])
-    async with server, httpx.AsyncClient(trust_env=False, verify=False) as web:
-        for (user, id, amount), status in zip(messages, statuses, strict=True):
-            headers = {"message-id": id, "authorization": f"Bearer {user}"}
-            reply = await web.post(
-                f"{http.endpoints[0]}/Ledger/book", json={"amount": amount}, headers=headers
-            )
-            assert reply.status_code == status
-    assert len(seen) == runs
+    async with transactions.serve(Ledger()) as server, rpcfw.connect(server.endpoint) as client:
+        with pytest.raises(rpcfw.RpcError, match="send the metadata 'message-id'"):
+            await client.stub(Ledger).with_options(metadata={"message-id": ""}).book()

@@ -26,7 +26,6 @@ from rpcfw._core.idempotency_keys import (
     MEMORY,
     PACKED_KEY,
     SPAN,
-    STEP_KEY,
     check_uncached_key,
     is_lost_call,
     is_replicated_method,
@@ -157,10 +156,6 @@ class IdempotencyCache:
                     isinstance(metadata[KEY], str) or CHOSEN in metadata
                 ):
                     call = call.with_metadata({KEY: key.hex()})
-            if STEP_KEY in metadata and any(hasattr(each, "_is_internal") for each in call.method.markers):
-                key = key_of(
-                    call, metadata, (key, metadata[STEP_KEY])
-                )  # an earlier step may have been undone
             if is_replicated_method(call.method):  # the members store its outcomes
                 return await handler(call)
             if (
