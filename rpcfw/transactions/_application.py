@@ -137,18 +137,16 @@ class Transactions:
         # Configured rate limits must reject a step before its database transaction starts.
         middleware = [*configured(Limits(), [*options.pop("middleware", ())])[1]]
         lifespans = sources_of(options.pop("lifespan", None))
-        classes, steps, implemented = {}, {}, []
+        classes, steps, with_follow_ups, implemented = {}, {}, {}, []
         for service, spec in services_of(services):
             for method in spec.methods.values():
                 if (step := method.marker(Step)) is not None:
-                    steps.update(self._participant.entries_of(service, method, step))
+                    steps.update(entries := self._participant.entries_of(service, method, step))
                     implemented.append((type(service), method.attribute, step))
                     if step.kind != "inbox":
                         classes[spec.name] = branches_of(spec.name)
-        has_login = extend_logins(
-            middleware, {path: each[0] for path, each in steps.items()}, [*classes.values()]
-        )
-        role = self._role if has_login else None
+                        with_follow_ups.update(dict.fromkeys(entries, method))
+        role = self._role if extend_logins(middleware, with_follow_ups, [*classes.values()]) else None
         branches = {name: cls(self._participant, role) for name, cls in classes.items()}
 
         @contextlib.asynccontextmanager

@@ -43,7 +43,8 @@ class Stock:
 
 @rpcfw.service
 class Admin:
-    async def reset(self) -> None: ...
+    @tx.inbox()
+    async def reset(self, db=rpcfw.Depends(tx.session)) -> None: ...
 
 
 @pytest.fixture
@@ -52,7 +53,7 @@ def transactions(tmp_path):
 
 
 async def take_and_abort(transactions, stub, stock, **options):
-    async with transactions.serve(stock, **options), asyncio.timeout(60):
+    async with transactions.serve(stock, Admin(), **options), asyncio.timeout(60):
         with pytest.raises(KeyError):
             async with transactions.saga():
                 await stub.take()
