@@ -92,6 +92,7 @@ def test_another_sequence_for_a_moment_does_no_harm(make: Make) -> None:
         assert balancer.pick(others, call) in others
 
 
+@pytest.mark.slow_cases
 def test_a_node_of_weight_0_gets_no_calls(make: Make) -> None:
     rng, clock = random.Random(SEED), Clock()
     balancer, nodes = make(random.Random(SEED), clock), fleet(0, 100, 0, 50, 0)

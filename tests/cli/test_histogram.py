@@ -38,6 +38,7 @@ SHAPES: dict[str, Callable[[random.Random], float]] = {
 }
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("count", [1, 2, 1000, 5003])
 def test_percentiles_are_exact_to_three_digits(shape: str, count: int) -> None:

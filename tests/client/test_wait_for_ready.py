@@ -78,6 +78,7 @@ async def listed(items):
     return [item async for item in items]
 
 
+@pytest.mark.slow_cases
 @TARGETS
 @virtual_time
 async def test_calls_and_streams_start_promptly_after_a_long_wait(target):

@@ -444,6 +444,7 @@ def test_each_form_of_implementation_is_checked(save, project, source):
     assert found() == {("access restricted", "BREAKING")}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("declared", "own", "levels"),
     [

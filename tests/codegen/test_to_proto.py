@@ -217,6 +217,7 @@ class People(Protocol):
 """
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "names",
     [

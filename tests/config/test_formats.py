@@ -22,6 +22,7 @@ def test_encodings_and_crlf_give_the_same_document(format, encoding):
     assert parse_document(data, "app", format) == {"city": "Zürich"}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("format", "text", "reason"),
     [

@@ -145,6 +145,7 @@ def test_a_certain_error_is_rejected(format, section, document, reason):
         Config(Shop, save(f"a.{format}", DUMP[format](document)), section=section).explain()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("sources", [["d"], ["d/a.toml", "d/{}"]])
 @pytest.mark.parametrize("table", ["database", "replica", "labels"])
 @pytest.mark.parametrize(
@@ -375,6 +376,7 @@ async def test_an_invalid_env_file_blocks_neither_other_sources_nor_a_new_worker
     assert Config(Own, path).current.size == 5
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.parametrize(
     ("file", "text", "changes"),

@@ -63,6 +63,7 @@ async def test_the_snippets_of_a_page_run_and_print_what_it_says(page: Path) -> 
     assert process.returncode == 0, said.decode()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("page", pages(), ids=name_of)
 def test_every_block_of_code_is_of_a_kind_that_is_run(page: Path) -> None:
     unknown = [

@@ -178,6 +178,7 @@ def test_the_stored_format_does_not_change():
     assert digest_of(values).hex() == "c1726b014369f6c1529f9b8830b878d6"
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "row",
     [

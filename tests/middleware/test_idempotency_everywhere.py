@@ -278,6 +278,7 @@ async def get_tenant(call: rpcfw.Call) -> str:
     return call.metadata["tenant"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("scope", [None, get_tenant, lambda call: call.metadata["tenant"]])
 async def test_callers_that_a_dependency_identifies_need_a_scope(scope, caplog):
     @rpcfw.service("Shop")

@@ -206,6 +206,7 @@ def alone(name, disk):
     return Member(address(name), Words(), SimStorage(disk), voters=[address(name)])
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("then", ["old", "new", "third"])
 def test_an_interrupted_move_continues_at_any_address(then):
     async def scenario(simulation):

@@ -39,6 +39,7 @@ async def outcome(member, command):
     return (await asyncio.gather(member.propose(command), return_exceptions=True))[0]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("failing", [[0], [1], [0, 1], [1, 2]])
 def test_the_member_whose_outcome_differs_from_the_majority_stops(failing, caplog):
     async def scenario(simulation):

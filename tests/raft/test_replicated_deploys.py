@@ -191,7 +191,6 @@ async def test_members_with_different_initial_states_reject_calls(cluster):
     assert (await cluster.view())[0] == 0
 
 
-@pytest.mark.slow
 @simulated(3, options=raft.MemberOptions(compact_after_bytes=200))
 async def test_a_value_that_cannot_be_saved_stops_neither_calls_nor_deployments(cluster):
     await cluster.deploy(version())
@@ -340,7 +339,6 @@ async def test_a_limit_does_not_apply_to_calls_between_members(cluster):
     assert (await cluster.view())[0] == 60
 
 
-@pytest.mark.slow
 @simulated(3)
 async def test_a_wrong_replay_is_not_backed_up(cluster):
     await cluster.deploy(version())

@@ -63,6 +63,7 @@ async def command_line(stubs, address, metadata):
     return int(result.stdout)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("add", [generated, blocking, generic, command_line])
 async def test_a_command_whose_reply_is_lost_is_retried_and_applied_once(tmp_path, add):
     stubs, address = {}, free_url()

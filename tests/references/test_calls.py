@@ -43,6 +43,7 @@ async def pair(request):
             yield local, files.kept
 
 
+@pytest.mark.slow_cases
 async def test_every_call_kind_works(pair):
     local, (proxy,) = pair
     assert await proxy.read() == "local"

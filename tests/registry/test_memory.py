@@ -38,6 +38,7 @@ class MemoryPlace:
         self._store.start()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("forgets", [False, True], ids=["keeps", "forgets"])
 @pytest.mark.parametrize("check", registry_contract.ALL, ids=registry_contract.name_of)
 async def test_contract(check: Check[Store], forgets: bool, virtual_clock: VirtualClock) -> None:

@@ -75,6 +75,7 @@ async def first_error(stub: Any, where: str, what: str) -> RpcError:
     return caught.value
 
 
+@pytest.mark.slow_cases
 @pytest.mark.both_loops
 @pytest.mark.parametrize("remembering", [False, True], ids=["plain", "in a task of a middleware"])
 @pytest.mark.parametrize("where", ["in_thread", "inline", "on_loop", "stream"])

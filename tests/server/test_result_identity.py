@@ -44,6 +44,7 @@ HOLDERS = [
 ]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("outer", "inner"), [*itertools.product(HOLDERS, repeat=2)])
 async def test_a_batch_copies_a_buffer_in_a_part_that_its_results_share(outer, inner):
     buffer = np.ones(1)

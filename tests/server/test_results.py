@@ -177,6 +177,7 @@ def only_rows(handler):
     return handle
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("flushes", "expires", "middleware"),
     [
@@ -292,6 +293,7 @@ class Computed:
         self._values = source
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("holder", [Computed, lambda values: types.SimpleNamespace(values=values)])
 @pytest.mark.parametrize("view", [lambda values: values, iter])
 @pytest.mark.parametrize("buffer", [list, collections.UserList, lambda values: array.array("i", values)])

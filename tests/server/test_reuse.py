@@ -34,6 +34,7 @@ async def ask(protocol):
         return (await client.post(url + path, json=body)).raise_for_status().text
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("listen", [None, "127.0.0.1:0"])
 @pytest.mark.parametrize("kind", PROTOCOLS)
 async def test_servers_that_share_a_protocol_object_serve_their_own_services(kind, listen):
@@ -56,6 +57,7 @@ async def test_servers_that_run_in_turn_use_the_protocol_object_itself(kind):
             assert server.protocols == (shared,)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("taken", ["native", "protocol"])
 @pytest.mark.parametrize("kind", PROTOCOLS)
 async def test_a_server_starts_after_a_failed_start(kind, taken):

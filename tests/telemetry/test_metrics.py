@@ -264,6 +264,7 @@ async def test_what_is_counted_quickly_is_what_observers_are_told(place: Place, 
     assert len(seen(told)) > 10
 
 
+@pytest.mark.slow_cases
 @pytest.mark.both_loops
 @pytest.mark.parametrize("traced", [None, 0, 0.5, 1])
 async def test_a_client_counts_each_call_once_whatever_becomes_of_it(

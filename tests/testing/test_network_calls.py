@@ -117,6 +117,7 @@ def served(
     return simulate(play, conditions, seed=seed)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("number", range(10))
 def test_calls_of_every_kind_succeed_through_loss_and_delay(number: int) -> None:
     async def scenario(cluster: Cluster) -> None:

@@ -172,6 +172,7 @@ def test_a_skip_within_a_seed_skips_the_test(session: Session) -> None:
     result.assert_outcomes(skipped=1)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("mark", "takes", "problem"),
     [

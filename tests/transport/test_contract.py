@@ -68,6 +68,7 @@ async def test_what_is_written_while_being_connected_arrives_first(meeting: Meet
     assert await (await meeting.accept()).until_received(12) == b"first second"
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("vectored", [False, True])
 async def test_a_paused_receiver_stops_the_writer_until_it_resumes(vectored: bool, meeting: Meeting) -> None:
     client, server = await meeting.pair()

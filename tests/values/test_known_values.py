@@ -103,6 +103,7 @@ class Reading:
     change: Change | None = None
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "sent", [Price(cents=20_000), StoredPrice(cents=20_000), PriceRow(), {"cents": 20_000}]
 )
@@ -320,6 +321,7 @@ async def test_a_secret_in_an_argument_keeps_its_value_in_a_plain_field(declared
     assert [each.name for each in received] == ["hunter2"] * 2
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("declared", "sent", "message"),
     [
@@ -761,6 +763,7 @@ class File:
     data: pydantic.Base64Bytes
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "serializer",
     [

@@ -49,6 +49,7 @@ async def test_a_timeout_names_its_rule_but_not_if_the_call_has_its_own():
             assert caught.value.details.get("rule") == rule
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("enabled", "abcd")
 @virtual_time
 async def test_a_subset_grows_until_it_has_a_permitted_instance(enabled):

@@ -49,6 +49,7 @@ async def test_changed_and_removed_rules_take_effect(observed):
         assert await spread(stub) == {"a": 15, "b": 15}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("balancer", [None, SmoothWeighted, lambda: ConsistentHash(by_metadata("user"))])
 @virtual_time
 async def test_weights_divide_the_calls(balancer):

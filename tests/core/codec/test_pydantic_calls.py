@@ -171,6 +171,7 @@ TREE = Tree(
 )
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("declared", "value"),
     [

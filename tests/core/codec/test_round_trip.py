@@ -58,6 +58,7 @@ def test_a_value_arrives_from_any_buffer_in_arguments_and_in_items(declared: Any
     assert items.decode(memoryview(batch)) == [value, value]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("declared", [declared for declared, _ in VALUES], ids=lambda value: str(value)[:50])
 def test_the_interface_lets_pass_what_the_tests_here_send(declared: Any) -> None:
     assert schema_of(declared)["type"]["kind"]
@@ -78,6 +79,7 @@ def accepted() -> Iterator[Any]:
         yield declared
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("declared", list(accepted()), ids=lambda value: str(value)[:50])
 def test_what_the_interface_lets_pass_the_codec_can_carry(declared: Any) -> None:
     assert plan_of(declared).type is not None or declared is None

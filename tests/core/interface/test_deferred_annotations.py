@@ -59,6 +59,7 @@ MESSAGES = {
 }
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("head", MESSAGES.values(), ids=MESSAGES)
 @pytest.mark.parametrize("price", ["Decimal", "Decimal | None", "list[Decimal] | Decimal"])
 async def test_a_message_may_name_itself_and_a_type_checking_import(load, rpcfw_memory, head, price):

@@ -337,6 +337,7 @@ def behind_a_large_cache(function):
     return run
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "decorator", [staticmethod, classmethod, in_a_helper, in_a_global, in_a_class, behind_a_large_cache]
 )
@@ -476,6 +477,7 @@ class InSlot:
     __init__, __get__, __call__ = AsObject.__init__, AsObject.__get__, AsObject.__call__
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("outer", [without_wraps, in_a_class])
 @pytest.mark.parametrize(
     "inner", [without_wraps, in_a_helper, in_a_global, InSlot, functools.partial, functools.cache]

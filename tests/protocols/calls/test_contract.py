@@ -59,6 +59,7 @@ async def test_a_declared_error_arrives_as_itself_with_its_fields(served: Served
     assert got == BEFORE_THE_STEP[kind]
 
 
+@pytest.mark.slow_cases
 @each_kind
 async def test_an_undeclared_error_tells_its_name_and_keeps_its_text_on_the_server(
     served: Served, kind: CallKind
@@ -306,6 +307,7 @@ async def test_large_payloads_do_not_mix(served: Served) -> None:
     assert await asyncio.gather(*map(served.stub.blob, blobs)) == blobs
 
 
+@pytest.mark.slow_cases
 async def test_small_calls_overtake_a_large_one(served: Served) -> None:
     order: list[str] = []
 
@@ -393,6 +395,7 @@ async def test_one_way_calls_do_not_wait_and_are_done_in_order(served: Served) -
     assert served.service.told == [str(number) for number in range(100)]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("size", [10, 5 * MB])
 async def test_a_one_way_call_arrives_though_its_client_closes_at_once(place: Place, size: int) -> None:
     service = Service()
@@ -445,6 +448,7 @@ async def test_computing_code_runs_in_a_process_of_its_own(here: Place) -> None:
 # ---------------------------------------------------------------------------------------------- who calls whom
 
 
+@pytest.mark.slow_cases
 async def test_handlers_and_middleware_see_the_call(place: Place) -> None:
     seen: list[tuple[str, str, float, bool]] = []
 

@@ -94,6 +94,7 @@ STACKS: dict[str, list[Middleware]] = {
 }
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("cluster", [None, ClusterOptions()], ids=["single", "cluster"])
 @pytest.mark.parametrize("stack", STACKS)
 def test_a_limit_on_each_item_cuts_no_stream_short(stack: str, cluster: ClusterOptions | None) -> None:

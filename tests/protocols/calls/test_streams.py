@@ -31,6 +31,7 @@ async def standing_still(served: Served, what: str) -> int:
     return before
 
 
+@pytest.mark.slow_cases
 async def test_a_slow_consumer_stops_the_producer_and_no_other_call(served: Served) -> None:
     size = 1000
     stream = served.stub.flood(size)

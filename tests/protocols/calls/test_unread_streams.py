@@ -59,6 +59,7 @@ async def collect() -> None:
 # ---------------------------------------------------------------------------------------------- never begun
 
 
+@pytest.mark.slow_cases
 @WAY
 async def test_a_stream_dropped_before_it_was_begun_is_given_up_on_both_sides(
     served: Served, place: Place, kind: CallKind
@@ -174,6 +175,7 @@ def test_a_stream_dropped_between_two_runs_of_its_loop_is_given_up_on_both_sides
 # ---------------------------------------------------------------------------------------------- half read
 
 
+@pytest.mark.slow_cases
 @WAY
 async def test_a_stream_dropped_half_read_is_given_up_on_both_sides(served: Served, kind: CallKind) -> None:
     source = Source()

@@ -47,6 +47,7 @@ REQUESTS = {  # the body, the headers, and the status
 }
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("name", REQUESTS)
 @virtual_time
 async def test_a_bad_request_affects_only_its_own_call(name):

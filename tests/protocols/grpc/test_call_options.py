@@ -112,6 +112,7 @@ async def test_a_long_timeout_is_not_shortened(url, timeout_s):
             assert await listed(stub.produce(1))
 
 
+@pytest.mark.slow_cases
 @both_protocols
 @pytest.mark.parametrize("cluster", [None, rpcfw.ClusterOptions()])
 @pytest.mark.parametrize("default", [False, True])

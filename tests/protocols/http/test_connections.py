@@ -296,6 +296,7 @@ async def test_context_variables_do_not_leak_into_later_requests(sockets):
             assert [(await connection.response()).json() for _ in range(count)] == ["unset"] * count
 
 
+@pytest.mark.slow_cases
 @pytest.mark.both_loops
 @pytest.mark.parametrize(
     "data",

@@ -110,6 +110,7 @@ async def test_a_validation_error_names_the_field_but_no_secret(declared, body, 
     assert b"hunter2" not in response.body
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("declared", [str, float, User])
 @pytest.mark.parametrize(
     "body",

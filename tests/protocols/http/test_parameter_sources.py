@@ -315,6 +315,7 @@ async def test_an_unknown_name_keeps_the_default_of_a_query_model(model):
         assert "[]" in (await site.ask("GET /1?a=%7B%7D")).json()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("model", "query", "fields"),
     [

@@ -107,6 +107,7 @@ def test_settings_that_would_not_protect_the_server_are_rejected(options, proble
         rpcfw.serve(Site(), protocols=[Grpc(), Http(**options)])
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "trusted", [[], ["10.0.0.0/8", "unix"], ["127.0.0.1", "10.0.0.0/8"], ["*", "10.0.0.0/8"]]
 )

@@ -90,6 +90,7 @@ async def web(request):
             yield client
 
 
+@pytest.mark.slow_cases
 async def test_a_call_and_its_replays_have_the_handlers_status_and_headers(web):
     for status in (201, 204, 205, 302, 304, 404):
         request = web.build_request(

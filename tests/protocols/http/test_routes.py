@@ -68,6 +68,7 @@ async def test_parameters_come_from_the_path_the_query_and_the_body(target, body
     assert (response.status, response.json()) == (status, result)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("target", "body", "status", "field"),
     [

@@ -206,6 +206,7 @@ def test_a_value_that_protobuf_cannot_carry_is_rejected(declared, value, problem
         echo(declared).encode_request((value,))
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("declared", "fields", "problem"),
     [

@@ -244,6 +244,7 @@ class Greeter:
         return self.name
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("scheme", ["tcp", "tls", "grpc"])
 @pytest.mark.parametrize("state", [{}, {"serving": True, "terminating": True}])
 async def test_calls_stay_in_the_zone_until_its_pod_is_not_ready(kube, scheme, state, tmp_path):

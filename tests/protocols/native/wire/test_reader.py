@@ -244,6 +244,7 @@ def _many(kind: int) -> Callable[[int], bytes]:
     return lambda count: b"".join(frame(kind, 0, 0, stream, 0, b"") for stream in range(1, count))
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("make", [_many(REPLY), _many(ITEMS), lambda count: chunk(1, 9, b"") * count])
 def test_many_tiny_frames_take_no_memory_beyond_their_own(make: Callable[[int], bytes]) -> None:
     reader = made()
