@@ -10,6 +10,8 @@ import math
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+import msgspec
+
 from rpcfw._client.rules import ClientView
 from rpcfw._core.call import Call, Handler, RuledCall, serving
 from rpcfw._core.call_route import CallRoute
@@ -148,12 +150,10 @@ class Subscription:
     async def _send_when_ready(self, handler: Handler, call: Call, *, sets_timeout: bool) -> Any:
         self.start()
         if (follower := self._follower) is not None:
-            # Leave half of the time for the call itself, in case the store is down.
-            await follower.wait(call.remaining_s(asyncio.get_running_loop()) / 2)
+            call = await _wait_for_rules(follower, call)
             if follower.is_ready:
                 return await self._send(handler, call, sets_timeout=sets_timeout)
-            follower.report_early_call()
-            self._compile(follower.rules)  # the sources that have answered
+            self._compile(follower.rules)  # earlier rules, for the sources that have not answered
             if self._rules_of(call.method.service, call.method.name, follower.rules):
                 return await self._apply(handler, call, follower.rules, sets_timeout=sets_timeout)
         return await handler(self._attach(call, _MethodRules(None, None, None), sets_timeout=False))
@@ -162,8 +162,7 @@ class Subscription:
         deadline, route = call.deadline, call.route
         if sets_timeout and rules.timeout is not None:
             timeout_s, target = rules.timeout
-            origin = serving()
-            inherited = math.inf if origin is None or origin.is_over else origin.deadline
+            inherited = _inherited_deadline()
             deadline = min(asyncio.get_running_loop().time() + timeout_s, inherited)
             if deadline != inherited:
                 note(call, f"{target} timeout_s: {timeout_s:g}")
@@ -214,6 +213,26 @@ def log_unmatched(found: dict[RuleKey, str]) -> None:
     """Log a warning for each rule that matches nothing."""
     for rule, reason in found.items():
         logger.warning("the rule %r matches nothing: %s", " ".join(filter(None, rule)), reason)
+
+
+def _inherited_deadline() -> float:
+    origin = serving()
+    return math.inf if origin is None or origin.is_over else origin.deadline
+
+
+async def _wait_for_rules(follower: Follower, call: Call) -> Call:
+    """Wait as `async with` on the client would have, and return the call with a timeout that starts afterwards."""
+    loop = asyncio.get_running_loop()
+    if follower.has_earlier_rules:
+        # Leave half of the time for the call itself, in case the store is down.
+        await follower.wait(call.remaining_s(loop) / 2)
+        return call
+    began, inherited = loop.time(), _inherited_deadline()
+    await follower.wait(inherited - began)
+    if not follower.is_ready:
+        message = f"{call.method.path}: the deadline expired before the traffic rules arrived"
+        raise RpcError(Code.DEADLINE_EXCEEDED, message, executed=False)
+    return msgspec.structs.replace(call, deadline=min(call.deadline + loop.time() - began, inherited))
 
 
 async def _send_to_sole(handler: Handler, routing: Routing, view: ClientView, call: Any) -> Any:

@@ -77,7 +77,7 @@ class Follower:
         self._on_change = on_change
         self.rules = Rules()
         self._combine()
-        self.is_ready = self._has_early_call = False
+        self.is_ready = False
         self.users = 0
         self._on_end = on_end
         self._ready: asyncio.Future[None] = loop.create_future()
@@ -86,18 +86,14 @@ class Follower:
         self._task = loop.create_task(self._run(sources, given), name="rpcfw rules", context=context)
         self._task.add_done_callback(self._ended)
 
+    @property
+    def has_earlier_rules(self) -> bool:
+        """Whether a local copy or an earlier client provides rules for each source that has not been read."""
+        return all(self._good[index] for index in self._unread)
+
     async def wait(self, timeout_s: float = FIRST_READ_S) -> None:
         """Wait until `is_ready` is true, or the timeout expires."""
         await asyncio.wait([self._ready], timeout=min(max(timeout_s, 0.0), 2 * FIRST_READ_S))
-
-    def report_early_call(self) -> None:
-        """Log once that a call could not wait for all sources."""
-        if not self._has_early_call:
-            self._has_early_call = True
-            logger.warning(
-                "sending calls before the traffic rules of %s have arrived; add cache=FOLDER to the URL",
-                ", ".join(self._layers[index][0] for index in self._unread),
-            )
 
     async def release(self) -> None:
         """Remove one user. After the last one, close the sources."""

@@ -106,6 +106,15 @@ async def fleet(store, *names, **options):
         yield client.stub(Stock), services, client
 
 
+@contextlib.asynccontextmanager
+async def closing(resource):
+    """Close a client or a source after the block, without entering it."""
+    try:
+        yield resource
+    finally:
+        await resource.close()
+
+
 async def spread(stub, count=30):
     """Count which servers answer. Every fifth call is a stream."""
     return collections.Counter(

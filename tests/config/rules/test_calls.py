@@ -9,10 +9,11 @@ import pytest
 import rpcfw
 import rpcfw.blocking
 from rpcfw.config import ConfigError, TrafficRules
+from rpcfw.config.rules import follower
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from rpcfw.middleware import only_for
-from tests.config.rules.fleet import Stock, Store, Warehouse, connect, fleet, serve, spread
+from tests.config.rules.fleet import Stock, Store, Warehouse, closing, connect, fleet, serve, spread
 from tests.protocols.calls.virtual import virtual_time
 
 
@@ -114,6 +115,59 @@ async def test_first_call_waits_for_a_slow_store():
     await (store := Store(delay_s=0.7)).set("timeout_s", 60)
     async with fleet(store, "a") as (stub, _, _):
         assert await stub.left_s() == about(60)
+
+
+@pytest.mark.parametrize(("delay_s", "names"), [(0.7, {"b"}), (math.inf, {"a", "b"})])
+@virtual_time
+async def test_calls_wait_for_the_rules_without_async_with(delay_s, names):
+    await (store := Store(delay_s)).set("disabled", True, "mem://a")
+    async with serve(Warehouse("a"), listen="mem://a"), serve(Warehouse("b"), listen="mem://b"):
+        client = connect("mem://a", "mem://b", rules=TrafficRules(store), timeout_s=0.2)
+        async with closing(client):
+            stub = client.stub(Stock)
+            left_s, *replies = await asyncio.gather(stub.left_s(), *(stub.name() for _ in range(20)))
+    assert left_s == about(0.2)
+    assert {*replies} <= names
+
+
+@virtual_time
+async def test_a_call_is_not_sent_if_its_inherited_deadline_precedes_the_rules():
+    class Front(Warehouse):
+        async def name(self) -> str:
+            return await inner.stub(Stock).name()
+
+    async with (
+        serve(back := Warehouse("a"), listen="mem://a"),
+        closing(connect("mem://a", rules=TrafficRules(Store(delay_s=0.7)))) as inner,
+        serve(Front(""), listen="mem://front"),
+        connect("mem://front", timeout_s=0.2) as client,
+    ):
+        with pytest.raises(rpcfw.RpcError) as raised:
+            await client.stub(Stock).name()
+        await asyncio.sleep(1)
+    assert (raised.value.code, back.calls) == (rpcfw.Code.DEADLINE_EXCEEDED, 0)
+
+
+@virtual_time
+async def test_a_call_does_not_exceed_its_timeout_if_earlier_rules_are_available():
+    await (store := Store()).set("retries", 1)
+    rules = TrafficRules(store)
+    async with serve(Warehouse("a"), listen="mem://a"):
+        async with connect("mem://a", rules=rules):
+            store.delay_s = math.inf
+        async with closing(connect("mem://a", rules=rules, timeout_s=0.2)) as client:
+            assert await client.stub(Stock).left_s() == about(0.1)
+
+
+async def test_a_blocking_client_waits_for_the_rules(monkeypatch):
+    def call():
+        with rpcfw.blocking.connect(server.endpoint, rules=TrafficRules(store), timeout_s=0.2) as client:
+            return client.stub(Stock).left_s()
+
+    monkeypatch.setattr(follower, "FIRST_READ_S", 60)
+    await (store := Store(delay_s=0.3)).set("timeout_s", 600)
+    async with serve(Warehouse("a")) as server:
+        assert await asyncio.to_thread(call) > 500
 
 
 @pytest.mark.parametrize("timeout_s", [0.2, None])

@@ -179,14 +179,14 @@ async def test_an_edit_does_not_turn_a_route_into_a_preview(percent):
 
 
 @virtual_time
-async def test_first_calls_follow_slow_rules_or_say_that_they_do_not(caplog):
+async def test_first_calls_follow_slow_rules(caplog):
     await (store := Store(delay_s=1)).set("disabled", True, "mem://b")
     async with fleet(store, "a", "b", timeout_s=0.2) as (stub, _, _):
         assert (await spread(stub), caplog.text) == ({"a": 30}, "")
         lazy = connect("mem://a", "mem://b", rules=TrafficRules(store), timeout_s=0.2)
-        await asyncio.gather(*(lazy.stub(Stock).name() for _ in range(3)))
+        names = await asyncio.gather(*(lazy.stub(Stock).name() for _ in range(30)))
         await lazy.close()
-    assert caplog.text.count("before the traffic rules of store have arrived") == 1
+    assert ({*names}, caplog.text) == ({"a"}, "")
 
 
 @virtual_time
