@@ -130,8 +130,11 @@ class DiskSource:
     async def close(self) -> None:
         """Do nothing, because no file stays open."""
 
-    def _is_blank(self) -> bool:
-        return self._path.is_file() and not _read_or_describe(self._path).data.strip()
+    def _absence(self) -> str:
+        """Return "missing" or "empty" if the file has no contents, and otherwise an empty string."""
+        if not self._path.exists():
+            return "missing"
+        return "empty" if self._path.is_file() and not _read_or_describe(self._path).data.strip() else ""
 
     def _size_of_lines(self) -> int:
         """Return the size of a file that ends with a line break, and otherwise 0."""

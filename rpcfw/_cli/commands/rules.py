@@ -105,6 +105,9 @@ def set_(  # noqa: PLR0913  # one per option
     ],
     *,
     key: Key = None,
+    no_create: Annotated[
+        bool, typer.Option("--no-create", help="Fail if SOURCE is missing or empty.")
+    ] = False,
     author: Author = "",
     servers: Servers = None,
     timeout: TimeoutOption = 10.0,
@@ -116,7 +119,9 @@ def set_(  # noqa: PLR0913  # one per option
     from rpcfw.config.rules.model import METHOD_RULES
 
     async def write(opened: Source) -> tuple[dict[str, Any], RuleKey]:
-        document, was_empty = await peek(opened), getattr(opened, "_is_blank", bool)()
+        document, was_empty = await peek(opened), getattr(opened, "_absence", str)() == "empty"
+        if no_create and not document:
+            raise CommandError(f"{opened.name} is missing or empty; restore it, or omit --no-create")
         rule = await set_rule(opened, target, kind, value, key, author=author)
         if was_empty and not document:
             say(f"{opened.name} was empty; processes that kept its earlier contents now discard them")

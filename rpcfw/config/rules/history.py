@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import time
 from collections.abc import AsyncIterator, Callable
 from typing import Any
@@ -15,11 +16,13 @@ from typing import Any
 import msgspec
 
 from rpcfw._core.text.logs import get_logger
+from rpcfw.config.copies import Copy
 from rpcfw.config.files import DiskSource
 from rpcfw.config.rules.document import stored_rules
 from rpcfw.config.rules.matching import RuleKey
 from rpcfw.config.source import ConfigError, Source
 from rpcfw.config.stores.store import StoreSource
+from rpcfw.registry.remote import StoreUnavailable
 
 log = get_logger("rpcfw.rules")
 
@@ -103,8 +106,8 @@ async def read_history(source: Source) -> list[Change]:
     history = _parse(stored := await peek(place), place)
     if stored:
         with contextlib.suppress(ConfigError):  # the source may be broken, or this user may only read
-            if not await _damage(source, place):
-                history.notice(stored_rules(await source.read(), source))
+            if not await _damage(source, place, document := await source.read()):
+                history.notice(stored_rules(document, source))
             if history.last_id != stored.get("last_id") and not await _swap(place, stored, history):
                 history = _parse(await peek(place), place)
     return history.changes
@@ -131,10 +134,9 @@ async def update_recorded(source: Source, edit: Edit, author: str) -> None:
 
     if change(document := await peek(source)) == document:
         return None
-    if not (document and getattr(source, "_is_blank", bool)()) and (damage := await _damage(source, place)):
-        raise ConfigError(source.name, "", f"processes keep its rules, because the file {damage}")
-    is_announced, lost = False, list[str]()
-    is_missing = not document and isinstance(source, DiskSource) and not source._path.exists()
+    if damage := await _damage(source, place, document):
+        raise ConfigError(source.name, "", f"processes keep its rules, because the {damage}")
+    is_announced = False
     async with _optional(place, source):
         while not is_announced:
             history = _parse(stored := await peek(place), place)
@@ -142,14 +144,10 @@ async def update_recorded(source: Source, edit: Edit, author: str) -> None:
                 await asyncio.sleep(0.02)
                 continue
             change(document := await peek(source))
-            lost = [" ".join(filter(None, rule)) for rule, _ in history.rules or ()] if is_missing else []
             history.notice(stored_rules(document, source))
             own.id, own.time, history.announced = history.last_id, time.time(), own
             is_announced = await _swap(place, stored, history)
     await source.update(change)
-    if lost:
-        message = "%s was missing, so processes now discard %s; see rpcfw rules history to undo that"
-        log.warning(message, source.name, ", ".join(lost))
     if is_announced:
         async with _optional(place, source):
             await place.update(confirm)
@@ -169,16 +167,34 @@ async def peek(source: Source) -> dict[str, Any]:
     return found
 
 
-async def _damage(source: Source, place: Source) -> str:
-    """Describe the damage if a file was emptied or cut since its last edit. Its readers ignore such a version."""
-    if isinstance(source, DiskSource):
+async def _damage(source: Source, place: Source, document: dict[str, Any]) -> str:
+    """Describe the damage if a source is known to be lost, emptied or cut. Its readers ignore such a version.
+
+    `document` is the result of reading the source. It is not empty if this process has retained a lost version.
+    """
+    if isinstance(source, StoreSource):
+        if not document and await _is_retained(source, place):
+            return "key has disappeared; write it again, or set it to an empty string"
+    elif isinstance(source, DiskSource):
         with contextlib.suppress(ConfigError):
             history = _parse(await peek(place), place)
-            if source._is_blank():
-                return "is empty; restore it, or clear it with a comment or {}" if history.rules else ""
+            if state := source._absence():
+                fix = "restore it, or clear it with a comment or {}"
+                return f"file is {state}; {fix}" if history.rules and not document else ""
             if source._is_shorter(history.size):
-                return "looks truncated; restore it, or end it with a line break"
+                return "file looks truncated; restore it, or end it with a line break"
     return ""
+
+
+async def _is_retained(source: StoreSource, place: Source) -> bool:
+    """Return whether a key is missing, and its history or a local copy shows that readers keep its rules."""
+    with contextlib.suppress(ConfigError, StoreUnavailable):
+        if await source._get() is not None:
+            return False
+        if Copy(source, "rules").restore(copy.copy(source)):  # an edit must not start from a stale copy
+            return True
+        return source._can_evict and bool(_parse(await peek(place), place).rules)
+    return False
 
 
 async def _swap(place: Source, expected: dict[str, Any], history: _History) -> bool:

@@ -28,6 +28,7 @@ class RedisSource(StoreSource):
     """The document at a URL such as `redis://host:6379/0/shop/config.json`, whose key is `shop/config.json`."""
 
     _check_s = POLL_S
+    _can_evict = True  # an eviction, or a quick restart without persistence, looks like a deletion
 
     def __init__(self, url: str, key: str, server: RedisServer) -> None:
         super().__init__(url, key)
@@ -61,6 +62,3 @@ class RedisSource(StoreSource):
 
     def _start_watching(self) -> list[asyncio.Task[None]]:
         return self._server.follow_sentinels(self._notify, new_rng())
-
-    async def _was_deleted(self) -> bool:
-        return False  # an eviction, or a quick restart without persistence, looks the same

@@ -61,6 +61,8 @@ class StoreSource(abc.ABC):
 
     _check_s = 5.0
     """The interval between checks while the store is available."""
+    _can_evict = False
+    """Whether the store can lose one key and keep the others."""
 
     def __init__(self, url: str, key: str) -> None:
         self.name = without_password(url)
@@ -180,7 +182,7 @@ class StoreSource(abc.ABC):
 
     async def _was_deleted(self) -> bool:
         """Return whether the missing key was deleted on purpose, rather than lost with the store's data."""
-        return not self._had_outage
+        return not (self._had_outage or self._can_evict)
 
     def _parse(self, stored: Stored | None) -> dict[str, Any]:
         if stored is None:

@@ -130,6 +130,16 @@ def test_set_says_when_it_creates_a_source(tmp_path):
     assert not rules("set", tmp_path / "new.toml", "shop.Orders retries 2").stderr
 
 
+def test_no_create_requires_a_source_with_contents(tmp_path):
+    path, line = tmp_path / "rules.toml", "shop.Orders retries 1 --no-create"
+    assert "is missing or empty" in rules("set", path, line).stderr
+    assert not [*tmp_path.iterdir()]
+    path.touch()
+    assert (rules("set", path, line).exit_code, path.read_text()) == (1, "")
+    path.write_text("name = 'shop'\n")
+    assert rules("set", path, line).exit_code == 0
+
+
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("invalid", ["timeot = 1", "timeout_s = nan", "retries = 2026-01-01", "weight = 3"])
 def test_an_invalid_rule_and_an_unwritable_history_do_not_block_a_rollback(path, invalid):

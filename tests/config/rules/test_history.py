@@ -7,12 +7,13 @@ import uuid
 
 import pytest
 
-from rpcfw.config import ConfigError
+from rpcfw.config import ConfigError, TrafficRules
 from rpcfw.config.opening import open_source
 from rpcfw.config.rules import history
 from rpcfw.config.rules.editing import StaleRule, list_rules, read_rules, set_rule, undo_change, unset_rule
 from rpcfw.config.rules.history import BY_HAND, read_history
-from tests.config.rules.fleet import SERVICE, Store
+from tests.config.rules.fleet import SERVICE, Store, closing
+from tests.config.test_stores import Store as Server
 from tests.registry.servers import Etcd, Redis, ZooKeeper, owned
 
 STORES = {"etcd": Etcd, "redis": Redis, "zookeeper": ZooKeeper}
@@ -209,8 +210,41 @@ async def test_cut_settings_block_an_edit_but_a_file_without_a_final_line_break_
         await set_rule(open_source(path), SERVICE, "retries", 2)
 
 
-async def test_an_edit_of_a_deleted_file_names_the_rules_that_it_discards(tmp_path, caplog):
-    await set_rule(open_source(path := tmp_path / "rules.toml"), SERVICE, "retries", 1)
+async def test_an_edit_of_a_deleted_file_keeps_its_rules_or_fails(tmp_path):
+    await set_rule(reader := open_source(path := tmp_path / "rules.toml"), SERVICE, "retries", 1)
+    await reader.read()
     path.unlink()
-    await set_rule(open_source(path), SERVICE, "timeout_s", 1)
-    assert "now discard shop.Stock retries" in caplog.text
+    with pytest.raises(ConfigError, match="processes keep its rules, because the file is missing"):
+        await set_rule(open_source(path), SERVICE, "timeout_s", 1)
+    assert not path.exists()
+    await set_rule(reader, SERVICE, "timeout_s", 1)
+    assert len(list_rules(await read_rules(reader))) == 2
+    path.write_text("# cleared\n")
+    await set_rule(open_source(path), SERVICE, "force", True)
+    assert [rule.kind for rule in list_rules(await read_rules(open_source(path)))] == ["force"]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("scheme", STORES)
+@pytest.mark.parametrize("loss", ["key", "all", "all, with a cache"])
+async def test_an_edit_of_a_missing_key_fails_if_processes_are_known_to_keep_it(
+    servers, scheme, loss, tmp_path
+):
+    await servers[scheme].start()
+    server, key = Server(scheme, servers[scheme]), f"x{uuid.uuid4().hex}/rules.json"
+    url = server.url(key, f"?cache={tmp_path}" if "cache" in loss else "")
+    async with closing(open_source(url)) as source:
+        await set_rule(source, SERVICE, "retries", 1)
+    async with TrafficRules(url).server_lifespan():
+        pass
+    for each in [key] if loss == "key" else [key, f"{key}.history"]:
+        await server.write(None, each)
+    async with closing(open_source(url)) as source:
+        if "cache" in loss or (loss, scheme) == ("key", "redis"):
+            await read_history(source)
+            with pytest.raises(ConfigError, match="processes keep its rules, because the key"):
+                await set_rule(source, SERVICE, "timeout_s", 1)
+            assert await source.read() == {}
+            await server.write(b"", key)
+        await set_rule(source, SERVICE, "timeout_s", 1)
+        assert [rule.kind for rule in list_rules(await read_rules(source))] == ["timeout_s"]
