@@ -201,7 +201,8 @@ def _lines(headers: Headers) -> str:
 @functools.lru_cache(maxsize=32)
 def _head_lines(status: int, headers: Headers, unix_time: float | None) -> bytes:
     line = _STATUS_LINES.get(status) or f"HTTP/1.1 {status} \r\n"
-    return f"{line}{_date_line(unix_time)}x-content-type-options: nosniff\r\n{_lines(headers)}".encode()
+    date = "" if "date" in dict(headers) else _date_line(unix_time)
+    return f"{line}{date}x-content-type-options: nosniff\r\n{_lines(headers)}".encode()
 
 
 @functools.lru_cache(maxsize=1)

@@ -63,6 +63,20 @@ async def test_repeated_metadata_travels_in_both_directions(url):
         assert await stub.rows([Row(replied["tag"], [replied["tag"]])]) == 1
 
 
+@virtual_time
+async def test_a_callers_user_agent_replaces_the_default():
+    async def action():
+        return rpcfw.current_call().metadata["user-agent"]
+
+    async with (
+        served(action) as setup,
+        rpcfw.connect("mem://lab?protocol=grpc", transports=setup.transports) as client,
+    ):
+        for metadata in ({"user-agent": "shop/1"}, {"user-agent": "shop/1"}, {}, {"tag": "a"}):
+            stub = rpcfw.with_options(client.stub(Lab), metadata=metadata)
+            assert await stub.act() == metadata.get("user-agent", "rpcfw")
+
+
 @pytest.mark.parametrize(
     ("name", "count"), [("a-bin", 1000), ("a" * 4000 + "-bin", 900)], ids=["many", "long"]
 )

@@ -69,6 +69,10 @@ class Site:
         for number in range(int(http.current_request().headers.get("last-event-id", -1)) + 1, 2):
             yield Tick(number, kind)
 
+    @http.get("/dated")
+    async def dated(self, date: str) -> None:
+        http.set_response(headers={"Date": date})
+
     @http.post("/request")
     async def request(self) -> str:
         seen = http.current_request()
@@ -122,6 +126,11 @@ async def test_a_redirect_has_no_body_and_an_escaped_location(web):
     assert (response.status_code, response.headers["location"], response.text) == (307, "/%C3%A9%0D%0A", "")
     assert len(response.cookies) == 2
     assert "date" in response.headers or web.base_url.port is None  # an ASGI server adds it
+
+
+async def test_a_handlers_date_replaces_that_of_the_server(web):
+    date = "Sun, 06 Nov 1994 08:49:37 GMT"
+    assert (await web.get("/dated", params={"date": date})).headers.get_list("date") == [date]
 
 
 async def test_text_is_raw_and_is_compressed_unless_its_etag_is_strong(web):

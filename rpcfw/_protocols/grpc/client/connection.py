@@ -36,6 +36,7 @@ from rpcfw.transport import is_hung_up
 _LAST_CALL: Final = 2**30 - 1
 _HEADER_LABELS: Final = ("tri-service-version", "tri-service-group")
 """The endpoint labels that are sent as headers. Dubbo selects a service by them."""
+_USER_AGENT: Final = b"user-agent", b"rpcfw"
 
 
 class GrpcConnection(PooledConnection):
@@ -87,6 +88,7 @@ class GrpcConnection(PooledConnection):
         self._services, self._own_labels = services, endpoint.labels
         self._methods: dict[MethodSpec, tuple[ProtoMethod, RawHeaders]] = {}
         self._metadata: tuple[bytes, RawHeaders] = b"", ()
+        self._has_user_agent = False  # whether that metadata has its own
 
     @property
     def pending(self) -> int:
@@ -155,6 +157,9 @@ class GrpcConnection(PooledConnection):
         if metadata := call.metadata_bytes:
             if metadata != self._metadata[0]:
                 self._metadata = metadata, request_headers(metadata, session.max_header_bytes)
+                self._has_user_agent = b"user-agent" in dict(self._metadata[1])
+            if self._has_user_agent:
+                headers.remove(_USER_AGENT)
             headers += self._metadata[1]
         if self._services and spec.service in self._services:
             _address_to(headers, *self._services[spec.service])
@@ -335,8 +340,7 @@ def _common_headers(endpoint: Endpoint) -> RawHeaders:
         ":authority": labels.get("authority") or labels.get("hostname") or address,
         "content-type": "application/grpc",
         "te": "trailers",
-        "user-agent": "rpcfw",
         "grpc-accept-encoding": ",".join(ENCODINGS),
         **({"grpc-encoding": "gzip"} if labels.get("compression") == "gzip" else {}),
     }
-    return [(name.encode(), value.encode()) for name, value in headers.items()]
+    return [*((name.encode(), value.encode()) for name, value in headers.items()), _USER_AGENT]

@@ -35,7 +35,7 @@ def encode_headers(headers: Headers) -> list[tuple[bytes, bytes]]:
 
 @functools.lru_cache(maxsize=32)
 def _response_headers(status: int, headers: Headers, unix_time: int | None) -> RawHeaders:
-    if unix_time is not None:
+    if unix_time is not None and "date" not in dict(headers):
         headers = [*headers, ("date", formatdate(unix_time, usegmt=True))]
     return [(b":status", b"%d" % status), *encode_headers(headers), (b"x-content-type-options", b"nosniff")]
 
