@@ -21,6 +21,7 @@ from rpcfw._core.interface.implementation.definitions import definitions_of
 from rpcfw._core.interface.markers import markers_of, record_remote
 from rpcfw._core.interface.options import NO_OPTIONS, attach, options_of
 from rpcfw._core.items import aclosing
+from rpcfw._core.results import context_of
 from rpcfw._imports import import_module
 from rpcfw._protocols.grpc.existing import interface_of, services_in
 from rpcfw._server.executors import Executors, wait_for_abandoned
@@ -143,6 +144,8 @@ class _Method:
         failure, status = None if task.cancelled() else task.exception(), context._conclude()
         if context._has_entered is False:
             passed_guards.set(False)  # an idempotency key must not keep an interceptor's rejection
+        if context._has_entered is not None and hasattr(own := context_of(context._call), "in_guards"):
+            own.in_guards = not context._has_entered  # MCP reports such a rejection like that of a guard
         if status is None:
             return task.result()
         is_abort = type(failure) is Exception and not failure.args
@@ -194,8 +197,10 @@ class _Method:
         path = f"/{self._spec.service}/{self._spec.name}"
 
         handler = self._handler
-        if self._spec.kind is CallKind.UNARY and PACKED_KEY in context._call.metadata_bytes:
-            handler = handler._replace(unary_unary=_reporting_entry(handler.unary_unary, context))
+        has_key = self._spec.kind is CallKind.UNARY and PACKED_KEY in context._call.metadata_bytes
+        if has_key or hasattr(context_of(context._call), "in_guards"):
+            kind = _kind(handler.request_streaming, handler.response_streaming)
+            handler = handler._replace(**{kind: _reporting_entry(getattr(handler, kind), context)})
             context._has_entered = False
 
         def find(details: Any) -> Any:
@@ -222,8 +227,21 @@ def _reporting_entry(written: Any, call: ServicerContext) -> Any:
     async def enter_async(*arguments: Any, **named: Any) -> Any:
         return await enter(*arguments, **named)
 
+    def enter_stream(*arguments: Any, **named: Any) -> Iterator[Any]:
+        yield from enter(*arguments, **named)
+
+    async def enter_async_stream(*arguments: Any, **named: Any) -> AsyncIterator[Any]:
+        async with aclosing(enter(*arguments, **named)) as items:
+            async for item in items:
+                yield item
+
     function = written.__func__ if inspect.ismethod(written) else written
-    wrapper = functools.wraps(function)(enter_async if is_async(written) else enter)
+    wrapper: Any = enter_async if is_async(written) else enter
+    if inspect.isasyncgenfunction(written):
+        wrapper = enter_async_stream
+    elif inspect.isgeneratorfunction(written):
+        wrapper = enter_stream
+    wrapper = functools.wraps(function)(wrapper)
     return types.MethodType(wrapper, written.__self__) if inspect.ismethod(written) else wrapper
 
 

@@ -84,7 +84,7 @@ class ServicerContext:
         self._waiting: set[Any] = set()
         self._is_done = self._is_cancelled = self._is_blocking = False
         self._has_entered: bool | None = (
-            None  # only known for a call with interceptors and an idempotency key
+            None  # only known for a call with interceptors, over MCP or with an idempotency key
         )
         self._variables = contextvars.copy_context()  # the handler of another call may use this object
         self._task: asyncio.Task[Any] | None = None

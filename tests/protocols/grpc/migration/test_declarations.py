@@ -1,6 +1,7 @@
 """Guards, validators and tools behave on a grpcio servicer as they do on an rpcfw service."""
 
 import asyncio
+import inspect
 import threading
 from typing import Annotated
 
@@ -13,7 +14,7 @@ from rpcfw.grpc import Grpc, from_servicer
 from rpcfw.mcp import Mcp, tool
 from rpcfw.middleware import IdempotencyCache
 from tests.protocols.http.raw import serving
-from tests.protocols.mcp.raw import message
+from tests.protocols.mcp.raw import message, tool_call
 
 
 async def call_each_kind(notes, server):
@@ -137,6 +138,56 @@ async def test_a_tool_has_the_docstring_of_the_marked_definition(notes):
         "Of the interface.",
         "Of the implementation.",
     ]
+
+
+@pytest.mark.parametrize("is_sync", [False, True])
+@pytest.mark.parametrize("name", ["Get", "List"])
+async def test_only_a_rejection_by_an_interceptor_makes_an_mcp_client_authenticate(notes, name, is_sync):
+    def check(request, context):
+        if not request.name:
+            context.abort(grpc.StatusCode.UNAUTHENTICATED, "invalid token")
+        return request
+
+    def choose(handler, details):
+        seen, written = handler.unary_unary or handler.unary_stream, getattr(servicer, name)
+        for is_kind in (inspect.iscoroutinefunction, inspect.isasyncgenfunction, inspect.isgeneratorfunction):
+            assert is_kind(seen) == is_kind(written)
+        if "authorization" in dict(details.invocation_metadata):
+            return handler
+        return grpc.unary_unary_rpc_method_handler(lambda _, context: check(notes.Note(), context))
+
+    class Blocking(notes.stubs.NotesServicer):
+        @tool
+        def Get(self, request, context):
+            return check(request, context)
+
+        @tool
+        def List(self, request, context):
+            yield check(request, context)
+
+        def intercept_service(self, continuation, details):
+            return choose(continuation(details), details)
+
+    class Async(notes.stubs.NotesServicer):
+        @tool
+        async def Get(self, request, context):
+            return check(request, context)
+
+        @tool
+        async def List(self, request, context):
+            yield check(request, context)
+
+        async def intercept_service(self, continuation, details):
+            return choose(await continuation(details), details)
+
+    servicer, token = Blocking() if is_sync else Async(), {"authorization": "Bearer secret"}
+    async with serving(from_servicer(servicer, notes.pb2, interceptors=[servicer]), http=Mcp()) as site:
+        rejected = await site.ask(*tool_call(name, {"request": {"name": "a"}}))
+        failed = await site.ask(*tool_call(name, {"request": {}}, token))
+        served = await site.ask(*tool_call(name, {"request": {"name": "a"}}, token))
+    assert (rejected.status, rejected.headers.get("www-authenticate")) == (401, "Bearer")
+    assert (failed.status, failed.json()["result"]["isError"]) == (200, True)
+    assert "structuredContent" in served.json()["result"]
 
 
 def test_an_unresolved_request_annotation_is_reported(notes, caplog):
