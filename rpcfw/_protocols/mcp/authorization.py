@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import dataclasses
-import functools
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
@@ -18,7 +16,6 @@ from rpcfw._protocols.http.errors import JSON_HEADERS, HttpError, send_error
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.mcp.tools import Tool
 from rpcfw.auth.login import Login, logins_of
-from rpcfw.auth.rules import AccessRule, missing_role
 from rpcfw.errors import Code, RpcError
 
 _WELL_KNOWN: Final = "/.well-known/oauth-protected-resource"
@@ -103,7 +100,7 @@ class ProtectedResource:
         found, missing = [], None
         for tool in tools:
             try:
-                for login in logins_of(self._middleware, tool.spec):
+                for login in self._predictable_logins(call.method, tool.spec):
                     await self._admit(login, call, tool.spec, callers)
                 found.append(tool)
             except RpcError as error:
@@ -115,33 +112,47 @@ class ProtectedResource:
             raise missing
         return found
 
+    def _predictable_logins(self, listing: MethodSpec, method: MethodSpec) -> Iterator[Any]:
+        """Yield the logins of a method, up to the first middleware that may prepare credentials only for its calls."""
+        passed = [*_layers_of(self._middleware, listing)]
+        for layer in _layers_of(self._middleware, method):
+            if callable(getattr(layer, "admit", None)):
+                yield layer
+            elif layer not in passed and not type(layer).__module__.startswith("rpcfw."):
+                return
+
     async def _admit(
         self, login: Any, call: Call, method: MethodSpec, callers: dict[int, Principal | RpcError]
     ) -> None:
-        """Raise RpcError if a middleware would reject a call of a method. Each `Login` authenticates only once."""
+        """Raise RpcError if a middleware would reject a call of a method.
+
+        A `Login` authenticates again only if the caller seems to lack a role, because roles can depend on the method.
+        """
+        call = msgspec.structs.replace(call, method=method)
         if getattr(login.admit, "__func__", None) is not Login.admit:
-            await login.admit(msgspec.structs.replace(call, method=method))
-        elif (needed := login._find_roles(method)) is not None:
-            if id(login) not in callers:
-                try:
-                    callers[id(login)] = await login.admit(
-                        msgspec.structs.replace(call, method=_without_roles(method))
-                    )
-                except RpcError as error:
-                    callers[id(login)] = error
-            if isinstance(caller := callers[id(login)], RpcError):
-                raise caller
-            if roles := next((each for each in needed if caller.roles.isdisjoint(each)), None):
-                raise missing_role(method.path, roles, caller)
+            await login.admit(call)
+            return
+        needed, known = login._find_roles(method), callers.get(id(login))
+        if needed is None or (isinstance(known, Principal) and not any(map(known.roles.isdisjoint, needed))):
+            return
+        if isinstance(known, RpcError) and known.code is Code.UNAUTHENTICATED:
+            raise known
+        try:
+            callers[id(login)] = await login.admit(call)
+        except RpcError as error:
+            callers.setdefault(id(login), error)
+            raise
 
 
-@functools.lru_cache(maxsize=4096)
-def _without_roles(method: MethodSpec) -> MethodSpec:
-    return dataclasses.replace(method, markers=(AccessRule(),))
+def _layers_of(middleware: Sequence[Any], method: MethodSpec) -> Iterator[Any]:
+    for wrap in middleware:
+        yield from _layers_of(wrap.scoped_at(method), method) if hasattr(wrap, "scoped_at") else [wrap]
 
 
 def _knows(callers: dict[int, Principal | RpcError]) -> bool:
-    return any(isinstance(each, Principal) for each in callers.values())
+    return any(
+        isinstance(each, Principal) or each.code is Code.PERMISSION_DENIED for each in callers.values()
+    )
 
 
 def _check(values: Sequence[str], name: str, pattern: re.Pattern[str], example: str) -> None:

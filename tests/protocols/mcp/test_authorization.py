@@ -8,7 +8,7 @@ import pytest
 import rpcfw
 from rpcfw.auth import JwtTokens, Login, Principal, public, requires
 from rpcfw.mcp import Mcp, tool
-from rpcfw.middleware import only_for
+from rpcfw.middleware import RateLimit, only_for
 from tests.protocols.http.raw import serving
 from tests.protocols.mcp.raw import EARLIER, error_of, message, tool_call
 
@@ -140,7 +140,7 @@ def test_oauth_options_require_a_login():
 
 
 @pytest.mark.parametrize("is_scoped", [False, True])
-async def test_a_listing_authenticates_once_with_the_metadata_of_earlier_middleware(is_scoped):
+async def test_a_listing_authenticates_with_the_metadata_of_earlier_middleware(is_scoped):
     checked = []
 
     def translate(handler):
@@ -154,7 +154,44 @@ async def test_a_listing_authenticates_once_with_the_metadata_of_earlier_middlew
     async with serving(Orders(), http=Mcp(), middleware=[translate, check]) as site:
         response = await site.ask(*message("tools/list", {}, {"x-api-key": "ada"}))
     assert [each["name"] for each in response.json()["result"]["tools"]] == ["hours", "get", "relay"]
-    assert checked == ["ada"]
+    assert checked == ["ada", "ada"]  # once for the list, and once before it hides `refund`
+
+
+async def listed(site, headers):
+    response = await site.ask(*message("tools/list", {}, headers))
+    return [each["name"] for each in response.json()["result"]["tools"]]
+
+
+@pytest.mark.parametrize("is_scoped", [False, True])
+async def test_a_tool_is_listed_if_the_caller_only_has_its_role_for_that_method(is_scoped):
+    check = Login(lambda call: Principal("ada", frozenset(["admin"] * (call.method.name == "refund"))))
+    async with serving(
+        Orders(), http=Mcp(), middleware=[only_for(Orders, check) if is_scoped else check]
+    ) as site:
+        assert (await site.ask(*tool_call("refund"))).status == 200
+        assert await listed(site, {}) == ["hours", "get", "refund", "relay"]
+
+
+async def test_a_tool_is_listed_if_its_own_middleware_may_prepare_the_credentials():
+    def translate(handler):
+        return lambda call: handler(call.with_metadata(bearer(call.metadata["x-scope"])))
+
+    async with serving(Orders(), http=Mcp(), middleware=[only_for(Orders, translate, login())]) as site:
+        assert (await site.ask(*tool_call("refund", {}, {"x-scope": "admin"}))).status == 200
+        assert await listed(site, {"x-scope": "admin"}) == ["hours", "get", "refund", "relay"]
+
+
+async def test_middleware_that_cannot_prepare_credentials_reveals_no_tool():
+    scoped = only_for(Orders, RateLimit(100), login(), lambda handler: handler)
+    async with serving(Orders(), http=Mcp(), middleware=[scoped]) as site:
+        assert await listed(site, bearer()) == ["hours", "get", "relay"]
+
+
+async def test_a_listing_tries_invalid_credentials_only_once():
+    checked = []
+    async with serving(Orders(), http=Mcp(), middleware=[only_for(Orders, Login(checked.append))]) as site:
+        assert (await site.ask(*message("tools/list", {}, bearer()))).status == 401
+    assert len(checked) == 1
 
 
 async def test_an_anonymous_caller_without_any_tool_is_asked_for_a_token():
