@@ -10,6 +10,7 @@ import msgspec
 
 from rpcfw._core.call import Call, Direct, Handler, Middleware, chain, enter_call, serving
 from rpcfw._core.codec import Encoded, encode_revealing
+from rpcfw._core.items import aclosing
 from rpcfw._core.method_codec import MethodCodec
 from rpcfw._core.results import INSPECTED, DetachedItems, context_of, detach, detach_error
 from rpcfw._core.runtime.exits import ends_process, ordinary
@@ -63,11 +64,9 @@ class ServedMethod:
     def with_codec(self, codec: MethodCodec) -> ServedMethod:
         """Return a copy of this method that uses another codec for the same messages."""
         copied = copy.copy(self)
-        copied.codec, copied.decode_record, copied.encode = (
-            codec,
-            codec.arguments.decode_record,
-            codec.result.encode,
-        )
+        copied.codec = codec
+        copied.decode_record = codec.arguments.decode_record
+        copied.encode = codec.result.encode
         return copied
 
     def encoded(self, result: Any) -> Encoded:
@@ -118,17 +117,13 @@ class ServedMethod:
         assert plan is not None, f"{self.spec.path} does not return a stream"
         if not hasattr(result, "__aiter__"):
             raise no_stream_error(self.codec, self.written, result)
-        try:
+        async with aclosing(result):
             async for item in result:
                 try:
                     data: Any = plan.encode(item)
                 except Exception as error:
                     raise result_error(self.codec, self.written, plan.encoding_error(error, item)) from None
                 yield msgspec.msgpack.decode(data)
-        finally:
-            close = getattr(result, "aclose", None)
-            if close is not None:
-                await close()
 
 
 class _Items:

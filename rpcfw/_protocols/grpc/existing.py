@@ -75,11 +75,9 @@ def _declaration(method: Any) -> Callable[..., Any]:
 
     stream: Any = AsyncIterator
     function: Any = ((unary, upload), (download, exchange))[method.server_streaming][method.client_streaming]
-    request, result, name = (
-        GetMessageClass(method.input_type),
-        GetMessageClass(method.output_type),
-        method.name,
-    )
+    request = GetMessageClass(method.input_type)
+    result = GetMessageClass(method.output_type)
+    name = method.name
     function.__name__ = f"{name.lstrip('_')}_" if name in declare.RESERVED or name[0] == "_" else name
     function.__qualname__ = f"{method.containing_service.name}.{function.__name__}"
     function.__annotations__ = {

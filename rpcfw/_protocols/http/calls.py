@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Mapping, Sequence
 from typing import Any, Final
 
+from rpcfw._core.budget import LARGE_BYTES
 from rpcfw._core.idempotency_keys import REPLICATED
 from rpcfw._core.metadata import Metadata, merge_headers
 from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext
@@ -31,8 +32,6 @@ from rpcfw._protocols.http.operations import WITHOUT_BODY, Route, is_bytes
 from rpcfw._protocols.http.uploads import CheckedUpload, JsonLinesUpload, Upload
 from rpcfw.errors import Code, RpcError
 
-LARGE_BYTES: Final = 64 * 1024
-"""Bodies of at least this size count against the server's memory budget."""
 _SMALL_BYTES: Final = 16 * 1024
 _MIN_GZIP_BYTES: Final = 1024
 _ITEMS_PER_TURN: Final = 64
@@ -63,6 +62,19 @@ class ExchangeContext(ServerContext, eq=False):
     def certificate(self) -> Mapping[str, Any]:
         """The caller's verified certificate, if there is one."""
         return self.exchange.certificate
+
+    def _hold(self, size: int) -> None:
+        """Make the call hold `size` bytes of the memory budget in total, if that is large. Raises RpcError."""
+        if size >= LARGE_BYTES and size > self.held:
+            self.dispatcher.hold(self, size - self.held)
+
+    def _within_limit(self, headers: Headers) -> Headers:
+        limit = self.dispatcher.settings.max_metadata_bytes
+        if sum(len(name) + len(value) for name, value in headers) > limit:
+            raise RpcError(
+                Code.RESOURCE_EXHAUSTED, f"the reply metadata exceeds the limit of {limit:,} bytes"
+            )
+        return headers
 
     def reject(self, method: ServedMethod | str, error: RpcError) -> None:
         """Reject the request before its handler starts. `method` is the requested path if there is no such method."""
@@ -213,8 +225,7 @@ class HttpCall(ExchangeContext, eq=False):
         size, limit = len(self.body) + len(data), self.dispatcher.settings.max_message_bytes
         if size > limit:
             raise body_too_large(limit)
-        if size >= LARGE_BYTES and size > self.held:
-            self.dispatcher.hold(self, size - self.held)
+        self._hold(size)
         if not self.body:
             self.body = data
         elif isinstance(self.body, bytes):
@@ -273,15 +284,7 @@ class HttpCall(ExchangeContext, eq=False):
             self.media_type = BINARY if is_accepted else self.media_type
 
     def _add_headers(self, headers: Headers) -> None:
-        merged, limit = (
-            merge_headers(self.reply_headers, headers),
-            self.dispatcher.settings.max_metadata_bytes,
-        )
-        if sum(len(name) + len(value) for name, value in merged) > limit:
-            raise RpcError(
-                Code.RESOURCE_EXHAUSTED, f"the reply metadata exceeds the limit of {limit:,} bytes"
-            )
-        self.reply_headers = merged
+        self.reply_headers = self._within_limit(merge_headers(self.reply_headers, headers))
 
     def prepare_reply(self, spec: object, result: Any, source: Any, /) -> bytes:
         """Encode a result. A method can return None instead if it has set a status that needs no body."""

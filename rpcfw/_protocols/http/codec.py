@@ -376,7 +376,7 @@ class OperationCodec:
         module: Any = msgspec.msgpack if is_msgpack else msgspec.json
         names = (*self._names, *self._replaced)
         try:
-            values = msgspec.structs.astuple(module.decode(body, type=_raw_struct(names)))
+            values = msgspec.structs.astuple(module.decode(body, type=raw_struct(names)))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             if body:
                 raise MessageError(f"the request body is not a valid object ({error})") from None
@@ -452,9 +452,10 @@ def form_text_too_large() -> HttpError:
 
 
 @functools.cache
-def _raw_struct(keys: tuple[str, ...]) -> type:
+def raw_struct(keys: tuple[str, ...], *, is_closed: bool = False) -> type:
+    """Return a Struct that finds the given members of an object without decoding their values."""
     fields = [(f"f{n}", msgspec.Raw, msgspec.field(default=None, name=key)) for n, key in enumerate(keys)]
-    return msgspec.defstruct("Body", fields)
+    return msgspec.defstruct("Body", fields, forbid_unknown_fields=is_closed)
 
 
 def _form_values(name: str, parts: list[File], declared: Any) -> list[Any]:

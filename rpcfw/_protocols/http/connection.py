@@ -95,11 +95,9 @@ class Http1Exchange(Exchange):
         self._connection, self.method, self.headers = connection, method, headers
         self.path, _, self.query = target.partition("?")
         self.memo, self.finished = memo, False
-        self.extra_headers, self.raw_path, self.error = (
-            (),
-            "",
-            None,
-        )  # each call reads them, which is faster here
+        self.extra_headers = ()  # each call reads these, which is faster on the instance
+        self.raw_path = ""
+        self.error = None
         self.keep_alive = self.is_chunked = True
 
     @property
@@ -274,9 +272,6 @@ class Http1Connection(asyncio.BufferedProtocol):
                 self._wait_for_rest(nbytes)
         except HttpError as error:
             self._reject(error)
-
-    def eof_received(self) -> bool:
-        return False
 
     def pause_writing(self) -> None:
         self._write_paused = True

@@ -13,12 +13,13 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
+from rpcfw._core.budget import LARGE_BYTES
 from rpcfw._core.codec.json_writer import encode_json
 from rpcfw._core.metadata import Metadata
 from rpcfw._core.reflection import REFLECTION
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.host import Host
-from rpcfw._protocols.http.calls import LARGE_BYTES, ExchangeContext
+from rpcfw._protocols.http.calls import ExchangeContext
 from rpcfw._protocols.http.errors import JSON_HEADERS, HttpError, send_error
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.headers import headers_of
@@ -91,8 +92,7 @@ class _DocumentCall(ExchangeContext, eq=False, kw_only=True):
         body = await self.document()
         if root := self.exchange.root_path:
             body = b'%b,"servers":%b}' % (body[:-1], encode_json([{"url": quote(root)}]))
-        if len(body) >= LARGE_BYTES:
-            self.dispatcher.hold(self, len(body))
+        self._hold(len(body))
         self.sent(len(body))
         self.exchange.respond(200, JSON_HEADERS, body)
 

@@ -193,12 +193,10 @@ class HeaderDecoder:
             else:
                 self._raw = raw
                 return headers.copy()
-        headers, self._raw, self._headers, self.memo = (
-            dict(itertools.starmap(decode_header, raw)),
-            None,
-            {},
-            {},
-        )
+        headers = dict(itertools.starmap(decode_header, raw))
+        self._raw = None
+        self._headers = {}
+        self.memo = {}
         if len(headers) < len(raw):
             repeated = grouped(itertools.starmap(decode_header, raw)).items()
             return {name: ("; " if name == "cookie" else ", ").join(values) for name, values in repeated}

@@ -13,8 +13,9 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
+from rpcfw._core.budget import LARGE_BYTES
 from rpcfw._protocols.dispatcher import ServedMethod
-from rpcfw._protocols.http.calls import LARGE_BYTES, HttpCall, body_too_large
+from rpcfw._protocols.http.calls import HttpCall, body_too_large
 from rpcfw._protocols.http.codec import MAX_FORM_TEXT_BYTES, OperationCodec, Parts, form_text_too_large
 from rpcfw._protocols.http.context import File
 from rpcfw._protocols.http.encodings import FORMS
@@ -168,8 +169,7 @@ class FormCall(HttpCall, eq=False):
         if self.file is None:
             if reader.size > limit:
                 raise body_too_large(limit)
-            if reader.size >= LARGE_BYTES:
-                self.dispatcher.hold(self, reader.size - self.held)
+            self._hold(reader.size)
             self.file, self.request_bytes = reader.file, reader.size
             if self.file is not None:
                 HttpCall.begin(self)

@@ -17,9 +17,10 @@ from typing import Any, Final
 import msgspec
 
 from rpcfw._core.call import current_call
+from rpcfw._core.items import aclosing
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.result_error import no_stream_error
-from rpcfw._protocols.http.calls import LARGE_BYTES, HttpCall
+from rpcfw._protocols.http.calls import HttpCall
 from rpcfw._protocols.http.encodings import EVENT_STREAM, negotiate
 from rpcfw._protocols.http.errors import error_response
 from rpcfw._protocols.http.exchange import Headers
@@ -194,7 +195,7 @@ class McpCall(HttpCall, eq=False, kw_only=True):
         if not hasattr(stream, "__aiter__"):
             raise no_stream_error(method.codec, method.written, stream)
         data, count, max_bytes = bytearray(), 0, self.dispatcher.settings.max_message_bytes
-        try:
+        async with aclosing(stream):
             async for item in stream:
                 if self.cancelled:  # the handler has suppressed its cancellation
                     raise asyncio.CancelledError
@@ -204,15 +205,11 @@ class McpCall(HttpCall, eq=False, kw_only=True):
                     limit = f"{tool.max_items:,} items" if count > tool.max_items else f"{max_bytes:,} bytes"
                     problem = f"{method.path} was stopped, because its result exceeds {limit}; ask for less"
                     raise RpcError(Code.RESOURCE_EXHAUSTED, problem)
-                if len(data) >= LARGE_BYTES and len(data) > self.held:
-                    self.dispatcher.hold(self, len(data) - self.held)
+                self._hold(len(data))
                 self.sent(0, 1)
                 self._report_progress(count, encoded)
                 await self.exchange.drain()
                 await asyncio.sleep(0)
-        finally:
-            if (close := getattr(stream, "aclose", None)) is not None:
-                await close()
         await self._respond(tool.result(b"[%b]" % bytes(data[1:])))
 
     def _report_progress(self, count: int, item: bytes) -> None:

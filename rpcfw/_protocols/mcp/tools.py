@@ -10,6 +10,7 @@ import msgspec
 from rpcfw._core.codec import MessageError
 from rpcfw._core.interface import REQUIRED, MethodSpec
 from rpcfw._protocols.dispatcher import ServedMethod
+from rpcfw._protocols.http.codec import raw_struct
 from rpcfw._protocols.http.gateway import codec_class
 from rpcfw._protocols.http.operations import Route, operations_of
 from rpcfw._protocols.http.schemas.json_schema import Json, Schemas, object_of
@@ -48,10 +49,7 @@ class Tool:
             fix = f"remove {marker!r}, or mark another method that calls this one"
             raise InterfaceError(f"{spec.path} cannot be a tool: {error}; {fix}") from None
         self._names = [each.name for each in operation.in_body]
-        fields = [
-            (f"f{n}", msgspec.Raw, msgspec.field(default=None, name=key)) for n, key in enumerate(self._names)
-        ]
-        self._keys = msgspec.json.Decoder(msgspec.defstruct("Arguments", fields, forbid_unknown_fields=True))
+        self._keys = msgspec.json.Decoder(raw_struct(tuple(self._names), is_closed=True))
         schemas = Schemas()
         properties = {
             each.name: schemas.field(each.type, each.default, "validation") for each in operation.in_body

@@ -71,11 +71,9 @@ class ServicerContext:
         self, grpc: Any, requests: AsyncIterator[Any], send: Callable[[Any], Awaitable[None]]
     ) -> None:
         self._grpc, self._requests, self._send = grpc, requests, send
-        self._call, self._loop, self._thread = (
-            current_call(),
-            asyncio.get_running_loop(),
-            threading.get_ident(),
-        )
+        self._call = current_call()
+        self._loop = asyncio.get_running_loop()
+        self._thread = threading.get_ident()
         self._code: Any = None
         self._details = ""
         self._trailers: Any = ()

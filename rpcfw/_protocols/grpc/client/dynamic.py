@@ -19,6 +19,7 @@ from google.protobuf.message_factory import GetMessageClass
 from rpcfw._core.codec import MessageError
 from rpcfw._core.codec.limits.expansion import parser_of
 from rpcfw._core.custom_types.message_pools import TypeFinder
+from rpcfw._protocols.http.schemas.proto_schema import is_map
 from rpcfw._protocols.protobuf import model_fields, well_known
 from rpcfw._protocols.protobuf.method import ProtoMethod
 
@@ -71,11 +72,6 @@ class DynamicMethod(ProtoMethod):
 
     def decode_error(self, name: str, data: bytes) -> None:
         """Return None, because descriptors do not declare errors."""
-
-
-def is_map(field: Any) -> bool:
-    """Return whether a field is a map."""
-    return bool(field.message_type and field.message_type.GetOptions().map_entry)
 
 
 def _fill(message: Any, value: Any) -> None:

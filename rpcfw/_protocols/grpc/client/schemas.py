@@ -14,7 +14,8 @@ from google.protobuf import descriptor_pool
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet, ServiceDescriptorProto
 
 from rpcfw._core.interface import CallKind, Schema
-from rpcfw._protocols.grpc.client.dynamic import WRAPPERS, DynamicMethod, default_of, is_map
+from rpcfw._protocols.grpc.client.dynamic import WRAPPERS, DynamicMethod, default_of
+from rpcfw._protocols.http.schemas.proto_schema import is_map
 from rpcfw._protocols.protobuf.method import CustomCodec
 
 _KINDS: Final = {(kind.streams_in, kind.streams_out): kind.value for kind in CallKind}

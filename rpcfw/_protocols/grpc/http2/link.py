@@ -289,9 +289,6 @@ class Http2Link(asyncio.BufferedProtocol):
             self._is_scheduled = was_scheduled
             self.schedule()
 
-    def eof_received(self) -> bool:
-        return False
-
     def pause_writing(self) -> None:
         self.write_paused = True
 

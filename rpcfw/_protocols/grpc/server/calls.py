@@ -12,6 +12,7 @@ import re
 from collections.abc import Awaitable, Iterable, Iterator
 from typing import Any, Final
 
+from rpcfw._core.budget import LARGE_BYTES
 from rpcfw._core.codec import MessageError
 from rpcfw._core.codec.problems import MessageTooLarge
 from rpcfw._core.metadata import Metadata, SuccessOnly, merge_headers
@@ -28,7 +29,7 @@ from rpcfw._protocols.grpc.messages import (
 )
 from rpcfw._protocols.grpc.server.dialects import Dialect, send_connect_error
 from rpcfw._protocols.grpc.status import status_of
-from rpcfw._protocols.http.calls import LARGE_BYTES, ExchangeContext
+from rpcfw._protocols.http.calls import ExchangeContext
 from rpcfw._protocols.http.errors import EXECUTED, HttpError
 from rpcfw._protocols.http.exchange import Headers
 from rpcfw._protocols.http.headers import headers_of
@@ -139,10 +140,6 @@ class GrpcCall(ExchangeContext, eq=False):
             if self.deadline - now < min(0.05 * (self.timeout_s or 0), 1.0):
                 self.deadline = now
             self.dispatcher.cancel(self)
-
-    def _hold(self, size: int) -> None:
-        if size >= LARGE_BYTES and size > self.held:
-            self.dispatcher.hold(self, size - self.held)
 
     def _start_upload(self) -> None:
         self.upload, self.exchange.is_upload = MessageUpload(self), True
@@ -268,15 +265,6 @@ class GrpcCall(ExchangeContext, eq=False):
         for name, _ in headers:
             if name in _RESERVED:
                 raise RpcError(Code.INTERNAL, f"the reply metadata key {name!r} is reserved by gRPC")
-        return headers
-
-    def _within_limit(self, headers: Headers) -> Headers:
-        if sum(len(name) + len(value) for name, value in headers) > (
-            limit := self.dispatcher.settings.max_metadata_bytes
-        ):
-            raise RpcError(
-                Code.RESOURCE_EXHAUSTED, f"the reply metadata exceeds the limit of {limit:,} bytes"
-            )
         return headers
 
     def prepare_reply(self, spec: object, result: Any, source: Any, /) -> bytes | None:

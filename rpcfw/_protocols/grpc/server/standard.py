@@ -33,10 +33,8 @@ def standard_routes(
 
     A standard service is omitted if the user provides a service of the same name.
     """
-    methods, taken = (
-        host.dispatcher.methods,
-        {codec.descriptor.containing_service.full_name for codec in codecs},
-    )
+    methods = host.dispatcher.methods
+    taken = {codec.descriptor.containing_service.full_name for codec in codecs}
     services = [name for name in (HEALTH, *REFLECTIONS) if name not in taken]
     hidden = {spec.name for spec in host.specs} - {spec.name for spec in specs}
 
@@ -83,11 +81,9 @@ class _Adapter(ProtoMethod):
     ) -> None:
         self.descriptor, self.has_header = POOL.FindMethodByName(name), False
         self.path = f"/{self.descriptor.containing_service.full_name}/{self.descriptor.name}"
-        self._request, self._response, self._types = (
-            self.descriptor.input_type,
-            self.descriptor.output_type,
-            (),
-        )
+        self._request = self.descriptor.input_type
+        self._response = self.descriptor.output_type
+        self._types = ()
         request, response = map(GetMessageClass, (self._request, self._response))
 
         def parse(data: bytes) -> Any:

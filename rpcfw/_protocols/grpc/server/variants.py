@@ -18,6 +18,7 @@ from rpcfw._protocols.grpc.messages import decompress
 from rpcfw._protocols.grpc.server.calls import GrpcCall, Pairs
 from rpcfw._protocols.grpc.server.standard import Route
 from rpcfw._protocols.http.calls import HttpCall
+from rpcfw._protocols.http.codec import raw_struct
 from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.exchange import Exchange, Headers
 from rpcfw._protocols.http.operations import Route as RestRoute
@@ -99,11 +100,9 @@ class SharedPath:
 
     def __init__(self, call: HttpCall, route: Route, connect: Callable[[], None]) -> None:
         self._call, self._route, self._connect = call, route, connect
-        self.on_body, self.on_body_error, self.on_disconnect = (
-            call.on_body,
-            call.on_body_error,
-            call.on_disconnect,
-        )
+        self.on_body = call.on_body
+        self.on_body_error = call.on_body_error
+        self.on_disconnect = call.on_disconnect
 
     def on_body_end(self) -> None:
         call = self._call
@@ -146,10 +145,7 @@ def _members(parameter: str, message: Any) -> msgspec.json.Decoder[Any]:
     names = dict.fromkeys(
         [parameter, *(name for each in message.fields for name in (each.name, each.json_name))]
     )
-    keys = {f"field{index}": name for index, name in enumerate(names)}
-    return msgspec.json.Decoder(
-        msgspec.defstruct("Members", [(key, msgspec.Raw, None) for key in keys], rename=keys)
-    )
+    return msgspec.json.Decoder(raw_struct(tuple(names)))
 
 
 def java_routes(routes: Mapping[str, Route]) -> dict[str, Route]:

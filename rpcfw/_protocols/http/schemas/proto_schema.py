@@ -32,9 +32,14 @@ def message_schema(descriptor: Any, define: Define) -> Schema:
 
 def field_schema(field: Any, define: Define) -> Schema:
     """Return the schema of a field, given its descriptor."""
-    if field.message_type and field.message_type.GetOptions().map_entry:
+    if is_map(field):
         return {"type": "object", "additionalProperties": _single(field.message_type.fields[1], define)}
     return {"type": "array", "items": _single(field, define)} if field.is_repeated else _single(field, define)
+
+
+def is_map(field: Any) -> bool:
+    """Return whether a field is a map."""
+    return bool(field.message_type and field.message_type.GetOptions().map_entry)
 
 
 def _object(descriptor: Any, define: Define) -> Schema:

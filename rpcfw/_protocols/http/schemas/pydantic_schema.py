@@ -38,10 +38,8 @@ def pydantic_schema(
             return {_CUSTOM: len(classes) - 1}
 
         def ser_schema(self, schema: Any) -> JsonSchemaValue | None:
-            described, module = (
-                super().ser_schema(schema),
-                getattr(schema.get("function"), "__module__", None),
-            )
+            described = super().ser_schema(schema)
+            module = getattr(schema.get("function"), "__module__", None)
             is_custom = "function" in schema and not (module or "").startswith("pydantic.")
             return {} if described is None and is_custom and not guesses else described
 

@@ -17,6 +17,7 @@ from rpcfw._core.codec import MessageError
 from rpcfw._core.codec.structure import fields_of
 from rpcfw._core.custom_types.messages import JSON_TYPES, message_type, nested_fields
 from rpcfw._protocols.http.operations import members_of
+from rpcfw._protocols.http.schemas.proto_schema import is_map
 from rpcfw._protocols.http.transcoding.rules import SCALAR_FILES, WRAPPERS
 
 FIELD_MASK: Final = "google.protobuf.FieldMask"
@@ -30,11 +31,6 @@ _DURATION: Final = re.compile(rf"([0-9]{{1,20}}(?:\.[0-9]*)?|\.[0-9]+)({'|'.join
 def type_name(field: Any) -> str:
     """Return the full name of a field's type if it holds a single message, or else an empty string."""
     return field.message_type.full_name if field.message_type and not field.is_repeated else ""
-
-
-def is_map(field: Any) -> bool:
-    """Return whether a field is a map."""
-    return bool(field.message_type and field.message_type.GetOptions().map_entry)
 
 
 @functools.lru_cache(maxsize=4096)

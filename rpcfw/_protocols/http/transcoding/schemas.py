@@ -14,9 +14,9 @@ from rpcfw._protocols.http.encodings import BINARY, EVENT_STREAM, JSON, NDJSON
 from rpcfw._protocols.http.failures.error_format import ErrorFormat
 from rpcfw._protocols.http.operations import Operation
 from rpcfw._protocols.http.schemas.json_schema import Json, Schemas, any_of, object_of
-from rpcfw._protocols.http.schemas.proto_schema import Define, field_schema, message_schema
+from rpcfw._protocols.http.schemas.proto_schema import Define, field_schema, is_map, message_schema
 from rpcfw._protocols.http.transcoding.codec import Binding
-from rpcfw._protocols.http.transcoding.fields import FIELD_MASK, is_map, is_nullable
+from rpcfw._protocols.http.transcoding.fields import FIELD_MASK, is_nullable
 from rpcfw._protocols.http.transcoding.rules import MAX_QUERY_DEPTH, SCALAR_FILES
 
 _TEXT: Final = {"type": "string"}
