@@ -1,4 +1,4 @@
-"""Accepts connections on a listening socket and handles file descriptor exhaustion.
+"""Accepts connections on listening sockets and handles file descriptor exhaustion.
 
 The event loops' own servers behave badly when descriptors run out: asyncio logs thousands of lines per second, and
 uvloop silently closes connections. On Windows, asyncio stops listening if a client resets its connection early.
@@ -11,8 +11,10 @@ import contextlib
 import errno
 import socket
 import ssl
+from collections.abc import Callable, Sequence
 from typing import Any
 
+from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.text.logs import get_logger
 from rpcfw.transport.descriptors import is_among_last
 from rpcfw.transport.forks import close_on_fork
@@ -141,3 +143,35 @@ class Acceptor:
         if self._warned_at is None or now - self._warned_at >= _WARNING_INTERVAL_S:
             self._warned_at = now
             logger.warning(what)
+
+
+class SocketListener:
+    """Accepts connections for an endpoint, with one listening socket for each address that its host resolves to."""
+
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        servers: Sequence[Acceptor | asyncio.Server],
+        before_close: Callable[[], None] | None = None,
+    ) -> None:
+        """Wrap the listening servers. `before_close` runs once before they close, to remove a Unix socket file."""
+        self.endpoint = endpoint
+        self._servers = servers
+        self._before_close = before_close
+        self._closed = asyncio.Event()
+
+    def close(self) -> None:
+        """Stop accepting connections. Existing connections stay open."""
+        if self._closed.is_set():
+            return
+        self._closed.set()
+        if self._before_close is not None:
+            self._before_close()
+        for server in self._servers:
+            server.close()
+
+    async def wait_closed(self) -> None:
+        """Wait until the listener is closed and its address is released."""
+        # Not Server.wait_closed(), which from Python 3.12 on also waits for all links.
+        await self._closed.wait()
+        await asyncio.sleep(0)  # uvloop frees the descriptor in its next iteration

@@ -5,6 +5,7 @@ This allows certificates to be renewed without a restart. Existing connections k
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import difflib
 import errno
@@ -15,10 +16,8 @@ from typing import Any, Literal
 
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.text.logs import get_logger
-from rpcfw._core.text.pem_files import for_openssl
+from rpcfw._core.text.pem_files import for_openssl, pem_text
 from rpcfw.transport.link import Link
-from rpcfw.transport.pem import pem_problem
-from rpcfw.transport.tls_objects import AlertingHandshake, TlsObject
 from rpcfw.transport.x509 import invalid_now
 
 _log = get_logger("rpcfw.transport")
@@ -111,9 +110,9 @@ class TlsConfig:
             raise ValueError(f"{endpoint.address}: verify_client must be 0 or 1, got {verify_client!r}")
         try:
             return cls(
-                certificate=_path(labels.get("cert")),
-                key=_path(labels.get("key")),
-                ca=_path(labels.get("ca")),
+                certificate=labels.get("cert") or None,
+                key=labels.get("key") or None,
+                ca=labels.get("ca") or None,
                 require_client_certificate=_SWITCH[verify_client],
                 server_hostname=labels.get("hostname") or None,
             )
@@ -133,6 +132,56 @@ def _intended_option(name: str) -> str | None:
 
 _SHORT_NAME = 4
 """Option names up to this length are excluded from fuzzy matching, because they would cause false suggestions."""
+
+
+class TlsObject(ssl.SSLObject):
+    """An SSL object that prevents its errors from affecting other connections.
+
+    OpenSSL has one error queue per thread. An alert received during shutdown stays in the queue and would break the
+    next connection that reads. Python clears the queue when it raises an error, so `unwrap` deliberately triggers an
+    error.
+    """
+
+    def unwrap(self) -> None:
+        """Shut down TLS and clear OpenSSL's error queue."""
+        super().unwrap()
+        with contextlib.suppress(ssl.SSLError):
+            self.write(b"")  # fails because TLS is shut down
+
+
+class AlertingHandshake(TlsObject):
+    """A server-side SSL object that sends the client an alert when the handshake fails.
+
+    Event loops close the socket before the alert is sent, so a client with a rejected certificate would only see a
+    closed connection. To avoid that, the first failure is raised as a request for more input, which makes the loop
+    flush the alert. The client then disconnects, or the handshake times out. OpenSSL creates no alert for a peer that
+    does not speak TLS, so that peer is sent a protocol version alert to keep it from waiting.
+    """
+
+    outgoing: ssl.MemoryBIO | None = None
+    """The data that the handshake sends to the peer."""
+    _failure: ssl.SSLError | None = None
+
+    def do_handshake(self) -> None:
+        """Advance the TLS handshake. If it fails, let the event loop send the TLS alert before closing the socket."""
+        if self._failure is not None:
+            raise self._failure
+        try:
+            super().do_handshake()
+        except (ssl.SSLWantReadError, ssl.SSLWantWriteError, ssl.SSLSyscallError):
+            raise
+        except ssl.SSLError as error:
+            self._failure = error
+            if self.outgoing is not None and not self.outgoing.pending:
+                self.outgoing.write(_WRONG_VERSION)
+            _log.info("a TLS handshake failed: %s", error)
+            raise ssl.SSLWantReadError(
+                ssl.SSL_ERROR_WANT_READ, "waiting for the TLS alert to be sent"
+            ) from error
+
+
+_WRONG_VERSION = b"\x15\x03\x01\x00\x02\x02\x46"
+"""A TLS record with the fatal alert protocol_version (RFC 8446, section 6)."""
 
 
 class FollowingContext(ssl.SSLContext):
@@ -266,10 +315,6 @@ def _escaped(value: str) -> str:
     return value.replace("\\", "\\\\").replace(",", "\\,")
 
 
-def _path(label: str | None) -> Path | None:
-    return Path(label) if label else None
-
-
 def _file(name: str, given: Path | str | None) -> Path | None:
     if given is None:
         return None
@@ -290,14 +335,14 @@ def _stamp(path: Path) -> tuple[int, int, int, int] | None:
 
 def _load_pair(context: ssl.SSLContext, certificate: Path, key: Path | None) -> None:
     names = f"certificate {certificate}" if key is None else f"certificate {certificate} with key {key}"
-    _must_be_readable(certificate, *([] if key is None else [key]))
+    files = [certificate] if key is None else [certificate, key]
+    _must_be_readable(*files)
     try:
         with for_openssl(certificate) as chain, for_openssl(key or certificate) as private:
             context.load_cert_chain(chain, private, password=_no_password)
     except ssl.SSLError as error:
-        check = pem_problem(certificate, *([] if key is None else [key]))
         check = (
-            check
+            _pem_problem(*files)
             or "the certificate and key must be in PEM format, and the key must match the first certificate"
         )
         raise OSError(errno.EINVAL, f"failed to load {names}: {error.reason or error}; {check}") from error
@@ -309,7 +354,7 @@ def _load_roots(context: ssl.SSLContext, ca: Path) -> None:
         with for_openssl(ca) as roots:
             context.load_verify_locations(roots)
     except ssl.SSLError as error:
-        reason, check = error.reason or error, pem_problem(ca) or "expected certificates in PEM format"
+        reason, check = error.reason or error, _pem_problem(ca) or "expected certificates in PEM format"
         raise OSError(errno.EINVAL, f"failed to load CA certificates from {ca}: {reason}; {check}") from error
 
 
@@ -329,3 +374,22 @@ def _no_password() -> str:
     raise OSError(
         errno.EINVAL, "the private key is encrypted; use an unencrypted key file and restrict its permissions"
     )
+
+
+_BEGIN = "-----BEGIN "
+_DER = b"\x30"
+"""The first byte of binary certificates, keys and PKCS #12 files."""
+
+
+def _pem_problem(*paths: Path) -> str:
+    """Describe the problem with the first invalid PEM file, which OpenSSL does not explain, or return ``""``."""
+    for path in paths:
+        data = path.read_bytes()
+        text = pem_text(data)
+        if not text.strip():
+            return f"{path} is empty"
+        if data.startswith(_DER):
+            return f"{path} is in a binary format (DER or PKCS #12); convert it to PEM with openssl"
+        if not any(line.startswith(_BEGIN) for line in text.split("\n")):
+            return f"{path} is not a PEM file: no line starts with {_BEGIN!r}"
+    return ""

@@ -78,8 +78,11 @@ class DatagramTransport:
 class _Socket:
     """The shared part of `DatagramLink` and `DatagramListener`."""
 
-    _transport: asyncio.DatagramTransport
-    _is_flushing = False
+    def __init__(self, endpoint: Endpoint, transport: asyncio.DatagramTransport) -> None:
+        """Wrap a bound asyncio UDP transport. A listener's `endpoint` must contain the assigned port, not 0."""
+        self.endpoint = endpoint
+        self._transport = transport
+        self._is_flushing = False
 
     def close(self) -> None:
         """Send any queued datagrams and close the socket. The receiver's `connection_lost` is called afterwards."""
@@ -105,10 +108,6 @@ class _Socket:
 class DatagramLink(_Socket):
     """A UDP socket that exchanges datagrams with one peer."""
 
-    def __init__(self, endpoint: Endpoint, transport: asyncio.DatagramTransport) -> None:
-        self.endpoint = endpoint
-        self._transport = transport
-
     def send(self, data: bytes | bytearray | memoryview) -> None:
         """Send a datagram without blocking. Raises RpcError if it exceeds `MAX_DATAGRAM_BYTES`."""
         _check_size(data, self.endpoint)
@@ -121,11 +120,6 @@ class DatagramLink(_Socket):
 
 class DatagramListener(_Socket):
     """A UDP socket that receives datagrams from any sender and can reply to them."""
-
-    def __init__(self, endpoint: Endpoint, transport: asyncio.DatagramTransport) -> None:
-        """Wrap a bound asyncio UDP transport. `endpoint` must contain the port that was assigned, rather than 0."""
-        self.endpoint = endpoint
-        self._transport = transport
 
     def sendto(self, data: bytes | bytearray | memoryview, address: tuple[Any, ...]) -> None:
         """Send a datagram to an address that was passed to `datagram_received`.

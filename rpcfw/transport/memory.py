@@ -123,7 +123,7 @@ class MemoryLink(asyncio.Transport):
         self._writing_paused = False
         self._closing = False
         self._lost = False
-        self._high, self._low = _HIGH_WATER_BYTES, _HIGH_WATER_BYTES // 4
+        self._high, self._low = write_buffer_limits()
 
     def join(self, peer: MemoryLink) -> None:
         """Connect this end of the link to its peer."""
@@ -156,16 +156,8 @@ class MemoryLink(asyncio.Transport):
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Set the write buffer limits. Omitted limits use asyncio's defaults."""
-        if high is None:
-            high = _HIGH_WATER_BYTES if low is None else 4 * low
-        if low is None:
-            low = high // 4
-        if not high >= low >= 0:
-            raise ValueError(
-                f"write buffer limits must satisfy high >= low >= 0, got high={high} and low={low}"
-            )
-        self._high, self._low = high, low
-        if self._peer._inbox_bytes > high:
+        self._high, self._low = write_buffer_limits(high, low)
+        if self._peer._inbox_bytes > self._high:
             self._pause_writing()
 
     def _pause_writing(self) -> None:
@@ -301,3 +293,14 @@ class MemoryLink(asyncio.Transport):
 
     def _report(self, error: Exception, message: str) -> None:
         self._loop.call_exception_handler({"message": message, "exception": error, "transport": self})
+
+
+def write_buffer_limits(high: int | None = None, low: int | None = None) -> tuple[int, int]:
+    """Validate and return the high and low water marks of a write buffer. Omitted limits use asyncio's defaults."""
+    if high is None:
+        high = _HIGH_WATER_BYTES if low is None else 4 * low
+    if low is None:
+        low = high // 4
+    if not high >= low >= 0:
+        raise ValueError(f"write buffer limits must satisfy high >= low >= 0, got high={high} and low={low}")
+    return high, low

@@ -18,10 +18,9 @@ from types import MappingProxyType
 from typing import Any, Self
 
 from rpcfw._core.endpoint import Endpoint
-from rpcfw.transport.acceptor import Acceptor
+from rpcfw.transport.acceptor import Acceptor, SocketListener
 from rpcfw.transport.failure import unlistenable
 from rpcfw.transport.link import Link, Listener, ReceiverFactory
-from rpcfw.transport.listener import SocketListener
 from rpcfw.transport.opening import open_link
 from rpcfw.transport.racing import connect_to_first
 
@@ -94,7 +93,10 @@ class ServerSockets:
         servers: list[Acceptor | asyncio.Server] = []
         port = endpoint.port
         try:
-            for family, address in await self._addresses(endpoint):
+            found = await asyncio.get_running_loop().getaddrinfo(
+                endpoint.host, endpoint.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+            )
+            for family, address in addresses_to_listen_at(endpoint, found):
                 try:
                     server, port = await self._serve(family, address, port, receiver)
                 except OSError as error:
@@ -109,12 +111,6 @@ class ServerSockets:
                 raise unlistenable(endpoint, error) from error
             raise
         return SocketListener(dataclasses.replace(endpoint, port=port), servers)
-
-    async def _addresses(self, endpoint: Endpoint) -> list[Address]:
-        found = await asyncio.get_running_loop().getaddrinfo(
-            endpoint.host, endpoint.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        )
-        return addresses_to_listen_at(endpoint, found)
 
     async def _serve(
         self, family: int, address: tuple[Any, ...], port: int, receiver: ReceiverFactory

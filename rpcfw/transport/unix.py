@@ -16,10 +16,9 @@ from contextlib import suppress
 
 from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, Origin, RpcError
-from rpcfw.transport.acceptor import Acceptor
+from rpcfw.transport.acceptor import Acceptor, SocketListener
 from rpcfw.transport.failure import unlistenable, unreachable
 from rpcfw.transport.link import Link, Listener, ReceiverFactory
-from rpcfw.transport.listener import SocketListener
 from rpcfw.transport.opening import open_link
 
 MAX_PATH_BYTES = 107 if sys.platform == "linux" else 103
