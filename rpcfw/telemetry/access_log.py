@@ -10,6 +10,8 @@ import contextvars
 import itertools
 import logging
 import math
+import re
+import sys
 import time
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -24,12 +26,16 @@ from rpcfw._protocols.dispatcher import ServerContext
 from rpcfw.errors import RpcError
 from rpcfw.telemetry.json_line import json_line, text_of
 from rpcfw.telemetry.outcomes import FAULTS, OK, declared_name
-from rpcfw.telemetry.trace_ids import trace_of
 
 _access_log: contextvars.ContextVar[AccessLog | None] = contextvars.ContextVar(
     "rpcfw_access_log", default=None
 )
 """The access log for the current incoming call."""
+_TRACEPARENT = re.compile(
+    r"(?!ff)(?P<version>[0-9a-f]{2})-(?!0{32})(?P<trace>[0-9a-f]{32})-(?!0{16})(?P<span>[0-9a-f]{16})"
+    r"-[0-9a-f]{2}(?P<rest>-.*)?"
+)
+"""The W3C Trace Context `traceparent` format. Only versions after 00 may have additional fields."""
 _MESSAGE = "%s %s%s %s"
 _SERVER = Side.SERVER  # looking up an enum member is slow on Python 3.11
 
@@ -157,7 +163,7 @@ class AccessLog(Observer):
             fields["error_type"] = type(seen.error).__name__
         if declared:
             fields["declared_error"] = declared
-        if trace := trace_of(seen.call.metadata_bytes):
+        if trace := _trace_of(seen.call.metadata_bytes):
             fields |= trace
         if self._metadata and seen.call.metadata_bytes:
             fields["metadata"] = self._chosen(seen.call.metadata_bytes)
@@ -177,10 +183,8 @@ class AccessLog(Observer):
 
     def _log(self, level: int, fields: Mapping[str, Any]) -> None:
         took = f" {fields['duration_ms']:.1f} ms" if "duration_ms" in fields else " refused"
-        logger, arguments = (
-            self._logger,
-            (fields["rpc_method"], fields["rpc_status_code"], took, fields["peer"]),
-        )
+        logger = self._logger
+        arguments = fields["rpc_method"], fields["rpc_status_code"], took, fields["peer"]
         if type(logger) is not logging.Logger or logging.getLogRecordFactory() is not logging.LogRecord:
             logger.log(level, _MESSAGE, *arguments, extra=fields)
             return
@@ -264,10 +268,33 @@ class JsonFormatter(logging.Formatter):
             log = _access_log.get()
             if log is not None:
                 known["call_id"] = log.call_id(call)
-            known |= trace_of(call.metadata_bytes)
+            known |= _trace_of(call.metadata_bytes)
         known |= {name: value for name, value in vars(record).items() if name not in _STANDARD_FIELDS}
         if record.exc_info:
             known["exception"] = self.formatException(record.exc_info)
         if record.stack_info:
             known["stack"] = self.formatStack(record.stack_info)
         return json_line(known)
+
+
+def _trace_of(metadata: bytes) -> Mapping[str, str]:
+    """Return the `trace_id` and `span_id` of the current span, falling back to the caller's span.
+
+    The result is empty if there is no trace.
+
+    Args:
+        metadata: The packed metadata of the call.
+    """
+    trace = sys.modules.get("opentelemetry.trace")
+    if trace is not None:
+        span = trace.get_current_span().get_span_context()
+        if span.is_valid:
+            return {"trace_id": f"{span.trace_id:032x}", "span_id": f"{span.span_id:016x}"}
+    try:
+        value = unpack_metadata(metadata).get("traceparent") if metadata.find(b"traceparent") >= 0 else None
+    except RpcError:  # malformed metadata
+        return {}
+    found = _TRACEPARENT.fullmatch(value.strip(" \t")) if isinstance(value, str) else None
+    if found is None or (found["version"] == "00" and found["rest"]):
+        return {}
+    return {"trace_id": found["trace"], "span_id": found["span"]}

@@ -64,14 +64,11 @@ class MethodCounts(CallCounter):
         """Add the counts of a finished streaming call to the method's totals."""
         assert self.streaming is not None
         with self._moving:  # readers in other threads must never see a counter decrease
-            self._add(seen)
+            self.request_bytes += seen.request_bytes
+            self.reply_bytes += seen.reply_bytes
+            self.items_sent += seen.items_sent
+            self.items_received += seen.items_received
             self.streaming.discard(seen)
-
-    def _add(self, seen: ObservedCall) -> None:
-        self.request_bytes += seen.request_bytes
-        self.reply_bytes += seen.reply_bytes
-        self.items_sent += seen.items_sent
-        self.items_received += seen.items_received
 
     def outcome(self, code: Code, declared: str = "") -> Distribution:
         """Return the duration histogram for failed calls with the given code and declared error."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
 
@@ -65,14 +66,7 @@ class MetricStore:
             for measurement in counter.measure():
                 known = found.get(measurement.name)
                 points = (*known.points, *measurement.points) if known is not None else measurement.points
-                found[measurement.name] = Measurement(
-                    measurement.name,
-                    measurement.kind,
-                    measurement.unit,
-                    measurement.description,
-                    measurement.labels,
-                    points,
-                )
+                found[measurement.name] = dataclasses.replace(measurement, points=points)
         yield from found.values()
         yield from self._owners.measure()
         yield from self.runtime.measure()
