@@ -62,7 +62,7 @@ MODULES: Final = {
     "rpcfw.testing.refusals": "rpcfw.testing._loop.refusals",
     "rpcfw.testing.register": "rpcfw.testing._checkers.register",
     "rpcfw.testing.registry_expectations": "rpcfw.testing._registry.expectations",
-    "rpcfw.testing.registry_failures": "rpcfw.testing._registry.failures",
+    "rpcfw.testing.registry_failures": "rpcfw.testing.registry_contract",
     "rpcfw.testing.registry_places": "rpcfw.testing._registry.places",
     "rpcfw.testing.schedule": "rpcfw.testing._faults.schedule",
     "rpcfw.testing.shrinking": "rpcfw.testing._faults.shrinking",

@@ -13,7 +13,6 @@ from rpcfw.errors import Code, RpcError
 from rpcfw.registry import MemoryRegistry, Registration, Registry
 from rpcfw.testing import registry_contract
 from rpcfw.testing._loop.virtual_clock import VirtualClock
-from rpcfw.testing._registry import failures as registry_failures
 from rpcfw.testing.registry_contract import ALL, Check, Store
 from tests.registry.test_memory import MemoryPlace
 
@@ -305,20 +304,20 @@ FAULTS: dict[Callable[..., object], list[type[Faulty]]] = {
     ],
     registry_contract.closing_ends_watches_and_leaves_no_task: [GoesOnAfterClosing, LeavesATask],
     registry_contract.closing_takes_back_what_is_registered: [KeepsAfterClosing],
-    registry_failures.a_dead_servers_registration_goes: [HasNoLeases],
-    registry_failures.the_next_run_of_a_dead_server_replaces_it: [TakesALeaseOver],
-    registry_failures.an_outage_changes_nothing_for_a_watcher: [
+    registry_contract.a_dead_servers_registration_goes: [HasNoLeases],
+    registry_contract.the_next_run_of_a_dead_server_replaces_it: [TakesALeaseOver],
+    registry_contract.an_outage_changes_nothing_for_a_watcher: [
         EmptyInAnOutage,
         HidesItsProblem,
         KeepsItsProblem,
     ],
-    registry_failures.a_watch_goes_on_after_an_outage: [StopsAtAnOutage],
-    registry_failures.registrations_are_made_again_after_an_outage: [RegistersOnce],
-    registry_failures.what_is_left_during_an_outage_does_not_come_back: [ComesBack, RaisesOnLeaving],
-    registry_failures.registering_during_an_outage_is_unavailable: [RegistersLater, WaitsForEver],
-    registry_failures.listing_services_during_an_outage_is_unavailable: [ListsInAnOutage],
-    registry_failures.a_watch_that_begins_during_an_outage_waits_for_its_end: [StartsEmpty],
-    registry_failures.closing_during_an_outage_takes_bounded_time: [ClosesSlowly, LeavesATask],
+    registry_contract.a_watch_goes_on_after_an_outage: [StopsAtAnOutage],
+    registry_contract.registrations_are_made_again_after_an_outage: [RegistersOnce],
+    registry_contract.what_is_left_during_an_outage_does_not_come_back: [ComesBack, RaisesOnLeaving],
+    registry_contract.registering_during_an_outage_is_unavailable: [RegistersLater, WaitsForEver],
+    registry_contract.listing_services_during_an_outage_is_unavailable: [ListsInAnOutage],
+    registry_contract.a_watch_that_begins_during_an_outage_waits_for_its_end: [StartsEmpty],
+    registry_contract.closing_during_an_outage_takes_bounded_time: [ClosesSlowly, LeavesATask],
 }
 PLANTED = [(check, kind) for check, kinds in FAULTS.items() for kind in kinds]
 

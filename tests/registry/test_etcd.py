@@ -18,14 +18,13 @@ from rpcfw.registry.etcd import gateway as etcd_gateway
 from rpcfw.registry.etcd import watch as etcd_watch
 from rpcfw.registry.etcd.gateway import Gateway, RangeResponse, TxnResponse, base64_of
 from rpcfw.testing import registry_contract
-from rpcfw.testing._registry import failures as registry_failures
 from rpcfw.testing._registry.expectations import Watch, opened
 from rpcfw.testing._registry.places import Check, Outages, Store, registration
 from tests.registry.servers import Dying, Etcd, ServerPlace, owned
 
 LOSING = (
-    registry_failures.a_watch_goes_on_after_an_outage,
-    registry_failures.registrations_are_made_again_after_an_outage,
+    registry_contract.a_watch_goes_on_after_an_outage,
+    registry_contract.registrations_are_made_again_after_an_outage,
 )
 """What differs when all data is lost."""
 
