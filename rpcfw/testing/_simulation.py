@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from rpcfw._client.client import Client
@@ -23,10 +23,9 @@ from rpcfw.testing._loop.loop import SimLoop
 from rpcfw.testing._loop.trace import Trace
 from rpcfw.testing._loop.virtual import steady_garbage
 from rpcfw.testing._network.conditions import Conditions, Delay
-from rpcfw.testing._network.network import Network
+from rpcfw.testing._network.network import Group, Network
 
 T = TypeVar("T")
-Group = str | Iterable[str]
 SCENARIO = "test"
 """The host that the scenario runs on."""
 

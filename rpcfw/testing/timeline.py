@@ -112,11 +112,8 @@ def as_text(trace: Trace, *, last: int | None = None) -> str:
     lanes = {host: index * columns for index, host in enumerate(hosts)}
     shown = len(events) if last is None else min(last, len(events))
     hidden = trace.recorded - shown
-    lines = [
-        f"... {hidden:,} earlier events" + (f", {trace.dropped:,} of them not kept" if trace.dropped else "")
-    ]
-    if not hidden:
-        lines.clear()
+    not_kept = f", {trace.dropped:,} of them not kept" if trace.dropped else ""
+    lines = [f"... {hidden:,} earlier events{not_kept}"] if hidden else []
     names = "".join(host.ljust(columns) for host in hosts)
     lines.append(f"{'time':>{_TIME_COLUMNS}}  {names}".rstrip())
     down: set[str] = set()

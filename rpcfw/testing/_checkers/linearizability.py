@@ -147,10 +147,8 @@ def _explain(key: Hashable, part: list[Operation], model: Model, max_steps: int)
         return linearizable is False
 
     by_return = sorted((operation for operation in part if operation.status == "ok"), key=return_time)
-    low, high = (
-        1,
-        len(by_return),
-    )  # the first `high` returns have no valid order; the first `low - 1` may have one
+    # The first `high` returns have no valid order; the first `low - 1` may have one.
+    low, high = 1, len(by_return)
     while low < high and budget[0] > 0:
         middle = (low + high) // 2
         if wrong(*_prefix(part, by_return, middle)):

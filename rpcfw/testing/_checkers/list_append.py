@@ -2,7 +2,7 @@
 
 # A read returns all earlier appends in order, so the reads of a key reveal its version order. The dependencies between
 # transactions are derived from that order. Based on Elle (Kingsbury and Alvaro, VLDB 2020) and Adya's thesis (1999).
-# The `cycles` module finds dependency cycles, and the `transactions` module parses transactions.
+# The `cycles` module finds dependency cycles.
 
 from __future__ import annotations
 
@@ -11,10 +11,14 @@ import itertools
 from collections import defaultdict
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass, field
+from typing import Any, cast
 
 from rpcfw.testing._checkers.cycles import RT, RW, WR, WW, Graph
-from rpcfw.testing._checkers.history import Operation, shorten
-from rpcfw.testing._checkers.transactions import Key, Step, describe, read_steps
+from rpcfw.testing._checkers.history import Operation, freeze, shorten
+
+Key = Hashable
+Step = tuple[str, Key, Any]
+"""("append", key, element) or ("r", key, the list read as a tuple)."""
 
 
 class Kind(enum.StrEnum):
@@ -58,7 +62,7 @@ class Anomaly:
 
     def __str__(self) -> str:
         lines = [f"{self.kind}, {_MEANING[self.kind]}:"]
-        lines += [f"  T{number}: {describe(op)}" for number, op in enumerate(self.transactions, start=1)]
+        lines += [f"  T{number}: {_describe(op)}" for number, op in enumerate(self.transactions, start=1)]
         return "\n".join([*lines, *(f"  {line}" for line in self.text.splitlines())])
 
 
@@ -142,7 +146,7 @@ class _Check:
         self.graph = Graph(len(operations))
         self.reasons: dict[tuple[int, int, int], tuple[Key, Hashable, Hashable]] = {}
         for number, operation in enumerate(operations):
-            self._record(number, read_steps(operation))
+            self._record(number, _read_steps(operation))
         for record in self.keys.values():
             self._commit_seen(record)
         for key, record in self.keys.items():
@@ -364,3 +368,62 @@ def _following(record: _KeyRecord) -> list[int]:
 
 def _returned_after(operation: Operation, called: float) -> bool:
     return operation.returned is None or operation.returned >= called
+
+
+def _read_steps(operation: Operation) -> list[Step]:
+    """Return the steps (reads and appends) of a transaction.
+
+    If the transaction did not succeed, its reads are omitted.
+    """
+    is_ok = operation.status == "ok"
+    if operation.op == "append" and len(operation.args) == 1:
+        return [("append", freeze(operation.key), freeze(operation.args[0]))]
+    if operation.op == "read" and not operation.args:
+        return [("r", freeze(operation.key), _list_read(operation, operation.result))] if is_ok else []
+    if operation.op != "txn":
+        raise ValueError(
+            f"{operation} is not a supported operation; use `txn [steps]`, `append [element]` or `read []`"
+        )
+    asked = [_step(operation, part) for part in operation.args]
+    if not is_ok:
+        return [step for step in asked if step[0] == "append"]
+    if not isinstance(operation.result, list) or len(operation.result) != len(asked):
+        raise ValueError(
+            f"{operation}: the result of a successful transaction must be a list of its {len(asked)} steps, "
+            "including the values that were read"
+        )
+    returned = [_step(operation, part) for part in operation.result]
+    for one, other in zip(asked, returned, strict=True):
+        if one[:2] != other[:2] or (one[0] == "append" and one != other):
+            raise ValueError(
+                f"{operation}: step {other} in the result does not match the requested step {one}"
+            )
+    return [
+        (name, key, _list_read(operation, value) if name == "r" else value) for name, key, value in returned
+    ]
+
+
+def _step(operation: Operation, part: Any) -> Step:
+    if not isinstance(part, list | tuple) or len(part) != 3 or part[0] not in ("append", "r"):
+        raise ValueError(
+            f'{operation}: {part!r} is not a valid step; use `["append", key, element]` or `["r", key, value]`'
+        )
+    name, key, value = part
+    return name, freeze(key), freeze(value)
+
+
+def _list_read(operation: Operation, value: Any) -> tuple[Hashable, ...]:
+    frozen = freeze(() if value is None else value)
+    if not isinstance(frozen, tuple):
+        raise ValueError(f"{operation}: the result of a read must be a list, got {value!r}")
+    return cast("tuple[Hashable, ...]", frozen)
+
+
+def _describe(operation: Operation) -> str:
+    """Format a transaction on one line, with its client, steps and times."""
+    words = [
+        f"read {key} -> {shorten(value)}" if name == "r" else f"append {value!r} to {key}"
+        for name, key, value in _read_steps(operation)
+    ]
+    end = "?" if operation.returned is None else f"{operation.returned:.6f}"
+    return f"{operation.client}: {', '.join(words)}  ({operation.status}, {operation.called:.6f} .. {end})"

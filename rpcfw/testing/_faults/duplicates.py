@@ -10,7 +10,7 @@ import copy
 import math
 import random
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -22,10 +22,8 @@ from rpcfw._protocols.native.client.channel import Channel
 from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw.errors import Code, RpcError
 from rpcfw.testing._loop.clock import context_on
-from rpcfw.testing._network.conditions import Delay, Latency
-
-if TYPE_CHECKING:
-    from rpcfw.testing._loop.trace import Trace
+from rpcfw.testing._loop.trace import Trace
+from rpcfw.testing._network.conditions import Delay, Latency, draw
 
 LATER_S = Latency(1.0, sigma=2.0)
 """The default delay before a duplicate call is sent. The median is 1 second, and 2% of delays exceed a minute."""
@@ -62,7 +60,7 @@ class Duplicates:
 
     def send(self, call: Call, peer: str) -> None:
         """Send a duplicate of a call to `peer`, even if the client or the server crashes in the meantime."""
-        after_s = self.after_s if isinstance(self.after_s, (int, float)) else self.after_s.draw(self._rng)
+        after_s = draw(self.after_s, self._rng)
         task = asyncio.get_running_loop().create_task(
             self._send(call, peer, after_s), name=f"duplicate of {call.method.path}", context=context_on(None)
         )

@@ -12,16 +12,14 @@ import contextvars
 import sys
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from concurrent.futures import Executor
-from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, Unpack
+from typing import Any, TypeVar, TypeVarTuple, Unpack
 
 from rpcfw.testing._loop.clock import context_on, current_host, host_of, settle
 from rpcfw.testing._loop.refusals import refusing
 from rpcfw.testing._loop.sockets import SimSockets
 from rpcfw.testing._loop.tasks import GeneratorsInOrder, SimFuture, SimHandlerTask, SimTask
+from rpcfw.testing._loop.trace import Trace
 from rpcfw.testing._loop.virtual import DeadlockError, Stuck, VirtualLoop, steady_garbage
-
-if TYPE_CHECKING:
-    from rpcfw.testing._loop.trace import Trace
 
 __all__ = ["DeadlockError", "SimLoop", "Stuck", "run"]
 

@@ -15,6 +15,7 @@ import random
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
+from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, TypeVarTuple, Unpack
 
 from rpcfw.crash_points import HOST
@@ -23,7 +24,6 @@ from rpcfw.testing._loop.discarding import discard
 from rpcfw.testing._loop.guard import guarded
 from rpcfw.testing._loop.refusals import RealIOError
 from rpcfw.testing._loop.timers import SimHandle, SimTimer, Timers
-from rpcfw.testing._loop.waiting import in_order, waiting
 
 Ts = TypeVarTuple("Ts")
 
@@ -35,6 +35,7 @@ _COLLECTED_EVERY = ((1_000_000, 2), (20_000, 1), (1_000, 0))
 """The number of iterations between garbage collections of each generation; see `steady_garbage`."""
 _FROZEN_BY_PYTHON = 1_000
 """The freeze count that indicates a call to `gc.freeze`. Python 3.12 itself reports a few hundred frozen objects."""
+_SHOWN_FRAMES = 4
 
 
 class DeadlockError(RuntimeError):
@@ -216,7 +217,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def tasks(self, host: SimHost | None = None) -> list[asyncio.Task[Any]]:
         """Return the unfinished tasks of one host, or of all hosts, in creation order."""
-        tasks = in_order(asyncio.all_tasks(self))
+        tasks = _in_creation_order(asyncio.all_tasks(self))
         hosts = ((task, getattr(task, "host", None)) for task in tasks)
         return [
             task for task, its in hosts if (its is host if host is not None else its is None or not its.dead)
@@ -317,7 +318,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._rested_at = self.turns  # reset the limits, so that the remaining tasks can finish
         self._ends_at = self._now + self._limit_s
         lines = [f"{why} ({self._now - START_S:g} s after the start, seed {self.seed})"]
-        lines += [f"  {waiting(task)}" for task in self.tasks()]
+        lines += [f"  {_describe(task)}" for task in self.tasks()]
         lines += [
             f"  {host.name} is paused with {len(kept)} pending callback(s)"
             for host, kept in self._held.items()
@@ -334,12 +335,6 @@ class VirtualLoop(asyncio.BaseEventLoop):
         if self._late:
             gc.collect()
             discard([], self._late)
-
-    def _process_events(self, event_list: object) -> None:
-        """Do nothing, since there are no real I/O events."""
-
-    def _write_to_self(self) -> None:
-        """Do nothing, since the loop never sleeps."""
 
 
 def _permute(ready: deque[asyncio.Handle], rng: random.Random) -> None:
@@ -362,3 +357,31 @@ def _may_move(handle: asyncio.Handle) -> bool:
     if type(handle) is SimTimer:
         return handle.clock is not None  # network timers keep their order, to keep TCP segments in order
     return isinstance(getattr(handle._callback, "__self__", None), asyncio.Task)  # type: ignore[attr-defined]
+
+
+def _in_creation_order(tasks: set[asyncio.Task[Any]]) -> list[asyncio.Task[Any]]:
+    """Sort tasks in creation order. Tasks that the loop did not create come last, sorted by name."""
+    return sorted(tasks, key=lambda task: (getattr(task, "number", float("inf")), task.get_name()))
+
+
+def _describe(task: asyncio.Task[Any]) -> str:
+    """Describe a task on one line: its name, its host, and its await stack, outermost call first."""
+    host = getattr(task, "host", None)
+    on = "" if host is None else f" on {host.name}"
+    steps: list[str] = []
+    awaited: object = task.get_coro()
+    while awaited is not None:
+        frame = _first(awaited, "cr_frame", "gi_frame", "ag_frame")
+        if frame is None:
+            break
+        steps.append(
+            f"{frame.f_code.co_qualname} ({PurePath(frame.f_code.co_filename).name}:{frame.f_lineno})"
+        )
+        awaited = _first(awaited, "cr_await", "gi_yieldfrom", "ag_await")
+    if len(steps) > _SHOWN_FRAMES:
+        steps = [steps[0], "...", *steps[1 - _SHOWN_FRAMES :]]
+    return f"{task.get_name()}{on}: {' > '.join(steps)}"
+
+
+def _first(awaited: object, *names: str) -> Any:
+    return next((found for name in names if (found := getattr(awaited, name, None)) is not None), None)

@@ -13,10 +13,8 @@ from collections.abc import Callable
 from contextvars import Context
 from typing import Any
 
-from rpcfw.testing._network.medium import Medium, NetHost, Parcel
+from rpcfw.testing._network.medium import Address, Medium, NetHost, Parcel
 from rpcfw.testing._network.ports import ANY_ADDRESS, Ports
-from rpcfw.testing._network.stack import source_address
-from rpcfw.testing._network.tcp import Address
 from rpcfw.transport import MAX_DATAGRAM_BYTES
 
 RECEIVE_BUFFER_BYTES = 212_992  # the Linux default
@@ -50,7 +48,7 @@ class UdpStack:
     def send(self, endpoint: SimDatagrams, data: bytes, target: Address) -> None:
         """Send a datagram. If the target port is not bound, a connected endpoint receives an error."""
         host = self._host
-        source = source_address(host, target[0]), endpoint.port
+        source = host.source_address(target[0]), endpoint.port
         text = f"udp {source[1]}>{target[1]} {len(data)} B"
 
         def arrive(there: NetHost) -> None:
@@ -104,7 +102,7 @@ class SimDatagrams(asyncio.DatagramTransport):
         """Bind to a port. Raises `OSError` if it is in use."""
         self.port = self._stack.ports.bind(address, port, self, share=share)
         if self._remote is not None and address == ANY_ADDRESS:
-            address = source_address(self._stack._host, self._remote[0])
+            address = self._stack._host.source_address(self._remote[0])
         self._extra: dict[str, Any]
         self._extra["sockname"] = (address, self.port)
 

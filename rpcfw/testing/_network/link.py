@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextvars import Context
 
 from rpcfw.testing._network.byte_queue import Data
 from rpcfw.testing._network.tcp import TcpSocket
+from rpcfw.transport.memory import write_buffer_limits
 
-_HIGH_WATER_BYTES = 65_536
 _READ_BYTES = 262_144
 
 
@@ -43,7 +43,7 @@ class SimLink(asyncio.Transport):
         self._after = lost
         self._buffer: deque[Data] = deque()
         self._buffered = 0
-        self._high, self._low = _HIGH_WATER_BYTES, _HIGH_WATER_BYTES // 4
+        self._high, self._low = write_buffer_limits()
         self._scheduled = self._connection_made_called = False
         self._reading_paused = self._writing_paused = False
         self._eof_wanted = self._eof_delivered = False
@@ -89,10 +89,6 @@ class SimLink(asyncio.Transport):
         self._drain()
         self._maybe_pause_writing()
 
-    def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview]) -> None:
-        """Join several buffers and queue them for sending."""
-        self.write(b"".join(list_of_data))
-
     def write_eof(self) -> None:
         """Close the write side after the buffered data is sent. Reading continues."""
         if not self._closing and not self._eof_wanted:
@@ -113,15 +109,7 @@ class SimLink(asyncio.Transport):
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Set the high and low water marks of the write buffer, with the same defaults as asyncio."""
-        if high is None:
-            high = _HIGH_WATER_BYTES if low is None else 4 * low
-        if low is None:
-            low = high // 4
-        if not high >= low >= 0:
-            raise ValueError(
-                f"write buffer limits must satisfy high >= low >= 0, got high={high} and low={low}"
-            )
-        self._high, self._low = high, low
+        self._high, self._low = write_buffer_limits(high, low)
         self._maybe_pause_writing()
 
     def _maybe_pause_writing(self) -> None:

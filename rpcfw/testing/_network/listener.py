@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 from contextvars import Context, copy_context
 
 from rpcfw.testing._network.link import SimLink
-from rpcfw.testing._network.stack import TcpStack
-from rpcfw.testing._network.tcp import Address, TcpSocket
+from rpcfw.testing._network.medium import Address
+from rpcfw.testing._network.tcp import TcpSocket, TcpStack
 
 
 class ListeningSocket:
@@ -47,7 +47,7 @@ class SimServer(asyncio.AbstractServer):
         self._stack = stack
         self._protocol_factory = protocol_factory
         self._context = copy_context()
-        self._names: list[tuple[Address, bool]] = []
+        self._names: list[Address] = []
         self._links: dict[int, SimLink] = {}
         self._serving = self._closed = False
         self._waiters: list[asyncio.Future[None]] = []
@@ -60,7 +60,7 @@ class SimServer(asyncio.AbstractServer):
         try:
             for address in addresses:
                 port = self._stack.ports.bind(address, port, self._accept, share=share)
-                self._names.append(((address, port), share))
+                self._names.append((address, port))
         except OSError:
             self.close()
             raise
@@ -68,7 +68,7 @@ class SimServer(asyncio.AbstractServer):
     @property
     def sockets(self) -> tuple[ListeningSocket, ...]:
         """The listening sockets, one for each bound address. The result is empty after `close`."""
-        return () if self._closed else tuple(ListeningSocket(name) for name, _ in self._names)
+        return () if self._closed else tuple(ListeningSocket(name) for name in self._names)
 
     def get_loop(self) -> asyncio.AbstractEventLoop:
         """Return the server's event loop."""
@@ -97,7 +97,7 @@ class SimServer(asyncio.AbstractServer):
         if self._closed:
             return
         self._closed, self._serving = True, False
-        for (_, port), _ in self._names:
+        for _, port in self._names:
             self._stack.ports.release(port, self._accept)
         self._wake_if_closed()
 

@@ -17,6 +17,9 @@ from typing import Protocol
 from rpcfw.testing._loop.trace import LOST, RECEIVE, SEND, Detail, Trace
 from rpcfw.testing._network.conditions import LOOPBACK, Conditions
 
+Address = tuple[str, int]
+
+LOOPBACK_ADDRESS = "127.0.0.1"
 MAX_QUEUE_S = 1.0
 """The maximum time in seconds that a datagram is queued for bandwidth. Datagrams that would wait longer are dropped."""
 
@@ -50,6 +53,10 @@ class NetHost:
     address: str
     alive: bool = True
     slowness: float = 1.0
+
+    def source_address(self, target: str) -> str:
+        """Return the source address that this host uses to reach a target."""
+        return LOOPBACK_ADDRESS if target.startswith("127.") else self.address
 
 
 @dataclasses.dataclass(slots=True)
@@ -163,12 +170,7 @@ class Medium:
 
     def later(self, delay_s: float, callback: Callable[..., object], *args: object) -> asyncio.TimerHandle:
         """Schedule a callback after a delay on the simulation's clock. Host crashes do not affect it."""
-        return self.at_time(self.now() + delay_s, callback, *args)
-
-    def at_time(self, when_s: float, callback: Callable[..., object], *args: object) -> asyncio.TimerHandle:
-        """Schedule a callback at a time on the simulation's clock. Host crashes do not affect it."""
-        if self._loop is None:
-            self._settle()
+        when_s = self.now() + delay_s  # the first call to `now` sets `_call_at`
         return self._call_at(when_s, callback, *args)
 
     def soon(self, callback: Callable[[], object]) -> None:

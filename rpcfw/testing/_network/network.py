@@ -1,4 +1,4 @@
-"""The simulated network: its hosts, its faults, and the event loop's network methods.
+"""The simulated network: its hosts, their names, its faults, and the event loop's network methods.
 
 It sits below the event loop, so any asyncio code (rpcfw's transports, asyncio streams, other libraries) runs on it
 unchanged, using simulated host names. It never opens a real socket or uses a real resolver. Modelled on FoundationDB's
@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import ipaddress
 import os
 import random
+import socket
 from collections.abc import Callable, Iterable, Sequence
 from contextvars import copy_context
 from typing import Any, TypeVar
@@ -19,16 +21,15 @@ from rpcfw.testing._network.conditions import Conditions
 from rpcfw.testing._network.datagrams import SimDatagrams, UdpStack
 from rpcfw.testing._network.link import SimLink
 from rpcfw.testing._network.listener import SimServer
-from rpcfw.testing._network.medium import Medium, NetHost, NoTrace, Recorder
+from rpcfw.testing._network.medium import LOOPBACK_ADDRESS, Address, Medium, NetHost, NoTrace, Recorder
 from rpcfw.testing._network.ports import ANY_ADDRESS
-from rpcfw.testing._network.resolver import AddressInfo, Resolver, check_family, is_address, port_number
-from rpcfw.testing._network.stack import LOOPBACK_ADDRESS, TcpStack
-from rpcfw.testing._network.tcp import TcpSocket
+from rpcfw.testing._network.tcp import TcpSocket, TcpStack
 
 P = TypeVar("P", bound=asyncio.BaseProtocol)
 D = TypeVar("D", bound=asyncio.DatagramProtocol)
 Group = str | Iterable[str]
 """The name of a host, or several names."""
+AddressInfo = tuple[int, int, int, str, Address]
 
 
 class Network:
@@ -45,7 +46,6 @@ class Network:
     ) -> None:
         self._trace = trace or NoTrace()
         self._medium = Medium(rng, self._trace, default or Conditions())
-        self._resolver = Resolver(self._medium)
         self._tcp: dict[str, TcpStack] = {}
         self._udp: dict[str, UdpStack] = {}
 
@@ -55,11 +55,11 @@ class Network:
         """Return the host with this name, creating it if necessary."""
         host = self._medium.hosts.get(name)
         if host is None:
-            if not name or name == "localhost" or is_address(name):
+            if not name or name == "localhost" or _is_address(name):
                 raise ValueError(f"{name!r} is not a valid simulated host name; use a name such as 'orders'")
             host = self._medium.add(name)
             self._tcp[name] = TcpStack(self._medium, host, self._tcp)
-            self._udp[name] = UdpStack(self._medium, host, self._udp, self._resolver.resolve)
+            self._udp[name] = UdpStack(self._medium, host, self._udp, self._resolve)
         return host
 
     @property
@@ -156,14 +156,50 @@ class Network:
         Raises:
             socket.gaierror: if the host does not exist.
         """
-        return self._resolver.getaddrinfo(host, port, **options)
+        _check_family(options)
+        address = self._resolve(host, passive=bool(options.get("flags", 0) & socket.AI_PASSIVE))
+        name = address, _port_number(port)
+        kinds = [
+            (socket.SOCK_STREAM, socket.IPPROTO_TCP),
+            (socket.SOCK_DGRAM, socket.IPPROTO_UDP),
+        ]
+        wanted, proto = options.get("type", 0), options.get("proto", 0)
+        return [
+            (socket.AF_INET, kind, protocol, "", name)
+            for kind, protocol in kinds
+            if wanted in (0, kind) and proto in (0, protocol)
+        ]
 
     def getnameinfo(self, sockaddr: Sequence[Any], flags: int = 0) -> tuple[str, str]:
         """Return the host name and port of an address, like `socket.getnameinfo`.
 
         If the host is unknown or `NI_NUMERICHOST` is set, the IP address is returned in place of the name.
         """
-        return self._resolver.getnameinfo(sockaddr, flags)
+        address, port = str(sockaddr[0]), str(sockaddr[1])
+        if flags & socket.NI_NUMERICHOST:
+            return address, port
+        named = {host.address: host.name for host in self._medium.hosts.values()}
+        return (named | {LOOPBACK_ADDRESS: "localhost"}).get(address, address), port
+
+    def _resolve(self, host: str | bytes | None, *, passive: bool = False) -> str:
+        """Return the address of a name. Raises `socket.gaierror` if it is unknown.
+
+        Args:
+            passive: resolve for a listener, where an empty name means the wildcard address instead of loopback.
+        """
+        name = host.decode("idna") if isinstance(host, bytes) else host
+        if not name:
+            return ANY_ADDRESS if passive else LOOPBACK_ADDRESS
+        name.encode("idna")  # raises UnicodeError for names that are not valid
+        if name == "localhost":
+            return LOOPBACK_ADDRESS
+        if name in self._medium.hosts:
+            return self._medium.hosts[name].address
+        if not _is_address(name):
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        if ":" in name:
+            raise _only_ipv4()
+        return name
 
     # ------------------------------------------------------------------------------- event loop methods
 
@@ -183,12 +219,12 @@ class Network:
             NotImplementedError: if an option requires a real socket or TLS.
         """
         _refuse(options, "create_connection")
-        check_family(options)
+        _check_family(options)
         loop = self._medium.loop
         self.host(host_name)
-        remote = self._resolver.resolve(host), port_number(port)
+        remote = self._resolve(host), _port_number(port)
         here = options.get("local_addr")
-        tcp = self._tcp[host_name].dial(remote, 0 if here is None else port_number(here[1]))
+        tcp = self._tcp[host_name].dial(remote, 0 if here is None else _port_number(here[1]))
         try:
             await _opened(loop, tcp)
             protocol = protocol_factory()
@@ -219,7 +255,7 @@ class Network:
             NotImplementedError: if an option requires a real socket or TLS.
         """
         _refuse(options, "create_server")
-        check_family(options)
+        _check_family(options)
         names = [host] if host is None or isinstance(host, str) else host
         addresses = [self._own_address(host_name, name) for name in names]
         server = SimServer(self._medium.loop, self._tcp[host_name], protocol_factory)
@@ -244,17 +280,15 @@ class Network:
             NotImplementedError: if an option requires a real socket or TLS.
         """
         _refuse(options, "create_datagram_endpoint")
-        check_family(options)
+        _check_family(options)
         loop = self._medium.loop
         remote = (
-            None
-            if remote_addr is None
-            else (self._resolver.resolve(remote_addr[0]), port_number(remote_addr[1]))
+            None if remote_addr is None else (self._resolve(remote_addr[0]), _port_number(remote_addr[1]))
         )
         address = self._own_address(host_name, local_addr[0] if local_addr else None)
         endpoint = SimDatagrams(loop, self._udp[host_name], copy_context(), remote)
         share = bool(options.get("reuse_port"))
-        endpoint.bind(address, port_number(local_addr[1]) if local_addr else 0, share=share)
+        endpoint.bind(address, _port_number(local_addr[1]) if local_addr else 0, share=share)
         try:
             protocol = protocol_factory()
             endpoint.begin(protocol)
@@ -269,7 +303,7 @@ class Network:
         own = self.host(host_name)
         if not own.alive:
             raise OSError(errno.ENETDOWN, f"the simulated host {host_name!r} is down")
-        address = self._resolver.resolve(name, passive=True)
+        address = self._resolve(name, passive=True)
         if address not in (own.address, LOOPBACK_ADDRESS, ANY_ADDRESS):
             raise OSError(
                 errno.EADDRNOTAVAIL, f"{os.strerror(errno.EADDRNOTAVAIL)}: {address} on {host_name!r}"
@@ -301,3 +335,30 @@ def _refuse(options: dict[str, Any], call: str) -> None:
 
 def _names(group: Group) -> list[str]:
     return [group] if isinstance(group, str) else list(group)
+
+
+def _check_family(options: dict[str, Any]) -> None:
+    """Raise `socket.gaierror` if the requested address family is not IPv4."""
+    if options.get("family", 0) not in (socket.AF_UNSPEC, socket.AF_INET):
+        raise _only_ipv4()
+
+
+def _port_number(port: str | int | None) -> int:
+    """Convert a port to an integer. Raises `ValueError` or `OverflowError` if it is invalid."""
+    number = int(port or 0)
+    if not 0 <= number <= 65_535:
+        raise OverflowError(f"port must be between 0 and 65535, got {number}")
+    return number
+
+
+def _is_address(name: str) -> bool:
+    """Return whether the string is an IPv4 or IPv6 address."""
+    try:
+        ipaddress.ip_address(name)
+    except ValueError:
+        return False
+    return True
+
+
+def _only_ipv4() -> socket.gaierror:
+    return socket.gaierror(socket.EAI_FAMILY, "the simulated network supports IPv4 only")

@@ -1,7 +1,7 @@
-"""One end of a simulated TCP connection, with sequence numbers, windows and retransmission.
+"""Simulated TCP: sockets with sequence numbers, windows and retransmission, and the stack of one host.
 
-`SimLink` reads and writes through it, and `Medium` may drop or delay its segments. It follows RFC 9293, with the timer
-from RFC 6298 and without congestion control.
+`SimLink` reads and writes through a socket, and `Medium` may drop or delay its segments. It follows RFC 9293, with the
+timer from RFC 6298 and without congestion control.
 """
 
 from __future__ import annotations
@@ -15,16 +15,17 @@ from collections import deque
 from collections.abc import Callable
 
 from rpcfw.testing._network.byte_queue import ByteQueue, Data
-from rpcfw.testing._network.round_trips import RoundTrips
-from rpcfw.testing._network.segment import Segment, Wire
+from rpcfw.testing._network.medium import Address, Medium, NetHost, Parcel
+from rpcfw.testing._network.ports import Ports
 
-Address = tuple[str, int]
+Accept = Callable[["TcpSocket"], None]
+"""Accepts a connection that a client has opened."""
 
 SEND_BUFFER_BYTES = RECEIVE_BUFFER_BYTES = 262_144
 PATIENCE_S = 30.0
 """The time in seconds without an acknowledgement after which a connection times out."""
 CONNECT_PATIENCE_S = 130.0
-_LEAST_RTO_S = 0.2
+_FIRST_RTO_S, _LEAST_RTO_S = 1.0, 0.2
 _LONGEST_RTO_S, _LONGEST_CONNECT_RTO_S = 3.0, 64.0
 """The maximum retransmission timeouts for open and connecting sockets, in seconds.
 
@@ -37,6 +38,36 @@ _FIN_WAIT_S = 60.0
 
 
 @dataclasses.dataclass(slots=True)
+class Segment:
+    """A TCP segment.
+
+    Attributes:
+        number: the sequence number of the first byte. SYN and FIN each use one number.
+        ack: the next sequence number that the sender expects.
+        window: how many sequence numbers the receiver may send, starting at `ack`.
+        probe: whether this is an empty segment that requests an acknowledgement.
+    """
+
+    number: int
+    ack: int = 0
+    window: int = 0
+    data: Data = b""
+    syn: bool = False
+    fin: bool = False
+    rst: bool = False
+    probe: bool = False
+
+    @property
+    def end(self) -> int:
+        """The sequence number that follows the segment's last byte."""
+        return self.number + len(self.data) + self.syn + self.fin
+
+    def __str__(self) -> str:
+        marks = [name.upper() for name in ("syn", "fin", "rst", "probe") if getattr(self, name)]
+        return " ".join([*marks, *([f"{len(self.data)} B"] if self.data else [])])
+
+
+@dataclasses.dataclass(slots=True)
 class _SentSegment:
     """A segment that has been sent but not yet acknowledged."""
 
@@ -44,6 +75,33 @@ class _SentSegment:
     end: int
     departs: float
     again: bool = False
+
+
+class RoundTrips:
+    """Estimates a TCP connection's round-trip time and its variance, to compute the retransmission timeout."""
+
+    __slots__ = ("_mean_s", "_variance_s")
+
+    def __init__(self) -> None:
+        self._mean_s = self._variance_s = math.nan
+
+    def add(self, round_trip_s: float) -> None:
+        """Add a round-trip time sample. The sample must come from a segment that was not retransmitted."""
+        if math.isnan(self._mean_s):
+            self._mean_s, self._variance_s = round_trip_s, round_trip_s / 2
+        else:
+            self._variance_s += (abs(round_trip_s - self._mean_s) - self._variance_s) / 4
+            self._mean_s += (round_trip_s - self._mean_s) / 8
+
+    def timeout_s(self, attempts: int, longest_s: float) -> float:
+        """Return the retransmission timeout, which doubles with each failed attempt up to `longest_s`."""
+        if math.isnan(self._mean_s):
+            first_s = _FIRST_RTO_S
+        else:
+            first_s = max(_LEAST_RTO_S, self._mean_s + 4 * self._variance_s)
+        if not attempts:
+            return first_s
+        return min(first_s * 2.0 ** min(attempts, 16), max(longest_s, first_s))
 
 
 class TcpSocket:
@@ -61,7 +119,7 @@ class TcpSocket:
 
     # `changed` runs in the network's context.
 
-    def __init__(self, wire: Wire, local: Address, remote: Address, *, dials: bool) -> None:
+    def __init__(self, wire: _SegmentPath, local: Address, remote: Address, *, dials: bool) -> None:
         """Create a socket. `dials` is True for the end that initiates the connection."""
         self.local, self.remote = local, remote
         self.changed: Callable[[], None] = _nothing
@@ -381,3 +439,107 @@ class TcpSocket:
 
 def _nothing() -> None:
     """Do nothing. This is the placeholder callback for a socket that no process owns."""
+
+
+class TcpStack:
+    """The connections and listeners of one host. It also answers segments that belong to no connection."""
+
+    def __init__(self, medium: Medium, host: NetHost, stacks: dict[str, TcpStack]) -> None:
+        """Create a stack. `stacks` maps all host names to their stacks, for delivering segments."""
+        self.ports: Ports[Accept] = Ports()
+        self.sockets: dict[tuple[Address, Address], TcpSocket] = {}
+        self._medium = medium
+        self._host = host
+        self._stacks = stacks
+
+    def dial(self, remote: Address, local_port: int = 0) -> TcpSocket:
+        """Start opening a connection. Raises `OSError` if the host is down or has no free port."""
+        if not self._host.alive:
+            raise OSError(errno.ENETDOWN, f"the simulated host {self._host.name!r} is down")
+        address = self._host.source_address(remote[0])
+        port = local_port or self.ports.free_port(lambda port: ((address, port), remote) not in self.sockets)
+        if ((address, port), remote) in self.sockets:
+            raise OSError(
+                errno.EADDRINUSE, f"port {port} already has a connection to {remote[0]}:{remote[1]}"
+            )
+        socket = self._make((address, port), remote, dials=True)
+        socket.begin()
+        return socket
+
+    def power_off(self) -> list[object]:
+        """Drop the TCP connections and listeners of a crashed host, and return the objects that owned them."""
+        # The owners are not notified.
+        sockets = list(self.sockets.values())
+        owners: list[object] = [*(socket.changed for socket in sockets), *self.ports.clear()]
+        for socket in sockets:
+            socket.vanish()
+        return owners
+
+    def receive(self, segment: Segment, local: Address, remote: Address) -> None:
+        """Handle a TCP segment that arrives at this host's address `local` from the address `remote`."""
+        socket = self.sockets.get((local, remote))
+        if socket is not None:
+            socket.arrive(segment)
+        elif segment.syn and not segment.ack:
+            self._accept_syn(segment, local, remote)
+        elif not segment.rst:
+            self._refuse(segment, local, remote)
+
+    def _accept_syn(self, segment: Segment, local: Address, remote: Address) -> None:
+        listening = self.ports.find(*local)
+        if not listening:
+            self._refuse(segment, local, remote)
+            return
+        accept = listening[0] if len(listening) == 1 else self._medium.rng.choice(listening)
+        socket = self._make(local, remote, dials=False)
+        socket.changed = lambda: accept(socket) if socket.open and not socket.gone else None
+        socket.arrive(segment)
+        socket.begin()
+
+    def _refuse(self, segment: Segment, local: Address, remote: Address) -> None:
+        answer = Segment(segment.ack, segment.end, rst=True)
+        _SegmentPath(self, local, remote).send(answer, "RST")
+
+    def _make(self, local: Address, remote: Address, *, dials: bool) -> TcpSocket:
+        wire = _SegmentPath(self, local, remote)
+        socket = self.sockets[local, remote] = TcpSocket(wire, local, remote, dials=dials)
+        return socket
+
+
+class _SegmentPath:
+    """Delivers the segments of a TCP connection to the peer. Segments may be lost, but are never reordered."""
+
+    def __init__(self, stack: TcpStack, local: Address, remote: Address) -> None:
+        self.medium = stack._medium
+        self._stack = stack
+        self._local, self._remote = local, remote
+        self._target: NetHost | None = None
+        self._arrives = 0.0
+        self._label = f"tcp {local[1]}>{remote[1]}"
+
+    @property
+    def segment_bytes(self) -> int:
+        """The maximum payload size of one segment, in bytes."""
+        host = self._stack._host
+        target = self._target
+        if target is None:
+            target = self._target = self.medium.at(host, self._remote[0])
+        return self.medium.way(host, target).segment_bytes
+
+    def send(self, segment: Segment, text: str) -> float:
+        """Send a segment to the peer, and return the time at which it leaves the host."""
+        label = f"{self._label} {text}" if text else ""
+        not_before = self._arrives if text else 0.0
+        size = len(segment.data)
+        parcel = Parcel(self._stack._host, self._remote[0], label, size, not_before, False, segment.rst)
+        trip = self.medium.carry(parcel, lambda host: self._deliver(host, segment))
+        if trip.arrives > self._arrives:
+            self._arrives = trip.arrives
+        return trip.departs
+
+    def forget(self) -> None:
+        """Remove the connection from the TCP stack. Any further segments from the peer trigger a TCP reset."""
+        self._stack.sockets.pop((self._local, self._remote), None)
+
+    def _deliver(self, host: NetHost, segment: Segment) -> None:
+        self._stack._stacks[host.name].receive(segment, self._remote, self._local)
