@@ -37,5 +37,7 @@ def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -
     """Return the signature of a callable. Unknown names in its annotations become forward references."""
     if sys.version_info >= (3, 14):
         return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
-    else:
+    elif isinstance(getattr(getattr(function, "__code__", None), "co_argcount", 0), int):
         return inspect.signature(function, follow_wrapped=follow_wrapped)
+    else:  # early releases of Python 3.11 fail to read the mocked code of an `AsyncMock`
+        return inspect.signature(function.__call__)  # type: ignore[operator]
