@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     from rpcfw._protocols.native.client.options import ConnectionOptions
     from rpcfw._server.background import after_reply, wait_for_shutdown
     from rpcfw._server.batching import batched
-    from rpcfw._server.dependencies import guard
+    from rpcfw._server.guard_decorator import guard
     from rpcfw._server.offload import in_process, in_thread
     from rpcfw._server.references.proxies import release
     from rpcfw._server.registration import Membership, ServiceRegistration, register
@@ -178,7 +178,6 @@ _SOURCES = {
     ),
     "rpcfw._core.interface.declare": "on_release",
     "rpcfw._core.interface.dependencies": "Depends",
-    "rpcfw._server.dependencies": "guard",
     "rpcfw._core.items": "aclosing",
     "rpcfw._core.limits": "ConnectionLimits Settings",
     "rpcfw._core.metadata": "Metadata",
@@ -191,6 +190,7 @@ _SOURCES = {
     "rpcfw._protocols.native.client.options": "ConnectionOptions",
     "rpcfw._server.background": "after_reply wait_for_shutdown",
     "rpcfw._server.batching": "batched",
+    "rpcfw._server.guard_decorator": "guard",
     "rpcfw._server.offload": "in_process in_thread",
     "rpcfw._server.references.proxies": "release",
     "rpcfw._server.registration": "Membership ServiceRegistration register",

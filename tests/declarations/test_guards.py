@@ -337,10 +337,31 @@ def is_positive(amount: int = 1) -> bool:
     return amount > 0 or None
 
 
+def has_account(amount):
+    account = {1: "ada"}.get(amount)
+    return account and account == "ada"
+
+
+async def only_returns_true(amount):  # noqa: RET503
+    if amount > 0:
+        return True
+
+
+def only_raises(amount):
+    def is_invalid():
+        return amount < 0
+
+    if is_invalid():
+        raise rpcfw.RpcError(rpcfw.Code.PERMISSION_DENIED, "permission denied")
+
+
 @pytest.mark.parametrize(
     "provider",
     [
         is_positive,
+        has_account,
+        only_returns_true,
+        only_raises,
         lambda amount: max(amount, 0),
         lambda amount: amount > 0 or None,
         Annotated[None, Depends(positive)],

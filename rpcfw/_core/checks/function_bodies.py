@@ -7,9 +7,11 @@ False, so a new version of Python can lose an error message, but does not reject
 
 from __future__ import annotations
 
+import ast
 import dis
 import functools
 import inspect
+import textwrap
 from collections.abc import Callable
 from types import CodeType, FunctionType
 from typing import Any
@@ -52,6 +54,14 @@ def _returns_nothing(code: CodeType) -> bool:
             ends += 1
         before = step
     return ends > 0
+
+
+def definition_of(function: FunctionType | CodeType) -> ast.AST | None:
+    """Return the syntax tree of a function's definition, or None if its source is not available."""
+    try:
+        return ast.parse(textwrap.dedent(inspect.getsource(function))).body[0]
+    except (OSError, SyntaxError, SystemError):  # Python 3.11 fails if another thread parses at the same time
+        return None
 
 
 def _steps(function: Callable[..., Any]) -> list[tuple[str, Any]]:

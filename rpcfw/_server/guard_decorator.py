@@ -1,0 +1,80 @@
+"""The `guard` decorator."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+from rpcfw._core.call import serving
+from rpcfw._core.hints import signature_of
+from rpcfw._core.interface import Marker
+from rpcfw._core.interface.dependencies import (
+    Dependency,
+    Depends,
+    Provider,
+    dependency_of,
+    name_of,
+)
+from rpcfw._core.interface.guards import guarded
+from rpcfw._core.interface.markers import (
+    Guard,
+    is_remote,
+)
+from rpcfw.errors import InterfaceError
+
+
+class _CheckedGuard(Guard):
+    """A guard that fails on a function that is not a remote method, because nothing would run it."""
+
+    __repr__ = Guard.__repr__
+
+    def _wrap(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        problem = f"{name_of(function)} is not a remote method, so {self!r} has no effect; move it to one"
+        is_in_class = name_of(function).rpartition("<locals>.")[2].count(".")
+        first = next(iter(signature_of(function).parameters.values()), None)
+        if not (is_in_class or (first and (first.name == "self" or first.kind is first.VAR_POSITIONAL))):
+            raise InterfaceError(problem)
+
+        def check(instance: object = None, *_: Any) -> None:  # at startup, a helper class looks like a mixin
+            if (
+                (call := serving())
+                and self not in call.method.markers
+                and not is_remote(type(instance), function)
+            ):
+                raise InterfaceError(problem)
+
+        return guarded(function, check)
+
+
+def guard(provider: Provider, /, *providers: Provider) -> Marker:
+    """Run dependencies before a remote method, without passing their values to it.
+
+    To reject the call, a guard raises an error or returns False.
+
+    To guard all methods of a class, place this decorator below ``@rpcfw.service``. Subclasses and overrides keep the
+    guards of their bases. The guards of classes run first, then those of the method, and then its other dependencies.
+
+    Args:
+        provider: A provider, the result of `Depends`, or an `Annotated` type that contains one.
+        *providers: Further providers, which run in order.
+
+    Example:
+        ```python
+        @rpcfw.guard(owns_order)
+        async def cancel(self, order_id: int) -> None: ...
+        ```
+    """
+    given: list[Any] = [
+        dependency_of(
+            "guard()", inspect.Parameter("provider", inspect.Parameter.KEYWORD_ONLY, annotation=each)
+        )
+        or each
+        for each in (provider, *providers)
+    ]
+    for each in given:
+        if isinstance(each, Marker) or not (callable(each) or isinstance(each, Dependency)):
+            raise TypeError(
+                f"guard() expects providers or rpcfw.Depends, as in guard(is_owner), got {each!r}"
+            )
+    return _CheckedGuard(tuple(each if isinstance(each, Dependency) else Depends(each) for each in given))
