@@ -122,12 +122,8 @@ def guarding_replays(
     place = next((index for index, wrap in enumerate(middleware) if isinstance(wrap, IdempotencyCache)), None)
     if place is None or not method.marker(Guard):
         return middleware
-    if any(marker.middleware.startswith("transactions") for marker in method.markers):
-        return [
-            *middleware[:place],
-            *middleware[place + 1 :],
-        ]  # a step checks its duplicates, with its session
-
+    for wrap in middleware:  # the guards of a transaction's step may use its session
+        run_guards = getattr(wrap, "replay_guards_of", lambda _: None)(method) or run_guards
     run_guards = chain([wrap for wrap in middleware[place:] if isinstance(wrap, ErrorCodes)], run_guards)
 
     async def check(call: Call, *, has_changes: bool = False) -> None:

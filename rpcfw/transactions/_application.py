@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar
@@ -11,7 +12,7 @@ from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar
 from rpcfw._client.client import connect
 from rpcfw._core.call import Call, Handler, outside_call
 from rpcfw._core.checks.arguments import check_function, check_number, check_object
-from rpcfw._core.interface import spec_of, specs_of
+from rpcfw._core.interface import MethodSpec, spec_of, specs_of
 from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._server.lifespan import entered, sources_of
 from rpcfw._server.served_methods import services_of
@@ -95,7 +96,7 @@ class Transactions:
 
     def _use(self, store: Store) -> None:
         self._store = store
-        self._participant = Participant(store, self._times["keep_s"], self._keep_metadata)
+        self._participant = Participant(store, self._times["keep_s"], self._keep_metadata, self._role)
         self._instance = Instance(store, Outbox(store, self.name, self._routes), self._act, **self._times)
 
     @contextlib.contextmanager
@@ -338,6 +339,11 @@ class _Steps:
     @property
     def gauges(self) -> list[tuple[str, str, str, float]]:
         return self._instance.gauges
+
+    def replay_guards_of(self, method: MethodSpec) -> Handler | None:
+        """Return a handler that runs a step's guards with its context and session, or None for another method."""
+        step = method.marker(Step)
+        return None if step is None else functools.partial(self._participant.check_replay, step=step)
 
     def __call__(self, handler: Handler) -> Handler:
         def guard(call: Call) -> Any:

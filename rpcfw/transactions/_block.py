@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import re
 from collections.abc import AsyncIterator, Iterator, Sequence
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -70,7 +71,7 @@ class Block:
         before_abort: Events that only need to be logged if it aborts.
     """
 
-    def __init__(self, owner: object, active: ActiveTransactions, id: str) -> None:
+    def __init__(self, owner: Any, active: ActiveTransactions, id: str) -> None:
         self.owner, self.active, self.id = owner, active, id
         self.is_closed = False
         self.before_abort: list[Event] = []

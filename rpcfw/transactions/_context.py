@@ -17,6 +17,10 @@ T = TypeVar("T")
 
 TRANSACTION_KEY, STEP_KEY, MESSAGE_KEY = "saga-id", "saga-step", "message-id"
 DATABASE_KEY = "saga-database"
+ORIGIN_KEY = "saga-origin"
+"""Reply metadata that names the branch and transaction in which a step ran. `IdempotencyCache` replays it."""
+RELAY_KEY = "message-relay"
+"""Present in a relay's calls. Another instance, with other credentials, may repeat them."""
 OUTAGE = " (outage)"
 """The end of such an `Aborted.cause`. Another field would change the contracts that declare the error."""
 

@@ -8,12 +8,15 @@ import weakref
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from typing import Any, NamedTuple
+from urllib.parse import unquote
 
 from msgspec.structs import replace
 
 from rpcfw._core.call import Call, Handler
+from rpcfw._core.idempotency_keys import KEY
 from rpcfw._core.interface import spec_of
 from rpcfw._core.interface.dependencies import warn_once
+from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._protocols.calls.attempts import Unsent
 from rpcfw.errors import Code, Origin, Redirect, RpcError
 from rpcfw.transactions._block import Block
@@ -21,6 +24,8 @@ from rpcfw.transactions._branches import branches_of
 from rpcfw.transactions._context import (
     DATABASE_KEY,
     MESSAGE_KEY,
+    ORIGIN_KEY,
+    RELAY_KEY,
     STEP_KEY,
     TRANSACTION_KEY,
     callers_transaction,
@@ -96,6 +101,43 @@ class _StepCall:
     def record(self, has_run: str) -> None:
         self.block.before_abort.append(Lock(self.event.branch, tuple(self.place._replace(has_run=has_run))))
 
+    async def run(self, handler: Handler, call: Call) -> Any:
+        """Send the step. If `IdempotencyCache` replays a step of an aborted saga, send it again with another key."""
+        aborted = set[str]()
+        while True:
+            reply: dict[str, str | bytes] = {}
+            try:
+                result = await handler(replace(call, reply_metadata=reply))
+            finally:
+                branch, _, id = unquote(reply.pop(ORIGIN_KEY, "")).partition(" ")
+                if call.reply_metadata is not None:
+                    call.reply_metadata.update(reply)
+            if branch in ("", self.event.branch):
+                return result
+            self.record("")  # the database has no record of a replay, which an undo must accept
+            if id == self.block.id or await self._commits(id, branch):
+                event = Lock(self.event.branch, tuple(self.place._replace(has_run=NEVER)))
+                await self.block.active.post(self.block.id, event)
+                return result
+            if branch in aborted or KEY not in call.metadata:  # a middleware sets the key
+                problem = f"{call.method.path} has the idempotency key of a step in {id!r}"
+                raise RpcError(Code.ABORTED, f"{problem}, which has been aborted; use another key")
+            aborted.add(branch)
+            call = call.with_metadata({KEY: f"after {branch}"})  # each later saga derives the same key
+
+    async def _commits(self, id: str, branch: str) -> bool:
+        """Wait for the outcome of the saga in which a replayed step ran."""
+        backoff, owner = Backoff(0.01, 0.5), self.block.owner
+        while (status := await owner.status(id)) and any(step.name == branch for step in status.steps):
+            if status.outcome != "open":
+                return status.outcome == "committed"
+            await asyncio.sleep(backoff.next_s())
+        warn_once(
+            f"IdempotencyCache has replayed a step of another application for {self.event.method}, which that "
+            "application may undo; do not share idempotency keys between applications"
+        )
+        return True
+
 
 class Enlisting:
     """The outermost middleware of a stub. The client also calls `send_to_node` for each attempt."""
@@ -130,7 +172,9 @@ class Enlisting:
                 if self._may_divert:
                     block.active.post(block.id, own.event)
                 try:
-                    result = await handler(call.with_metadata({TRANSACTION_KEY: block.id, STEP_KEY: key}))
+                    result = await own.run(
+                        handler, call.with_metadata({TRANSACTION_KEY: block.id, STEP_KEY: key})
+                    )
                 except BaseException as error:
                     own.is_over = True
                     if not (own.attempts or own.is_redirected):
@@ -265,9 +309,11 @@ async def _deliver(call: Call, handler: Handler, acknowledged: set[str]) -> Any:
     path = call.method.path
     if call.method.oneway:
         raise TypeError(f"{path} is one-way, so it cannot acknowledge a message")
+    if is_inbox := call.method.marker(Step) is not None:
+        call = call.with_metadata({RELAY_KEY: "1"})
     if MESSAGE_KEY in call.metadata:
         return await handler(call)
-    if path in acknowledged and call.method.marker(Step) is not None:
+    if path in acknowledged and is_inbox:
         raise RuntimeError(
             f"{path} would skip a second call for a message; give each call its own {MESSAGE_KEY!r}"
         )

@@ -7,24 +7,27 @@ result. An undo that arrives first inserts a closed row, which rejects the late 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import functools
 import hashlib
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
+from urllib.parse import quote
 
 import msgspec
 
 from rpcfw._core.call import Call, Handler, serving
+from rpcfw._core.call_scope import passed_guards
 from rpcfw._core.codec import Encoded, plan_of
-from rpcfw._core.idempotency_keys import KEY
+from rpcfw._core.idempotency_keys import PACKED_KEY
 from rpcfw._core.interface import MethodSpec
-from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.interface.markers import Guard
 from rpcfw._core.metadata import pack_metadata
 from rpcfw._core.method_codec import codec_of
-from rpcfw._core.results import context_of, detach
+from rpcfw._core.response_changes import record_change
+from rpcfw._core.results import INSPECTED, context_of, detach, encode_early
 from rpcfw._core.text.logs import get_logger
 from rpcfw._server.dependencies import guard_handler
 from rpcfw._server.executors import Executors
@@ -33,6 +36,7 @@ from rpcfw.errors import Code, RpcError
 from rpcfw.transactions._context import (
     DATABASE_KEY,
     MESSAGE_KEY,
+    ORIGIN_KEY,
     STEP_KEY,
     TRANSACTION_KEY,
     Context,
@@ -42,6 +46,7 @@ from rpcfw.transactions._context import (
 )
 from rpcfw.transactions._markers import Step
 from rpcfw.transactions._methods import COMPLETE, UNDO, FollowUp, follow_ups_of
+from rpcfw.transactions._senders import check_sender, sender_of
 from rpcfw.transactions._store import (
     FORMAT,
     MAX_NAME_CHARS,
@@ -83,9 +88,9 @@ class _Row:
 class Participant:
     """The steps of a server's services."""
 
-    def __init__(self, store: Store, keep_s: float, keep_metadata: Sequence[str]) -> None:
+    def __init__(self, store: Store, keep_s: float, keep_metadata: Sequence[str], role: str) -> None:
         self.executors = Executors(8, 1)  # for the sync dependencies of follow-ups
-        self._store, self._keep_s, self._keep_metadata = store, keep_s, keep_metadata
+        self._store, self._keep_s, self._keep_metadata, self._role = store, keep_s, keep_metadata, role
         self.steps: dict[str, tuple[MethodSpec, dict[str, FollowUp], Handler]] = {}
         self.database, self.is_in_memory = "", False
 
@@ -112,18 +117,16 @@ class Participant:
     async def call(self, call: Call, step: Step, handler: Handler) -> Any:
         """Handle the call of a step or inbox method."""
         context, method = self._context_of(call, step), call.method
-        if step.kind != "inbox" and isinstance(call.metadata.get(KEY), str):
-            warn_once(
-                f"{method.path} is a step with an idempotency key, so IdempotencyCache can replay it to another saga "
-                "after it was undone; use transactions.saga(id=...) instead"
-            )
+        exchange, is_inbox = context_of(call), step.kind == "inbox"
+        if not is_inbox and exchange is not None and PACKED_KEY in call.metadata_bytes:
+            record_change(exchange, ("trailers", [(ORIGIN_KEY, quote(f"{context.key} {context.id}"))]))
         row = self._new_row(context, "running" if step.external else "done")
         codec = codec_of(method, stored=True)
         arguments = codec.encode_arguments(call.arguments)
         decode = codec.arguments.decode  # an attempt may change its arguments
-        row["arguments"] = hashlib.sha256(arguments).digest() if step.kind == "inbox" else arguments
-        if step.kind != "inbox":
-            row["metadata"] = msgspec.msgpack.encode(context.metadata) if context.metadata else None
+        row["arguments"] = hashlib.sha256(arguments).digest() if is_inbox else arguments
+        notes = sender_of(call, context.id, self._keep_s) if is_inbox else context.metadata
+        row["metadata"] = msgspec.msgpack.encode(notes) if notes else None
         if step.kind in ("reservation", "after_commit"):
             row["delete_at"] = None
 
@@ -133,36 +136,64 @@ class Participant:
             if (found := await self._claim(connection, row)) is not None or step.kind == "after_commit":
                 with setting(current_connection, connection):
                     await self._run_guards(call)
+                if exchange is not None:
+                    exchange.begun = True  # otherwise, the guards would run again, as for a replay
             if found is not None:
-                if step.kind == "inbox" and found.arguments != row["arguments"]:
-                    _logger.warning(
-                        "%s skipped the repeated message %r, whose arguments differ", method.path, context.id
-                    )
+                if is_inbox:
+                    self._check_duplicate(call, context.id, found, found.arguments != row["arguments"])
                 return _stored_result(method, context, found)
             if step.kind == "after_commit":
                 return None
             forget_work()
             with setting(current_connection, connection):
                 result = await handler(msgspec.structs.replace(call, arguments=decode(arguments)))
+                if hasattr(connection, "flush"):  # a returned row needs its ID and defaults
+                    await connection.flush()
             result = detach(call, result)
-            await _seal(
-                connection, "result = :result", context.key, "done", result=_encode_result(method, result)
-            )
+            stored = _encode_result(method, result)
+            if is_inbox and exchange is not None and exchange.prepared_reply is not INSPECTED:
+                encode_early(call, result)  # nothing would undo a message whose result cannot be sent
+            await _seal(connection, "result = :result", context.key, "done", result=stored)
             crash_point("step is to commit")
             return result
 
+        with self._running(method, context):
+            if step.external:
+                return await self._call_external(call, step, handler, context, row)
+            result = await transact(self._store, run)
+        crash_point("step has committed")
+        return result
+
+    async def check_replay(self, call: Call, step: Step) -> None:
+        """Run the guards of a call that `IdempotencyCache` has answered."""
+
+        async def run(connection: Connection) -> None:
+            with setting(current_connection, connection):
+                await self._run_guards(call)
+
+        with self._running(call.method, self._context_of(call, step)):
+            await (self._run_guards(call) if step.external else transact(self._store, run))
+
+    @contextlib.contextmanager
+    def _running(self, method: MethodSpec, context: Context) -> Iterator[None]:
+        """Provide a step's context, and report an unreachable database as UNAVAILABLE."""
         try:
             with setting(current_context, context):
-                if step.external:
-                    return await self._call_external(call, step, handler, context, row)
-                result = await transact(self._store, run)
+                yield
         except Exception as error:
             if not getattr(self._store, "_is_unreachable", lambda _: False)(error):
                 raise
             _logger.error("%r: %s cannot reach its database: %s", context.id, method.path, describe(error))
             raise RpcError(Code.UNAVAILABLE, f"{method.path} cannot reach its database") from error
-        crash_point("step has committed")
-        return result
+
+    def _check_duplicate(self, call: Call, id: str, found: _Row, differs: bool) -> None:
+        """Reject a message whose ID another caller has used, if skipping it would lose or reveal anything."""
+        if found.metadata and (differs or found.result is not None):
+            check_sender(call, id, msgspec.msgpack.decode(found.metadata), self._role)
+        if differs:
+            _logger.warning(
+                "%s skipped the repeated message %r, whose arguments differ", call.method.path, id
+            )
 
     async def _run_guards(self, call: Call) -> None:
         """Check the caller of a method that has already run, or that runs later."""
@@ -292,6 +323,7 @@ class Participant:
                 problem = "must be called in `async with transactions.saga()`, through transactions.stub(...)"
             elif (database := metadata.get(DATABASE_KEY)) and database != self.database:
                 problem = f"{path} reached another database than expected; give each shard its own address"
+                passed_guards.set(False)  # the caller retries, so an idempotency key must not keep this error
                 raise RpcError(Code.FAILED_PRECONDITION, problem, {DATABASE_KEY: database}, executed=False)
             elif match[1] != step.kind:
                 problem = f"has {step!r} on the server, but @{match[1]:.20}() in the caller's interface"

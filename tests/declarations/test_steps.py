@@ -2,15 +2,21 @@
 
 import asyncio
 import contextlib
+import hashlib
 import itertools
 import sqlite3
 
+import httpx
+import pydantic
 import pytest
 import sqlalchemy
+from sqlalchemy import orm
 
 import rpcfw
 from rpcfw import transactions as tx
-from rpcfw.auth import BearerToken, Login, Principal, StaticTokens
+from rpcfw.auth import BearerToken, Login, Principal, StaticTokens, public
+from rpcfw.grpc import Grpc
+from rpcfw.http import Http
 from rpcfw.middleware import IdempotencyCache, only_for
 from rpcfw.transactions._branches import branches_of
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
@@ -101,11 +107,282 @@ async def test_each_follow_up_has_the_login_of_its_step(transactions):
                         await client.stub(branches_of(service)).act("1", "0" * 32, step, "undo")
 
 
-async def test_a_chosen_key_on_a_step_is_reported(transactions, caplog):
-    stub = transactions.stub(Stock).with_options(metadata={":key": "order 1"})
-    async with transactions.serve(Stock(), middleware=[IdempotencyCache()]), transactions.saga():
-        await stub.take()
-    assert "use transactions.saga(id=...) instead" in caplog.text
+def charging(kind, guards):
+    """Return a service whose `effects` are the charges that have not been undone."""
+
+    def decorate(function):
+        function = {
+            "step": tx.step(),
+            "external": tx.step(external=True),
+            "reservation": tx.reservation(),
+        }[kind](function)
+        return rpcfw.guard(*guards)(function) if guards else function
+
+    async def no_session(): ...
+
+    @rpcfw.service
+    class Payments:
+        def __init__(self):
+            self.effects, self.numbers = [], itertools.count(1)
+
+        @decorate
+        async def charge(self, db=rpcfw.Depends(no_session if kind == "external" else tx.session)) -> int:
+            self.effects.append(number := next(self.numbers))
+            return number
+
+        @(tx.cancel if kind == "reservation" else tx.compensate)(charge)
+        async def refund(self, result) -> None:
+            self.effects.remove(result)
+
+        if kind == "reservation":
+
+            @tx.confirm(charge)
+            async def settle(self) -> None: ...
+
+    return Payments
+
+
+async def pay(transactions, stub, commits):
+    with contextlib.suppress(KeyError):
+        async with transactions.saga():
+            number = await stub.charge()
+            assert await stub.charge() == number
+            if not commits:
+                raise KeyError
+            return number
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_guard", [False, True])
+@pytest.mark.parametrize("kind", ["step", "external", "reservation"])
+async def test_a_step_with_a_chosen_key_takes_effect_once_in_a_saga_that_commits(
+    transactions, kind, has_guard
+):
+    checks = []
+
+    async def count() -> None:
+        checks.append(tx.current().id)
+
+    payments = charging(kind, [count] * has_guard)()
+    stub = transactions.stub(type(payments))
+    async with transactions.serve(payments, middleware=[IdempotencyCache()]), asyncio.timeout(60):
+        for outcomes in itertools.product([False, True], repeat=3):
+            keyed = stub.with_options(metadata={":key": str(outcomes)}, reply_metadata=(reply := {}))
+            checks.clear()
+            numbers = {await pay(transactions, keyed, commits) for commits in outcomes} - {None}
+            await transactions.wait_idle(60)
+            assert (payments.effects, len(numbers), reply) == ([*numbers], any(outcomes), {})
+            assert len({*checks}) == 3 * has_guard
+            payments.effects.clear()
+
+
+@pytest.mark.parametrize("commits", [False, True])
+@pytest.mark.parametrize("scheme", ["tcp", "grpc"])
+async def test_a_saga_waits_for_the_saga_whose_step_it_repeats(transactions, tmp_path, scheme, commits):
+    payments, has_replayed = charging("step", [])(), asyncio.Event()
+    has_charged = asyncio.Event()
+
+    def notify(handler):
+        async def handle(call):
+            result = await handler(call)
+            if call.method.name == "charge" and has_charged.is_set():
+                has_replayed.set()
+            return result
+
+        return handle
+
+    async def first():
+        with contextlib.suppress(KeyError):
+            async with transactions.saga(id="order 1/ü" if scheme == "tcp" else "order 1/%41"):
+                await stub.charge()
+                has_charged.set()
+                await has_replayed.wait()
+                if not commits:
+                    raise KeyError
+
+    async def second():
+        await has_charged.wait()
+        return await pay(transactions, stub, True)
+
+    other = tx.Transactions("payments", SqlAlchemyStore(f"sqlite:///{tmp_path}/payments.db"))
+    options = {"middleware": [IdempotencyCache()], "protocols": [Grpc()], "listen": "tcp://127.0.0.1:0"}
+    async with other.serve(payments, **options) as server, asyncio.timeout(60):
+        stub = transactions.stub(
+            type(payments), str(server.endpoint).replace("tcp", scheme), middleware=[notify]
+        )
+        stub = stub.with_options(metadata={":key": "order 1"})
+        async with transactions:
+            _, number = await asyncio.gather(first(), second())
+            await transactions.wait_idle(60)
+    assert payments.effects == [number] == [1 if commits else 2]
+
+
+async def test_a_key_from_a_middleware_cannot_replay_an_undone_step(transactions):
+    def keyed(handler):
+        return lambda call: handler(
+            call.with_metadata({":key": "1"}) if call.method.name == "charge" else call
+        )
+
+    payments = charging("step", [])()
+    stub = transactions.stub(type(payments), middleware=[keyed])
+    async with transactions.serve(payments, middleware=[IdempotencyCache()]), asyncio.timeout(60):
+        await pay(transactions, stub, False)
+        with pytest.raises(tx.Aborted, match="which has been aborted; use another key"):
+            await pay(transactions, stub, True)
+        await transactions.wait_idle(60)
+    assert payments.effects == []
+
+
+async def test_the_replay_of_another_applications_step_is_reported(transactions, tmp_path, caplog):
+    payments = charging("step", [])()
+    other = tx.Transactions("other", SqlAlchemyStore(f"sqlite:///{tmp_path}/other.db"))
+    own = transactions.stub(type(payments))
+    server = transactions.serve(payments, middleware=[IdempotencyCache()], listen="tcp://127.0.0.1:0")
+    async with server, other, asyncio.timeout(60):
+        for owner, stub in (transactions, own), (other, other.stub(type(payments), server.endpoint)):
+            assert await pay(owner, stub.with_options(metadata={":key": "1"}), True) == 1
+    assert "replayed a step of another application" in caplog.text
+
+
+@rpcfw.service
+class Vouchers:
+    def __init__(self):
+        self.claims = []
+
+    @public
+    @tx.inbox()
+    async def claim(self, code: str, db=rpcfw.Depends(tx.session)) -> str:
+        self.claims.append(code)
+        return f"voucher of {rpcfw.current_call().principal.name}"
+
+    @public
+    @tx.inbox()
+    async def note(self, code: str, db=rpcfw.Depends(tx.session)) -> None:
+        self.claims.append(code)
+
+
+SENDERS = {
+    "ada": Principal("ada", claims={"iss": "one"}),
+    "ada-by-gateway": Principal("ada"),
+    "other-ada": Principal("ada", claims={"iss": "two"}),
+    "bob": Principal("bob"),
+    "consumer": Principal("consumer", {"transactions"}),
+}
+
+
+async def test_an_inbox_keeps_the_messages_of_its_senders_apart(transactions):
+    vouchers, numbers = Vouchers(), itertools.count()
+    server = transactions.serve(vouchers, middleware=[Login(StaticTokens(SENDERS))])
+    async with server, rpcfw.connect(server.endpoint) as client:
+
+        def send(token, method, code):
+            metadata = {"message-id": id, "authorization": f"Bearer {token}"}
+            return getattr(client.stub(Vouchers).with_options(metadata=metadata), method)(code)
+
+        for second, method, code in itertools.product([*SENDERS, "guest"], ["claim", "note"], "ab"):
+            id = hashlib.md5(bytes(next(numbers))).hexdigest()
+            result = await send("ada", method, "a")
+            if second in ("ada", "ada-by-gateway", "consumer") or (method, code) == ("note", "a"):
+                assert await send(second, method, code) == result
+            else:
+                with pytest.raises(rpcfw.RpcError, match=r"ALREADY_EXISTS.*another caller has used"):
+                    await send(second, method, code)
+    assert vouchers.claims == ["a"] * next(numbers)
+
+
+@pytest.mark.parametrize("relay", ["current", "release 0.3.0"])
+async def test_another_relay_can_repeat_a_delivery(transactions, relay):
+    vouchers, results, topic = Vouchers(), [], tx.Topic("claims", str)
+    stub = transactions.stub(Vouchers)
+
+    async def sink(code):
+        target, id = (stub, code) if relay == "current" else (plain, f"{tx.current().id}-{code}")
+        for token in ("ada", "bob"):
+            metadata = {"message-id": id, "authorization": f"Bearer {token}"}
+            results.append(await target.with_options(metadata=metadata).claim(code))
+
+    transactions.route(topic, sink)
+    server = transactions.serve(vouchers, middleware=[Login(StaticTokens(SENDERS))])
+    async with server, rpcfw.connect(server.endpoint) as client:
+        plain = client.stub(Vouchers)
+        async with transactions.begin() as db:
+            await transactions.send(db, topic, "a")
+        await transactions.wait_idle(20)
+    assert (results, vouchers.claims) == (["voucher of ada"] * 2, ["a"])
+
+
+class Base(orm.DeclarativeBase): ...
+
+
+class OrderRow(Base):
+    __tablename__ = "orders"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    state: orm.Mapped[str] = orm.mapped_column(default="new")
+
+
+class Order(pydantic.BaseModel, from_attributes=True):
+    id: int | None
+    state: str | None
+
+
+async def test_the_stored_result_of_an_unflushed_row_has_its_generated_values(transactions):
+    undone = []
+
+    @rpcfw.service
+    class Orders:
+        @tx.step()
+        async def place(self, db=rpcfw.Depends(tx.session)) -> Order:
+            db.add(row := OrderRow())
+            return row
+
+        @tx.compensate(place)
+        async def remove(self, result) -> None:
+            undone.append(result)
+
+        @tx.inbox()
+        async def book(self, db=rpcfw.Depends(tx.session)) -> Order:
+            db.add(row := OrderRow())
+            return row
+
+    stub = transactions.stub(Orders)
+    async with transactions.serve(Orders()):
+        async with transactions.begin() as db:
+            await db.run_sync(lambda session: Base.metadata.create_all(session.connection()))
+        with contextlib.suppress(KeyError):
+            async with transactions.saga():
+                placed = await stub.place()
+                raise KeyError
+        await transactions.wait_idle(60)
+        book = stub.with_options(metadata={"message-id": "1"}).book
+        assert [await book(), await book()] == [Order(id=2, state="new")] * 2
+    assert undone == [placed] == [Order(id=1, state="new")]
+
+
+@pytest.mark.parametrize(("amount", "status", "runs"), [("1", 201, 1), ("nan", 500, 2)])
+async def test_a_guarded_inbox_over_http(transactions, amount, status, runs):
+    seen, checks = [], []
+
+    async def check(db=rpcfw.Depends(tx.session)) -> None:
+        checks.append(await db.scalar(sqlalchemy.text("SELECT 1")))
+
+    @rpcfw.service
+    class Ledger:
+        @rpcfw.guard(check)
+        @tx.inbox()
+        async def book(self, amount: str, db=rpcfw.Depends(tx.session)) -> float:
+            seen.append(amount)
+            rpcfw.http.set_response(201)
+            return float(amount)
+
+    server = transactions.serve(Ledger(), protocols=[http := Http()], middleware=[IdempotencyCache()])
+    async with server, httpx.AsyncClient(trust_env=False, verify=False, timeout=60) as web:
+        for key in "112":
+            headers = {"message-id": "1", "idempotency-key": key}
+            reply = await web.post(
+                f"{http.endpoints[0]}/Ledger/book", json={"amount": amount}, headers=headers
+            )
+            assert reply.status_code == (200 if (key, status) == ("2", 201) else status)
+    assert (len(seen), checks) == (runs, [1] * 3)
 
 
 async def test_an_inbox_rejects_an_empty_message_id(transactions):
