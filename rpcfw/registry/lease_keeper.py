@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import random
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
@@ -17,7 +18,7 @@ from typing import Protocol
 from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry.registration import Registration
-from rpcfw.registry.remote import StoreUnavailable, bytes_of, end_all, store_backoff
+from rpcfw.registry.remote import StoreUnavailable, bytes_of, end_all, store_backoff, wait_until
 
 log = get_logger("rpcfw.registry")
 
@@ -46,17 +47,15 @@ class LeaseStore(Protocol):
         ...
 
 
+@dataclasses.dataclass(slots=True, eq=False)
 class _Block:
     """The state of an `async with register()` block.
 
     `known` is a future that completes once the registration has been stored.
     """
 
-    __slots__ = ("known", "registration")
-
-    def __init__(self, registration: Registration, known: asyncio.Future[None]) -> None:
-        self.registration = registration
-        self.known = known
+    registration: Registration
+    known: asyncio.Future[None]
 
 
 class LeaseKeeper:
@@ -207,32 +206,23 @@ class LeaseKeeper:
             try:
                 await self._reconcile()
             except StoreUnavailable as error:
-                self._set_problem(str(error))
-                await self._change_until(loop.time() + self._backoff.next_s())
-                continue
+                problem = str(error)
             except Exception as error:  # a bug in a store must not end the registrations of this process
                 problem = f"unexpected error while updating registrations: {error!r}; please report this bug"
                 if problem != self._problem:
                     log.exception("unexpected error while updating registrations")
-                self._set_problem(problem)
-                await self._change_until(loop.time() + self._backoff.next_s())
+            else:
+                self._set_problem("")
+                self._backoff.reset()
+                if self._held or self._differing:
+                    await wait_until(self._changed, self._renew_at)
+                else:
+                    with contextlib.suppress(StoreUnavailable):
+                        await self._store.end()
                 continue
-            self._set_problem("")
-            self._backoff.reset()
-            if not self._held and not self._differing:
-                with contextlib.suppress(StoreUnavailable):
-                    await self._store.end()
-                continue
-            await self._change_until(self._renew_at)
-
-    async def _change_until(self, until: float) -> None:
-        """Sleep until the time `until`, but wake early if a registration is added or removed.
-
-        This prevents a backoff from delaying new registrations.
-        """
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(until):
-                await self._changed.wait()
+            self._set_problem(problem)
+            # A change ends the backoff early, so that it does not delay new registrations.
+            await wait_until(self._changed, loop.time() + self._backoff.next_s())
 
     async def _reconcile(self) -> None:
         """Renew the leases if they are due, then write new registrations to the store and delete withdrawn ones."""

@@ -14,7 +14,6 @@ import dataclasses
 import itertools
 import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
-from typing import NoReturn
 
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry.registration import Registration
@@ -95,8 +94,7 @@ class MemoryStore:
 
     def put(self, registration: Registration, owner: object) -> None:
         """Store or replace a registration. Raise `RpcError` with `UNAVAILABLE` if the store is stopped."""
-        if not self._is_reachable():
-            self._refuse()
+        self._check_reachable()
         before = self._entries.get(registration.key)
         if before is not None:
             before.cancel_timer()
@@ -138,8 +136,7 @@ class MemoryStore:
 
     def services(self) -> frozenset[str]:
         """Return the names of all registered services. Raise `RpcError` with `UNAVAILABLE` if the store is stopped."""
-        if not self._is_reachable():
-            self._refuse()
+        self._check_reachable()
         return frozenset(self._by_service)
 
     def _is_reachable(self) -> bool:
@@ -147,8 +144,9 @@ class MemoryStore:
         host = getattr(asyncio.get_running_loop(), "host", None)
         return not self._stopped and not getattr(host, "dead", False)
 
-    def _refuse(self) -> NoReturn:
-        raise RpcError(Code.UNAVAILABLE, self._stopped or "this simulated host is powered off")
+    def _check_reachable(self) -> None:
+        if not self._is_reachable():
+            raise RpcError(Code.UNAVAILABLE, self._stopped or "this simulated host is powered off")
 
     def _start_lease(self, key: str) -> None:
         """Restart the timer that removes a registration when its lease expires."""

@@ -1,4 +1,4 @@
-"""Code shared by the etcd and Redis registries: errors, backoff, URL options and entry parsing.
+"""Code shared by the etcd and Redis registries: errors, tasks, backoff, URL options and entry parsing.
 
 This module does no I/O. Entries are untrusted and are parsed with `from_network`. Invalid entries are skipped and
 logged once.
@@ -7,9 +7,11 @@ logged once.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import random
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Coroutine, Hashable, Iterable
+from typing import Any
 from urllib.parse import SplitResult, parse_qsl, urlsplit
 
 from rpcfw._core.endpoint import without_password
@@ -120,6 +122,49 @@ async def end_all(tasks: Iterable[asyncio.Task[None]]) -> None:
         for task in left:
             task.cancel()
         _, left = await asyncio.wait(left, timeout=_CANCEL_AGAIN_S)
+
+
+class Tasks:
+    """Background tasks by key. A task that was stopped is tracked until it has finished."""
+
+    def __init__(self) -> None:
+        self._running: dict[Hashable, asyncio.Task[None]] = {}
+        self._unfinished: set[asyncio.Task[None]] = set()
+
+    def __contains__(self, key: Hashable) -> bool:
+        return key in self._running
+
+    def start(
+        self,
+        key: Hashable,
+        work: Coroutine[Any, Any, None],
+        name: str,
+        context: contextvars.Context | None = None,
+    ) -> None:
+        """Start a task, and cancel any earlier one with the same key."""
+        self.stop(key)
+        task = self._running[key] = asyncio.create_task(work, name=name, context=context)
+        self._unfinished.add(task)
+        task.add_done_callback(self._unfinished.discard)
+
+    def stop(self, key: Hashable) -> None:
+        """Cancel the task with this key, if there is one."""
+        if (task := self._running.pop(key, None)) is not None:
+            task.cancel()
+
+    async def close(self, *others: asyncio.Task[None]) -> None:
+        """Cancel all tasks, together with `others`, and wait for them to finish."""
+        self._running.clear()
+        await end_all([*self._unfinished, *others])
+
+
+async def wait_until(event: asyncio.Event, until: float) -> bool:
+    """Wait for an event. Return `False` if the event loop's clock reaches `until` first."""
+    try:
+        async with asyncio.timeout_at(until):
+            return await event.wait()
+    except TimeoutError:
+        return False
 
 
 def split_url(url: str) -> SplitResult:

@@ -106,6 +106,12 @@ def host_and_port(text: str, default_port: int) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
+def address_with_port(text: str, default_port: int) -> str:
+    """Return an address as `host:port`, adding the default port if needed. Raise `ValueError` if it is invalid."""
+    host, port = host_and_port(text, default_port)
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
 def _reason(error: OSError) -> str:
     if isinstance(error, ssl.SSLError):
         return (error.reason or str(error)).replace("_", " ").lower()

@@ -14,8 +14,7 @@ import trustme
 from examples.ports import free_port
 from rpcfw.errors import RpcError
 from rpcfw.registry import Registration, Registry, open_registry
-from rpcfw.registry.etcd.gateway import Gateway, TxnResponse
-from rpcfw.registry.etcd.login import EtcdLogin
+from rpcfw.registry.etcd.gateway import EtcdLogin, Gateway, TxnResponse
 from rpcfw.testing._registry.places import ORDERS, registration
 from tests.registry.servers import Etcd, EtcdOfFile, owned
 from tests.transport.curt import hanging_up

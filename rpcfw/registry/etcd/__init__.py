@@ -8,6 +8,7 @@ The `lease` module registers servers, and the `watch` module tracks changes. Key
 from __future__ import annotations
 
 import asyncio
+import functools
 import os
 import ssl
 from collections.abc import AsyncGenerator, Sequence
@@ -25,12 +26,12 @@ from rpcfw.registry.remote import (
     TIMEOUT_S,
     Problems,
     StoreUnavailable,
-    end_all,
+    Tasks,
     seconds,
     split_options,
 )
 from rpcfw.registry.snapshots import SnapshotHub
-from rpcfw.registry.store_connection import TLS_OPTIONS, host_and_port, tls_context
+from rpcfw.registry.store_connection import TLS_OPTIONS, address_with_port, tls_context
 
 if TYPE_CHECKING:
     from rpcfw.registry.etcd.gateway import Gateway
@@ -82,9 +83,8 @@ class EtcdRegistry:
         self._timeout_s = timeout_s
         self._gateway = _gateway(urls, timeout_s, tls, login)
         self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
-        self._problems = Problems(self._set_problem)
-        self._followers: dict[str, asyncio.Task[None]] = {}
-        self._ending: set[asyncio.Task[None]] = set()
+        self._problems = Problems(functools.partial(setattr, self, "problem"))
+        self._tasks = Tasks()
         self._lease_keeper: LeaseKeeper | None = None
 
     @classmethod
@@ -146,8 +146,7 @@ class EtcdRegistry:
         if self._lease_keeper is not None:
             await self._lease_keeper.close()
         self._hub.close()
-        await end_all([*self._followers.values(), *self._ending])
-        self._followers.clear()
+        await self._tasks.close()
         await self._gateway.close()
 
     # ------------------------------------------------------------------------------------ watched services
@@ -162,24 +161,13 @@ class EtcdRegistry:
             grace_s=self._lease_s,
             publish=lambda registrations: self._hub.publish(service, registrations),
         )
-
-        def report(problem: str) -> None:
-            self._problems.report(service, problem)
-
-        task = asyncio.create_task(follower.run(report, new_rng()), name=f"rpcfw watch of {service}")
-        self._followers[service] = task
+        report = functools.partial(self._problems.report, service)
+        self._tasks.start(service, follower.run(report, new_rng()), f"rpcfw watch of {service}")
 
     def _last_watcher(self, service: str) -> None:
-        task = self._followers.pop(service, None)
-        if task is not None:
-            task.cancel()
-            self._ending.add(task)
-            task.add_done_callback(self._ending.discard)
+        self._tasks.stop(service)
         self._hub.forget(service)
         self._problems.report(service, "")
-
-    def _set_problem(self, problem: str) -> None:
-        self.problem = problem
 
 
 def open_gateway(url: str, netloc: str, options: dict[str, str], timeout_s: float) -> Gateway:
@@ -195,7 +183,10 @@ def _connection(
     user, _, hosts = netloc.rpartition("@")
     tls = tls_context(url, options) if options.keys() & {*TLS_OPTIONS} else None
     scheme = "https" if tls is not None else "http"
-    members = [_member(url, member) for member in (hosts or "127.0.0.1").split(",")]
+    try:
+        members = [address_with_port(member, _PORT) for member in (hosts or "127.0.0.1").split(",")]
+    except ValueError as error:
+        raise ValueError(f"{without_password(url)!r}: {error}") from None
     return [f"{scheme}://{member}" for member in members], tls, _login(url, user)
 
 
@@ -203,8 +194,7 @@ def _gateway(
     urls: Sequence[str], timeout_s: float, tls: ssl.SSLContext | None, login: tuple[str, str] | None
 ) -> Gateway:
     try:
-        from rpcfw.registry.etcd.gateway import Gateway
-        from rpcfw.registry.etcd.login import EtcdLogin
+        from rpcfw.registry.etcd.gateway import EtcdLogin, Gateway
     except ModuleNotFoundError as error:
         raise ImportError(
             f"the etcd registry requires {error.name}; install it with: pip install 'rpcfw[etcd]'"
@@ -212,15 +202,6 @@ def _gateway(
     # Leave time to try at least two members within the overall timeout.
     timeout_s /= min(2, len(urls))
     return Gateway(urls, timeout_s=timeout_s, tls=tls, login=EtcdLogin(*login) if login else None)
-
-
-def _member(url: str, member: str) -> str:
-    """Return an etcd address as `host:port`, adding the default port if needed. Raise `ValueError` if it is invalid."""
-    try:
-        host, port = host_and_port(member, _PORT)
-    except ValueError as error:
-        raise ValueError(f"{without_password(url)!r}: {error}") from None
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def _login(url: str, user: str) -> tuple[str, str] | None:

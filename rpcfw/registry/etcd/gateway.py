@@ -12,15 +12,14 @@ import base64
 import contextlib
 import json
 import ssl
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
 import aiohttp
 import msgspec
 import orjson
 
-from rpcfw.registry.etcd.errors import ErrorBody, EtcdRefusal, refusal, translated
-from rpcfw.registry.etcd.login import PATH, AuthenticateResponse, EtcdLogin
+from rpcfw.registry.etcd.errors import FAILED_PRECONDITION, ErrorBody, EtcdRefusal, refusal, translated
 from rpcfw.registry.remote import StoreUnavailable
 
 MAX_ANSWER_BYTES = 16 * 1024 * 1024
@@ -104,6 +103,49 @@ class _StreamMessage(msgspec.Struct, frozen=True):
     error: ErrorBody | None = None
 
 
+class AuthenticateResponse(msgspec.Struct, frozen=True):
+    """The response to an authentication request."""
+
+    token: str
+
+
+class EtcdLogin:
+    """The username and password of an etcd user, and the cached authentication token.
+
+    The gateway requires a token with each request. Tokens expire, and they become invalid when the user's password or
+    roles change, so a rejected token is replaced. See "gRPC gateway: set up authentication" in the etcd documentation.
+    """
+
+    def __init__(self, user: str, password: str) -> None:
+        self._body = {"name": user, "password": password}
+        self._token: str | None = None
+        self._turn = asyncio.Lock()
+
+    async def token(self, ask: Callable[[dict[str, str]], Awaitable[AuthenticateResponse]]) -> str:
+        """Return the etcd authentication token, or an empty string if authentication is disabled.
+
+        If no token is cached, the `ask` callback is used to send an authentication request. Concurrent callers share
+        one request, because each request uses about 0.1 seconds of CPU time on the etcd server.
+        """
+        async with self._turn:
+            if self._token is None:
+                try:
+                    self._token = (await ask(self._body)).token
+                except EtcdRefusal as refused:
+                    if refused.code != FAILED_PRECONDITION:
+                        raise
+                    self._token = ""  # authentication is not enabled
+            return self._token
+
+    def forget(self, token: str) -> None:
+        """Discard a rejected token so that the next request authenticates again.
+
+        Does nothing if the token has already been replaced.
+        """
+        if self._token == token:
+            self._token = None
+
+
 def base64_of(data: bytes | str) -> str:
     """Encode a key or value as base64 for use in a request."""
     return base64.b64encode(data.encode() if isinstance(data, str) else data).decode()
@@ -177,7 +219,9 @@ class Gateway:
     async def _token(self, url: str) -> str:
         if self._login is None:
             return ""
-        return await self._login.token(lambda body: self._ask(url, PATH, body, AuthenticateResponse))
+        return await self._login.token(
+            lambda body: self._ask(url, "auth/authenticate", body, AuthenticateResponse)
+        )
 
     async def _ask(self, url: str, path: str, body: dict[str, Any], answer: type[T], token: str = "") -> T:
         async with (

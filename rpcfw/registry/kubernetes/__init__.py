@@ -23,7 +23,7 @@ from rpcfw.errors import Code, RpcError
 from rpcfw.registry.kubernetes.slices import EndpointSlice, KubernetesOptions, registrations
 from rpcfw.registry.refusal import RefusedRegistration
 from rpcfw.registry.registration import Registration
-from rpcfw.registry.remote import Problems, end_all, seconds, split_options, store_backoff
+from rpcfw.registry.remote import Problems, Tasks, seconds, split_options, store_backoff
 from rpcfw.registry.snapshots import SnapshotHub
 from rpcfw.registry.store_connection import TLS_OPTIONS
 
@@ -92,8 +92,7 @@ class KubernetesRegistry:
         )
         self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
         self._problems = Problems(lambda _: None)
-        self._following: dict[str, asyncio.Task[None]] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self._known: dict[str, list[Registration]] = {}
 
     @classmethod
@@ -142,14 +141,12 @@ class KubernetesRegistry:
     async def close(self) -> None:
         """Stop all watches. Safe to call more than once."""
         self._hub.close()
-        await end_all(self._tasks)
+        await self._tasks.close()
 
     def _first_watcher(self, service: str) -> None:
         name = self._name_for(service)
-        if name not in self._following:
-            task = self._following[name] = asyncio.create_task(self._follow(name), name=f"watch {name}")
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+        if name not in self._tasks:
+            self._tasks.start(name, self._follow(name), f"watch {name}")
         elif name in self._known:
             self._publish(name)
 
@@ -157,7 +154,7 @@ class KubernetesRegistry:
         self._hub.forget(service)
         name = self._name_for(service)
         if name not in map(self._name_for, self._hub.watched()):
-            self._following.pop(name).cancel()
+            self._tasks.stop(name)
             self._known.pop(name, None)
             self._problems.report(name, "")
             self._problems.report(f"watch {name}", "")

@@ -8,6 +8,7 @@ registry is created. Redis Cluster is not supported, because the scripts use key
 from __future__ import annotations
 
 import asyncio
+import functools
 import random
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -25,7 +26,7 @@ from rpcfw.registry.remote import (
     TIMEOUT_S,
     Problems,
     StoreUnavailable,
-    end_all,
+    Tasks,
     seconds,
     split_options,
     store_backoff,
@@ -44,6 +45,8 @@ _TLS: dict[str, str] = dict(zip(TLS_OPTIONS, ("ssl_ca_certs", "ssl_certfile", "s
 _SENTINEL = ("sentinel", "sentinel_user", "sentinel_password")
 CONNECTION_OPTIONS = frozenset({"timeout_s", *_TLS, *_SENTINEL})
 _OPTIONS = CONNECTION_OPTIONS | {"lease_s", "prefix"}
+_LISTENER = object()
+"""The key of the task that receives change notifications. The other keys are service names."""
 
 
 class RedisRegistry:
@@ -74,11 +77,10 @@ class RedisRegistry:
         self._timeout_s = timeout_s
         self._server = open_server(url, self._prefix, timeout_s, "the Redis registry")
         self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
-        self._problems = Problems(self._set_problem)
-        self._followers: dict[str, tuple[RedisFollower, asyncio.Task[None]]] = {}
-        self._listening: asyncio.Task[None] | None = None
+        self._problems = Problems(functools.partial(setattr, self, "problem"))
+        self._followers: dict[str, RedisFollower] = {}
+        self._tasks = Tasks()
         self._sentinel_tasks: list[asyncio.Task[None]] = []
-        self._ending: set[asyncio.Task[None]] = set()
         self._lease_keeper: LeaseKeeper | None = None
 
     @classmethod
@@ -143,12 +145,8 @@ class RedisRegistry:
         if self._lease_keeper is not None:
             await self._lease_keeper.close()
         self._hub.close()
-        tasks = [*self._ending, *self._sentinel_tasks, *(task for _, task in self._followers.values())]
-        if self._listening is not None:
-            tasks.append(self._listening)
-        await end_all(tasks)
+        await self._tasks.close(*self._sentinel_tasks)
         self._followers.clear()
-        self._listening = None
         await self._server.close()
 
     def _follow_sentinels(self) -> None:
@@ -162,10 +160,9 @@ class RedisRegistry:
         """
         if self._hub.closed:
             return
-        if self._listening is not None:
-            self._end(self._listening)
-            self._listening = asyncio.create_task(self._listen(new_rng()), name="rpcfw changes in redis")
-        for follower, _ in self._followers.values():
+        if _LISTENER in self._tasks:
+            self._tasks.start(_LISTENER, self._listen(new_rng()), "rpcfw changes in redis")
+        for follower in self._followers.values():
             follower.failed_over()
         if self._lease_keeper is not None:
             self._lease_keeper.renew_now()
@@ -175,38 +172,27 @@ class RedisRegistry:
     def _first_watcher(self, service: str) -> None:
         from rpcfw.registry.redis.watch import RedisFollower
 
-        follower = RedisFollower(
+        follower = self._followers[service] = RedisFollower(
             self._server,
             service,
             grace_s=self._lease_s,
             publish=lambda registrations: self._hub.publish(service, registrations),
         )
-
-        def report(problem: str) -> None:
-            self._problems.report(service, problem)
-
+        report = functools.partial(self._problems.report, service)
         rng = new_rng()
-        task = asyncio.create_task(follower.run(report, rng), name=f"rpcfw watch of {service}")
-        self._followers[service] = (follower, task)
+        self._tasks.start(service, follower.run(report, rng), f"rpcfw watch of {service}")
         self._follow_sentinels()
-        if self._listening is None:
-            self._listening = asyncio.create_task(self._listen(rng), name="rpcfw changes in redis")
+        if _LISTENER not in self._tasks:
+            self._tasks.start(_LISTENER, self._listen(rng), "rpcfw changes in redis")
 
     def _last_watcher(self, service: str) -> None:
-        if service in self._followers:
-            _, task = self._followers.pop(service)
-            self._end(task)
-        if not self._followers and self._listening is not None:
-            self._end(self._listening)
-            self._listening = None
+        self._followers.pop(service, None)
+        self._tasks.stop(service)
+        if not self._followers:
+            self._tasks.stop(_LISTENER)
             self._problems.report("receiving changes", "")
         self._hub.forget(service)
         self._problems.report(service, "")
-
-    def _end(self, task: asyncio.Task[None]) -> None:
-        task.cancel()
-        self._ending.add(task)
-        task.add_done_callback(self._ending.discard)
 
     async def _listen(self, rng: random.Random) -> None:
         """Listen for change notifications and wake the `RedisFollower` of each changed service.
@@ -235,12 +221,9 @@ class RedisRegistry:
 
     def _wake(self, service: str = "") -> None:
         """Make the watchers of one service, or of all services, reload their registrations from Redis immediately."""
-        for watched, (follower, _) in self._followers.items():
+        for watched, follower in self._followers.items():
             if service in ("", watched):
                 follower.wake()
-
-    def _set_problem(self, problem: str) -> None:
-        self.problem = problem
 
 
 def client_url(url: str, parts: SplitResult, options: dict[str, str]) -> str:

@@ -8,7 +8,6 @@ leases that expired during an outage or a failover.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 import random
 from collections.abc import Callable
@@ -16,7 +15,7 @@ from collections.abc import Callable
 from rpcfw._core.text.logs import get_logger
 from rpcfw.registry.redis.store import RedisServer
 from rpcfw.registry.registration import Registration
-from rpcfw.registry.remote import EntryReader, StoreUnavailable, store_backoff
+from rpcfw.registry.remote import EntryReader, StoreUnavailable, store_backoff, wait_until
 
 log = get_logger("rpcfw.registry")
 
@@ -101,9 +100,7 @@ class RedisFollower:
             self._publish_read(epoch, rows, loop.time())
             await asyncio.sleep(_GAP_S)
             ends = (end + _AFTER_EXPIRY_S for _, end in (*self._known.values(), *self._lost.values()))
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(min([loop.time() + READ_S, *ends])):
-                    await self._woken.wait()
+            await wait_until(self._woken, min([loop.time() + READ_S, *ends]))
 
     def _publish_read(self, epoch: str, rows: list[tuple[str, bytes, float]], now: float) -> None:
         """Pass the registrations read from Redis to the `publish` callback.

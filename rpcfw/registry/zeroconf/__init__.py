@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import random
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import AbstractAsyncContextManager
@@ -25,6 +26,7 @@ from rpcfw.registry.remote import (
     seconds,
     split_options,
     store_backoff,
+    wait_until,
 )
 from rpcfw.registry.snapshots import SnapshotHub
 from rpcfw.registry.zeroconf.announcer import ECHO_S, Announcer
@@ -86,7 +88,7 @@ class ZeroconfRegistry:
         self._cache = RegistrationCache(group, credible(interface))
         self._network = MulticastNetwork(interface, self._received, self._overrun)
         self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
-        self._problems = Problems(self._set_problem)
+        self._problems = Problems(functools.partial(setattr, self, "problem"))
         self._querying: asyncio.Task[None] | None = None
         self._settled = asyncio.Event()
         self._updated = asyncio.Event()
@@ -285,10 +287,8 @@ class ZeroconfRegistry:
                 self._network.query()
             else:
                 self._query_directly()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(ECHO_S):
-                    await self._network.query_received.wait()
-                    return
+            if await wait_until(self._network.query_received, loop.time() + ECHO_S):
+                return
             if self._overrun_at >= queried_at:
                 return
         await self._network.close()
@@ -321,6 +321,3 @@ class ZeroconfRegistry:
 
     def _last_watcher(self, service: str) -> None:
         self._hub.forget(service)
-
-    def _set_problem(self, problem: str) -> None:
-        self.problem = problem

@@ -6,6 +6,7 @@ are limited. When a limit is reached, existing registrations are kept and new on
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Mapping
 
 from rpcfw._core.text.logs import get_logger
@@ -24,14 +25,12 @@ SHORTEST_TTL_S = 1.0
 _MAX_WARNINGS = 100
 
 
+@dataclasses.dataclass(slots=True, eq=False)
 class _Entry:
-    __slots__ = ("parts", "registration", "sequence", "until")
-
-    def __init__(self, parts: Parts, registration: Registration, until: float, sequence: int) -> None:
-        self.parts = parts
-        self.registration = registration
-        self.until = until
-        self.sequence = sequence
+    parts: Parts
+    registration: Registration
+    until: float
+    sequence: int
 
 
 class RegistrationCache:

@@ -203,7 +203,7 @@ def _nothing() -> None:
 
 
 class _PacketFilter(asyncio.DatagramProtocol):
-    """Filters incoming packets before they reach python-zeroconf's datagram protocol."""
+    """Filters incoming packets before they reach python-zeroconf's datagram protocol. Errors count as packet loss."""
 
     def __init__(self, network: MulticastNetwork, inner: Any) -> None:
         self._network = network
@@ -212,9 +212,6 @@ class _PacketFilter(asyncio.DatagramProtocol):
     def datagram_received(self, data: bytes, addr: tuple[Any, ...]) -> None:
         """Handle an incoming UDP packet, dropping it unless it passes the multicast DNS packet filter."""
         self._network.receive(data, str(addr[0]), lambda: self._inner.datagram_received(data, addr))
-
-    def error_received(self, exc: Exception) -> None:
-        """Ignore socket errors, which are treated as packet loss."""
 
 
 def announcements_in(message: DNSIncoming) -> dict[str, Announcement]:

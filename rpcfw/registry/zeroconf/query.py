@@ -103,9 +103,10 @@ class OneShotQuerier:
         self._recent.append(number.to_bytes(2))
         for transport in self._transports:
             group = _GROUPS[transport.get_extra_info("socket").family]
+            scope = transport.get_extra_info("sockname")[2:]
             for packet in question.packets():
                 with contextlib.suppress(OSError):  # treat as packet loss
-                    transport.sendto(packet, _to(group, transport.get_extra_info("sockname")))
+                    transport.sendto(packet, (group, PORT, *scope))
 
     def receive(self, data: bytes, source: tuple[Any, ...]) -> None:
         """Pass a UDP packet to the `answered` callback if it is a response to a recent DNS query."""
@@ -114,15 +115,14 @@ class OneShotQuerier:
 
 
 class _AnswerReceiver(asyncio.DatagramProtocol):
+    """Receives responses. Socket errors are ignored, and so treated as packet loss."""
+
     def __init__(self, querier: OneShotQuerier) -> None:
         self._querier = querier
 
     def datagram_received(self, data: bytes, addr: tuple[Any, ...]) -> None:
         """Forward an incoming UDP packet to `OneShotQuerier.receive()`."""
         self._querier.receive(data, addr)
-
-    def error_received(self, exc: Exception) -> None:
-        """Ignore socket errors, which are treated as packet loss."""
 
 
 def _sibling_socket(sender: socket.socket) -> socket.socket:
@@ -140,7 +140,3 @@ def _sibling_socket(sender: socket.socket) -> socket.socket:
         made.close()
         raise
     return made
-
-
-def _to(group: str, name: tuple[Any, ...]) -> tuple[Any, ...]:
-    return (group, PORT, *name[2:])

@@ -26,12 +26,12 @@ from rpcfw.registry.remote import (
     TIMEOUT_S,
     Problems,
     StoreUnavailable,
-    end_all,
+    Tasks,
     seconds,
     split_options,
 )
 from rpcfw.registry.snapshots import SnapshotHub
-from rpcfw.registry.store_connection import TLS_OPTIONS, host_and_port, tls_context
+from rpcfw.registry.store_connection import TLS_OPTIONS, address_with_port, tls_context
 from rpcfw.registry.zookeeper.layouts import DubboLayout, Layout, NativeLayout
 
 if TYPE_CHECKING:
@@ -85,12 +85,13 @@ class ZooKeeperRegistry:
         self._layout = paths = layout or NativeLayout("/rpcfw")
         self._lease_s = lease_s
         self._timeout_s = timeout_s
-        ensemble = Ensemble([_address(host) for host in hosts], lease_s, timeout_s, tls, login)
+        addresses = [address_with_port(host, _PORT) for host in hosts]
+        ensemble = Ensemble(addresses, lease_s, timeout_s, tls, login)
         self._session = Session(ensemble, self._connection_changed, self._node_changed)
         self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
         self._problems = Problems(functools.partial(setattr, self, "problem"))
-        self._followers: dict[str, tuple[ZooKeeperFollower, asyncio.Task[None]]] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._followers: dict[str, ZooKeeperFollower] = {}
+        self._tasks = Tasks()
         self._denied: set[str] = set()
         self._lease_keeper = LeaseKeeper(
             EphemeralNodes(self._session, paths),
@@ -171,17 +172,17 @@ class ZooKeeperRegistry:
         try:
             await self._lease_keeper.close()
             self._hub.close()
-            await end_all(self._tasks)
+            await self._tasks.close()
         finally:
             await self._session.close()
 
     def _connection_changed(self) -> None:
         self._lease_keeper.renew_now()
-        for follower, _ in self._followers.values():
+        for follower in self._followers.values():
             follower.changed.set()
 
     def _node_changed(self, path: str) -> None:
-        for service, (follower, _) in self._followers.items():
+        for service, follower in self._followers.items():
             if self._layout.folder(service) == path:  # a Java name and a .proto name can share a folder
                 follower.changed.set()
 
@@ -191,14 +192,12 @@ class ZooKeeperRegistry:
         follower = ZooKeeperFollower(self._session, self._layout, service, grace_s=self._lease_s)
         publish = functools.partial(self._hub.publish, service)
         report = functools.partial(self._problems.report, service)
-        task = asyncio.create_task(follower.run(publish, report, new_rng()), name=f"rpcfw watch of {service}")
-        self._followers[service] = follower, task
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._followers[service] = follower
+        self._tasks.start(service, follower.run(publish, report, new_rng()), f"rpcfw watch of {service}")
 
     def _last_watcher(self, service: str) -> None:
-        _, task = self._followers.pop(service)
-        task.cancel()
+        del self._followers[service]
+        self._tasks.stop(service)
         self._hub.forget(service)
         self._problems.report(service, "")
 
@@ -209,12 +208,8 @@ def hosts_and_login(netloc: str) -> tuple[list[str], tuple[str, str] | None]:
     name, _, password = (unquote(part) for part in user.partition(":"))
     if user and not (name and password):
         raise ValueError("missing user or password; use zookeeper://USER:PASSWORD@HOST")
-    return [_address(host) for host in (hosts or "127.0.0.1").split(",")], (name, password) if user else None
-
-
-def _address(text: str) -> str:
-    host, port = host_and_port(text, _PORT)
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    addresses = [address_with_port(host, _PORT) for host in (hosts or "127.0.0.1").split(",")]
+    return addresses, (name, password) if user else None
 
 
 def _layout(chroot: str, options: dict[str, str]) -> Layout:

@@ -7,13 +7,12 @@ lease period, to give the servers time to register again.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import random
 from collections.abc import Callable, Iterable
 
 from rpcfw._core.text.logs import get_logger
 from rpcfw.registry.registration import Registration
-from rpcfw.registry.remote import StoreUnavailable, store_backoff
+from rpcfw.registry.remote import StoreUnavailable, store_backoff, wait_until
 from rpcfw.registry.zookeeper.layouts import Layout, without_query
 from rpcfw.registry.zookeeper.session import AccessDenied, Session
 
@@ -69,9 +68,7 @@ class ZooKeeperFollower:
                 report("")
                 publish(self._known.values())
             await asyncio.sleep(_GAP_S)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause_s):
-                    await self.changed.wait()
+            await wait_until(self.changed, asyncio.get_running_loop().time() + pause_s)
 
     async def _refresh(self) -> float:
         """Update the known registrations, and return the number of seconds until the next update is due."""
