@@ -25,8 +25,7 @@ from rpcfw.naming.address import endpoints_of
 from rpcfw.naming.desired_state import DesiredEntry, DesiredState
 from rpcfw.naming.interface import NameService, Refusal
 from rpcfw.naming.replica import RegistryReplica
-from rpcfw.naming.view import Entries
-from rpcfw.naming.watched_services import WatchedServices
+from rpcfw.naming.view import Entries, View
 from rpcfw.registry import Registration
 from rpcfw.registry.lease_keeper import LEAVING_S
 from rpcfw.registry.remote import TIMEOUT_S, Problems, bytes_of
@@ -92,7 +91,8 @@ class NamingRegistry:
         self._desired = DesiredState(f"{rng.getrandbits(128):032x}")
         self._notifier = Notifier()
         self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
-        self._services = WatchedServices(self._hub)
+        self._views: dict[str, View] = {}
+        self._timers: dict[str, asyncio.TimerHandle] = {}
         self._problems = Problems(lambda first: None)
         self._replicas = [
             RegistryReplica(
@@ -160,7 +160,8 @@ class NamingRegistry:
             self._desired_changed()
             self._notifier.notify()
             await self._until_confirmed()
-        self._services.clear()
+        for service in [*self._views]:
+            self._drop_view(service)
         await asyncio.gather(*(replica.close() for replica in self._replicas))
         self._notifier.notify()
 
@@ -306,16 +307,36 @@ class NamingRegistry:
     # ------------------------------------------------------------------------------------- watched services
 
     def _first_watcher(self, service: str) -> None:
-        self._services.add(service)
+        self._views[service] = View()
         for replica in self._replicas:
             replica.start()
             replica.watch(service)
 
     def _last_watcher(self, service: str) -> None:
-        self._services.remove(service)
+        self._drop_view(service)
         for replica in self._replicas:
             replica.unwatch(service)
         self._hub.forget(service)
+
+    def _drop_view(self, service: str) -> None:
+        self._views.pop(service, None)
+        self._stop_timer(service)
+
+    def _stop_timer(self, service: str) -> None:
+        if (timer := self._timers.pop(service, None)) is not None:
+            timer.cancel()
+
+    def _publish(self, service: str) -> None:
+        """Publish a service's merged server list, and set a timer to publish it again when stale entries expire."""
+        view, loop = self._views[service], asyncio.get_running_loop()
+        now = loop.time()
+        found = view.merged(now)
+        if found is not None:
+            self._hub.publish(service, found)
+        self._stop_timer(service)
+        changes_at = view.next_change(now)
+        if changes_at < math.inf:
+            self._timers[service] = loop.call_at(changes_at, self._publish, service)
 
     # ------------------------------------------------------------------------------------- as a ReplicaObserver
 
@@ -329,11 +350,14 @@ class NamingRegistry:
     ) -> None:
         """Handle an updated list of servers from one of the registries. Called by `RegistryReplica`."""
         alone_until = asyncio.get_running_loop().time() + replica.lease_s if is_alone else None
-        self._services.update(replica.address, service, entries, settled_at, alone_until)
+        if service in self._views:
+            self._views[service].update(replica.address, entries, settled_at, alone_until)
+            self._publish(service)
 
     def registry_restarted(self, replica: RegistryReplica) -> None:
         """Handle a restart of one of the registries. Called by `RegistryReplica`."""
-        self._services.restarted(replica.address)
+        for view in self._views.values():
+            view.restarted(replica.address)
 
     def status_changed(self, replica: RegistryReplica) -> None:
         """Update the `problem` attribute when a registry's status changes. Called by `RegistryReplica`."""
@@ -345,7 +369,9 @@ class NamingRegistry:
             self.problem = next(filter(None, faults), "")
         if replica.problem:
             trusted_until = asyncio.get_running_loop().time() + replica.lease_s
-            self._services.disconnected(replica.address, trusted_until)
+            for service, view in self._views.items():
+                view.disconnected(replica.address, trusted_until)
+                self._publish(service)
         self._notifier.notify()
 
     def name_lost(self, refusal: Refusal) -> None:

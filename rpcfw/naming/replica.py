@@ -11,7 +11,7 @@ import contextlib
 import contextvars
 import errno
 import random
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Callable, Collection, Coroutine, Hashable
 from typing import Any, Protocol
 
 from rpcfw._client.client import Client
@@ -19,11 +19,11 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.naming.address import url_of
 from rpcfw.naming.desired_state import DesiredState, Shard
-from rpcfw.naming.interface import LEASE_S, Granted, NameService, Refusal, Terms
-from rpcfw.naming.snapshot_reader import SnapshotReader
+from rpcfw.naming.interface import LEASE_S, Granted, NameService, Refusal, Snapshot, Terms
 from rpcfw.naming.view import Entries
 from rpcfw.registry.lease_keeper import RENEWALS_PER_LEASE
-from rpcfw.registry.remote import end_all, store_backoff
+from rpcfw.registry.registration import Registration
+from rpcfw.registry.remote import EntryReader, Tasks, store_backoff, wait_until
 
 log = get_logger("rpcfw.registry")
 
@@ -109,11 +109,9 @@ class RegistryReplica:
         self._observer = observer
         self._rng = rng
         self._run = ""
-        self._session: asyncio.Task[None] | None = None
-        self._renewing: asyncio.Task[None] | None = None
+        self._tasks = Tasks()
         self._desired_changed = asyncio.Event()
-        self._watches: dict[str, asyncio.Task[None] | None] = {}
-        self._ending: set[asyncio.Task[None]] = set()
+        self._watches: dict[str, None] = {}  # in the order in which they started
 
     @property
     def fault(self) -> str:
@@ -139,8 +137,8 @@ class RegistryReplica:
 
     def start(self) -> None:
         """Open a session with the registry, and reopen it whenever it ends. Further calls have no effect."""
-        if self._session is None:
-            self._session = self._task(self._keep_session(), f"rpcfw session with {self.address}")
+        if "session" not in self._tasks:
+            self._start("session", self._keep_session(), f"rpcfw session with {self.address}")
 
     def desired_changed(self) -> None:
         """Schedule an update of the registry after this process's registrations or names have changed."""
@@ -154,16 +152,15 @@ class RegistryReplica:
 
     def unwatch(self, service: str) -> None:
         """Stop watching a service."""
-        self._end(self._watches.pop(service, None))
+        self._watches.pop(service, None)
+        self._tasks.stop(("watch", service))
         self._faults.pop(service, None)
         self._unavailable.discard(service)
 
     async def close(self) -> None:
         """End all tasks and close the client."""
-        tasks = [self._session, self._renewing, *self._watches.values(), *self._ending]
-        self._session = self._renewing = None
         self._watches.clear()
-        await end_all(task for task in tasks if task is not None)
+        await self._tasks.close()
         await self.client.close()
 
     # ------------------------------------------------------------------------------------------------ the session
@@ -200,7 +197,7 @@ class RegistryReplica:
             self._observer.registry_restarted(self)
         self.lease_s = _plausible(terms.lease_s, at_least_s=0.1, default_s=LEASE_S)
         self.is_up, self.problem = True, ""
-        self._renewing = self._task(self._keep_registered(), f"rpcfw registrations at {self.address}")
+        self._start("lease", self._keep_registered(), f"rpcfw registrations at {self.address}")
         for service in self._watches:
             self._start_watch(service)
         self._observer.status_changed(self)
@@ -213,21 +210,13 @@ class RegistryReplica:
         self._observer.status_changed(self)
 
     def _stop_tasks(self) -> None:
-        self._end(self._renewing)
-        self._renewing = None
-        for service, task in self._watches.items():
-            self._end(task)
-            self._watches[service] = None
+        self._tasks.stop("lease")
+        for service in self._watches:
+            self._tasks.stop(("watch", service))
 
-    def _task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+    def _start(self, key: Hashable, work: Coroutine[Any, Any, None], name: str) -> None:
         # Use an empty context, because the task outlives the call that happened to start it.
-        return asyncio.get_running_loop().create_task(work, name=name, context=contextvars.Context())
-
-    def _end(self, task: asyncio.Task[None] | None) -> None:
-        if task is not None:
-            task.cancel()
-            self._ending.add(task)
-            task.add_done_callback(self._ending.discard)
+        self._tasks.start(key, work, name, contextvars.Context())
 
     async def _try(self, what: str, work: Callable[[], Coroutine[Any, Any, None]]) -> bool:
         """Run one step of a background task. If the step fails, record the error and return False."""
@@ -271,19 +260,13 @@ class RegistryReplica:
                 renew_at = min(renew_at, self._next_renewal())  # the registry may have shortened its leases
             if succeeded:
                 backoff.reset()
-                await self._change_until(renew_at)
+                await wait_until(self._desired_changed, renew_at)
             else:
-                await self._change_until(loop.time() + backoff.next_s())
+                await wait_until(self._desired_changed, loop.time() + backoff.next_s())
 
     def _next_renewal(self) -> float:
         interval_s = self.lease_s / RENEWALS_PER_LEASE * self._rng.uniform(0.8, 1.0)
         return asyncio.get_running_loop().time() + interval_s
-
-    async def _change_until(self, until: float) -> None:
-        """Wait until the given time, or until this process adds or removes a registration or name."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(until):
-                await self._desired_changed.wait()
 
     async def _register(self) -> None:
         number = self._desired.number
@@ -350,13 +333,10 @@ class RegistryReplica:
     # ------------------------------------------------------------------------------------------------ watches
 
     def _start_watch(self, service: str) -> None:
-        self._end(self._watches.get(service))
-        self._watches[service] = self._task(
-            self._watch(service), f"rpcfw watch of {service} at {self.address}"
-        )
+        self._start(("watch", service), self._watch(service), f"rpcfw watch of {service} at {self.address}")
 
     async def _watch(self, service: str) -> None:
-        backoff, reader = store_backoff(self._rng), SnapshotReader(self.address, service)
+        backoff, reader = store_backoff(self._rng), _SnapshotReader(self.address, service)
 
         async def read() -> None:
             stream = self.stub.watch(service, self._run, reader.revision)
@@ -372,6 +352,45 @@ class RegistryReplica:
         while True:
             await self._try(service, read)
             await asyncio.sleep(backoff.next_s())
+
+
+class _SnapshotReader:
+    """Parses the server lists that a registry sends for one service, caching the registrations it has seen.
+
+    Args:
+        address: the registry's address, for log messages.
+        service: the service name.
+
+    Attributes:
+        revision: the revision of the last snapshot, or -1 before the first one.
+    """
+
+    def __init__(self, address: str, service: str) -> None:
+        self.revision = -1
+        self._service = service
+        self._reader = EntryReader(address)
+        self._known: dict[str, Registration] = {}
+
+    def read(self, snapshot: Snapshot, now: float) -> dict[str, tuple[Registration, float]] | None:
+        """Parse a list of servers received from a registry, or return None if the list is unchanged.
+
+        The result maps each address to its registration and the registration time on the event loop's clock.
+        """
+        self.revision = snapshot.revision
+        if snapshot.registrations is None:
+            return None
+        entries: dict[str, tuple[Registration, float]] = {}
+        known: dict[str, Registration] = {}
+        for listed in snapshot.registrations:
+            text = listed.registration
+            registration = self._known.get(text) or self._reader.read(
+                self._service, f"{self._service}/{listed.address}", text.encode()
+            )
+            if registration is not None:
+                known[text] = registration
+                entries[listed.address] = registration, now - (snapshot.now - listed.put_at)
+        self._known = known
+        return entries
 
 
 async def _for_each(shards: Collection[Shard], send: Callable[[Shard], Coroutine[Any, Any, None]]) -> None:

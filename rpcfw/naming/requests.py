@@ -7,9 +7,9 @@ from collections.abc import Sequence
 
 from rpcfw._core.call import serving
 from rpcfw.errors import Code, RpcError
-from rpcfw.naming.entries import NameEntry
 from rpcfw.naming.interface import Bound, Claim
 from rpcfw.naming.limits import MAX_LEASE_CHARACTERS, MAX_NAME, check_words
+from rpcfw.naming.table import NameEntry
 from rpcfw.registry.registration import Registration, from_network
 
 MAX_AT_ONCE = 1000

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import math
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -20,7 +21,6 @@ from rpcfw.naming.replicated.commands import FORMAT, Command, Expire, Lead, Regi
 from rpcfw.naming.replicated.contract import Position, RegistryLeader, Renewal, Request
 
 if TYPE_CHECKING:
-    from rpcfw.naming.replicated.clock import RegistryClock
     from rpcfw.naming.replicated.machine import RegistryMachine
     from rpcfw.raft import Member
 
@@ -29,6 +29,26 @@ POLL_INTERVAL_S = 0.1
 _PAUSE_S = 0.2
 """If a check is late by more than this many seconds, the process is assumed to have been paused or blocked."""
 _NO_TERM = -1
+
+
+class RegistryClock:
+    """A cluster-wide clock that measures the seconds since a replicated registry elected its first leader.
+
+    Each member estimates the time from the timestamps in the messages it receives. Because of network delay, each
+    timestamp is a lower bound, so the highest estimate is used. Only clock drift can put the estimate ahead of the
+    leader's clock.
+    """
+
+    def __init__(self) -> None:
+        self._ahead_s = -math.inf
+
+    def update(self, time: float) -> None:
+        """Advance the clock to a timestamp from a message."""
+        self._ahead_s = max(self._ahead_s, time - asyncio.get_running_loop().time())
+
+    def now(self) -> float:
+        """Return the estimated cluster time in seconds, or 0 if no timestamp has been received yet."""
+        return max(0.0, asyncio.get_running_loop().time() + self._ahead_s)
 
 
 class Leader(RegistryLeader):

@@ -17,12 +17,10 @@ from rpcfw._core.runtime.rng import new_rng
 from rpcfw.errors import Code, RpcError
 from rpcfw.naming.interface import Answer, Bound, Claim, Granted, NameService, Snapshot, Terms
 from rpcfw.naming.limits import RegistryLimits
-from rpcfw.naming.replicated.clock import RegistryClock
 from rpcfw.naming.replicated.contract import Request
-from rpcfw.naming.replicated.leader import POLL_INTERVAL_S, Leader
-from rpcfw.naming.replicated.leader_client import LeaderClient
+from rpcfw.naming.replicated.leader import POLL_INTERVAL_S, Leader, RegistryClock
+from rpcfw.naming.replicated.leader_client import LeaderClient, Renewals
 from rpcfw.naming.replicated.machine import RegistryMachine
-from rpcfw.naming.replicated.renewals import Renewals
 from rpcfw.naming.requests import bound, checked, client_of_call
 from rpcfw.naming.streams import RegistryStatus, Streams
 

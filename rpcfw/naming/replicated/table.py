@@ -10,10 +10,9 @@ from collections.abc import Collection, Sequence
 
 import msgspec
 
-from rpcfw.naming.entries import Lease, NameEntry, ServiceEntries
 from rpcfw.naming.interface import Claim, Listed, Refusal
 from rpcfw.naming.limits import RegistryLimits
-from rpcfw.naming.table import LeaseTable
+from rpcfw.naming.table import Lease, LeaseTable, NameEntry, ServiceEntries
 from rpcfw.registry.registration import Registration
 
 
