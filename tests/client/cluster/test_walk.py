@@ -111,6 +111,9 @@ class MadeUpFleet:
         """None."""
         return ""
 
+    def send_to_node(self, node, call):
+        return node.handler(call)
+
     def call_with_routing(self, call: Call, recover: Recover | None) -> Awaitable[Any]:
         """At the pool of the walk."""
         return self.pool.call_with_routing(call, recover)

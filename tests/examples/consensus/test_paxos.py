@@ -37,6 +37,7 @@ def test_one_value_is_chosen_for_each_slot_in_any_order_of_events():
 
 
 @pytest.mark.long
+@pytest.mark.time_limit(900)
 def test_one_value_is_chosen_for_each_slot_with_ten_thousand_seeds():
     for seed in range(10_000):
         Shuffle(seed).play()
