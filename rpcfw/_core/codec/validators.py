@@ -33,6 +33,7 @@ from rpcfw._core.codec.unions import members_of
 from rpcfw._core.codec.unset import without_marks
 from rpcfw._core.codec.walker import Convert, Walker, same
 from rpcfw._core.custom_types import ArrayType, Conversion, MessageType, custom_of
+from rpcfw._core.custom_types.message_json import read_message
 from rpcfw._core.hints import MAPS, parts_of
 from rpcfw._core.hints.shape import Field, sort_of
 from rpcfw._core.references import is_reference
@@ -77,7 +78,7 @@ def read_custom(custom: Conversion, value: Any, dialect: Dialect) -> Any:
         return unpack_array(custom, value)
     if isinstance(custom, MessageType) and dialect.is_json:
         count_message(custom.descriptor, value, is_json=True)
-        return custom.from_json(value)
+        return read_message(custom, value)
     try:
         wire = _wire_converter(custom.cls, dialect)(value)
     except ValueError as error:

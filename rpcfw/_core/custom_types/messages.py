@@ -10,10 +10,9 @@ import contextlib
 import functools
 import importlib
 import math
-import operator
 import re
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from rpcfw._core.custom_types.message_pools import TypeFinder
@@ -34,14 +33,25 @@ JSON_TYPES: Final[dict[str, Any]] = {
 """The messages whose JSON is not an object with their fields."""
 _ANY: Final = "google.protobuf.Any"
 TEXTS: Final = {
-    "google.protobuf.BytesValue": (r"[\w+/\r\n-]*+[=\r\n]*", "valid base64"),
-    "google.protobuf.Duration": (r"[-+]?\d+(\.\d*)?s", "a duration such as 1.5s"),
+    "google.protobuf.BytesValue": (re.compile(r"[\w+/\r\n-]*+[=\r\n]*", re.ASCII), "valid base64"),
+    "google.protobuf.Duration": (re.compile(r"[-+]?\d+(\.\d*)?s", re.ASCII), "a duration such as 1.5s"),
     "google.protobuf.Timestamp": (
-        r"[-\d]+T[\d:.]+(Z|[-+]([01]?\d|2[0-3]):[0-5]\d)",
+        re.compile(r"[-\d]+T[\d:.]+(Z|[-+]([01]?\d|2[0-3]):[0-5]\d)", re.ASCII),
         "a timestamp with a time zone, such as 2030-01-02T03:04:05Z",
     ),
 }
 """The patterns of the values that `json_format` misreads if they are invalid."""
+FLOAT_TEXT: Final = re.compile(r"-?\d++[.eE][-+.eE\d]*")
+_ENUM_NUMBER: Final = re.compile(r"\s*+[-+]?\d++(_\d++)*+(\.0)?\s*")
+
+
+class FieldError(ValueError):
+    """A value cannot be converted. `path` locates it in the message."""
+
+    def __init__(self, name: str, error: Exception | str) -> None:
+        self.path: str = f"{name}.{error.path}" if isinstance(error, FieldError) else name
+        self.problem: str = error.problem if isinstance(error, FieldError) else str(error)
+        super().__init__(f"{self.path}: {self.problem}")
 
 
 class MessageType:
@@ -93,12 +103,10 @@ class MessageType:
     def part_from_json(self, data: Any, *, ignores_unknown: bool = True, ignores_enums: bool = False) -> Any:
         """Like `from_json`, but required fields can be missing. `ignores_enums` skips unknown enum names."""
         try:
-            known = _known(self.descriptor, data, vectors := list[Any]())
+            known = _known(self.descriptor, data)
             message = self._format.ParseDict(
                 known if ignores_unknown else data, self.cls(), ignores_enums, self._types
             )
-            for path, numbers in vectors if ignores_unknown else ():
-                functools.reduce(lambda part, step: step(part), path, message).extend(numbers)
             _sort_packed(message)
         except Exception as error:
             raise ValueError(f"invalid {self.name}: {error!s:.300}") from None
@@ -148,6 +156,23 @@ def files_of(descriptors: Iterable[Any], *others: Any) -> dict[str, bytes]:
     return files
 
 
+def oneofs_of(fields: Sequence[Any]) -> list[list[str]]:
+    """Return the names of the fields in each oneof that has several."""
+    groups = {field.containing_oneof for field in fields} - {None}
+    return [[field.name for field in group.fields] for group in groups if len(group.fields) > 1]
+
+
+def check_oneofs(oneofs: list[list[str]], values: dict[str, Any]) -> None:
+    """Raise FieldError if two fields of one oneof have a value."""
+    for group in oneofs:
+        chosen = None
+        for name in group:
+            if values.get(name) is not None:
+                if chosen:
+                    raise FieldError(chosen, f"only one field of a oneof can be set, but {name} is also set")
+                chosen = name
+
+
 def json_name(field: Any) -> str:
     """Return the key of a field or an extension in JSON."""
     return f"[{field.full_name}]" if field.is_extension else str(field.json_name)
@@ -158,16 +183,14 @@ def _fields_by_key(descriptor: Any) -> dict[str, Any]:
     return dict(descriptor.fields_by_name) | {json_name(field): field for field in all_fields(descriptor)}
 
 
-def _known(descriptor: Any, data: Any, vectors: list[Any] | None = None, path: tuple[Any, ...] = ()) -> Any:
-    """Return JSON without unknown fields. Protobuf's option for this also ignores invalid enums and messages.
-
-    Lists of numbers are moved to `vectors` with their paths, because `json_format` converts them very slowly.
-    """
+def _known(descriptor: Any, data: Any) -> Any:
+    """Return JSON without unknown fields. Protobuf's option for this also ignores invalid enums and messages."""
     if descriptor and descriptor.file.name == "google/protobuf/wrappers.proto":
-        return _known_value(descriptor.fields[0], data)
+        return known_value(descriptor.fields[0], data)
     if descriptor and descriptor.full_name == _ANY and type(data) is dict:
         with contextlib.suppress(KeyError):  # `json_format` reports an unknown type
-            inner = _packed_type(descriptor, str(data["@type"]))
+            inner = packed_type(descriptor, str(data["@type"]))
+            _check_text("value", inner.full_name, data.get("value"))
             content = (
                 {"value": _known(inner, data["value"])}
                 if inner.full_name in JSON_TYPES
@@ -179,29 +202,16 @@ def _known(descriptor: Any, data: Any, vectors: list[Any] | None = None, path: t
     if type(data) is not dict:
         raise ValueError(f"expected an object for {descriptor.name}, got {type(data).__name__}")
     if descriptor.GetOptions().map_entry:
-        return {key: _known_value(descriptor.fields[1], value) for key, value in data.items()}
+        return {key: known_value(descriptor.fields[1], value) for key, value in data.items()}
     fields, known = _fields_by_key(descriptor), dict[str, Any]()
     for key, value in data.items():
         if not (field := fields.get(key)):
             continue
-        inner, moved = (*path, operator.attrgetter(field.name)), None if field.is_extension else vectors
-        if not (field.is_repeated and type(value) is list):
-            known[key] = None if value is None else _known_value(field, value, moved, inner)
-        elif moved is not None and _is_vector(field, value):
-            known[key] = []
-            moved.append((inner, value))
+        if field.is_repeated and type(value) is list:
+            known[key] = [known_value(field, item) for item in value]
         else:
-            known[key] = [
-                _known_value(field, item, moved, (*inner, operator.itemgetter(at)))
-                for at, item in enumerate(value)
-            ]
+            known[key] = None if value is None else known_value(field, value)
     return known
-
-
-def _is_vector(field: Any, items: list[Any]) -> bool:
-    if field.cpp_type in (field.CPPTYPE_FLOAT, field.CPPTYPE_DOUBLE):
-        return {*map(type, items)} <= {int, float} and sum(map(abs, items)) < 3e38
-    return field.cpp_type <= field.CPPTYPE_UINT64 and {*map(type, items)} == {int}
 
 
 def _in_range(field: Any, value: Any) -> Any:
@@ -216,28 +226,32 @@ def _in_range(field: Any, value: Any) -> Any:
     return number if abs(number) > 3e38 else value
 
 
-def _known_value(field: Any, value: Any, *place: Any) -> Any:
+def known_value(field: Any, value: Any) -> Any:
+    """Return the JSON of a field's value without unknown fields. Raises ValueError if it would be misread."""
     if field.cpp_type in (field.CPPTYPE_FLOAT, field.CPPTYPE_DOUBLE):
         return _in_range(field, value)
     is_integer = field.cpp_type <= field.CPPTYPE_UINT64 or field.enum_type
-    is_float = is_integer and (
-        type(value) is float or (type(value) is str and re.fullmatch(r"-?\d++[.eE][-+.eE\d]*", value))
-    )
+    is_float = is_integer and (type(value) is float or (type(value) is str and FLOAT_TEXT.fullmatch(value)))
     if is_float and not (float(value).is_integer() and abs(float(value)) < 2**53):
         raise ValueError(f"{field.name}: {value!r} is not an exact integer; write only its digits")
-    if field.enum_type and re.fullmatch(r"-?\d+(\.0)?", str(value)) and not -(2**31) <= float(value) < 2**31:
+    if field.enum_type and _ENUM_NUMBER.fullmatch(str(value)) and not -(2**31) <= float(value) < 2**31:
         raise ValueError(f"{field.name}: {value!s:.40} is out of range")  # json_format would truncate it
     kind = (
         "google.protobuf.BytesValue"
         if field.type == field.TYPE_BYTES
         else getattr(field.message_type, "full_name", "")
     )
-    if kind in TEXTS and type(value) is str and not re.fullmatch(TEXTS[kind][0], value, re.ASCII):
-        raise ValueError(f"{field.name} is not {TEXTS[kind][1]}")
-    return _known(field.message_type, value, *place)
+    _check_text(field.name, kind, value)
+    return _known(field.message_type, value)
 
 
-def _packed_type(descriptor: Any, url: str) -> Any:
+def _check_text(name: str, kind: str, value: Any) -> None:
+    if kind in TEXTS and type(value) is str and not TEXTS[kind][0].fullmatch(value):
+        raise ValueError(f"{name} is not {TEXTS[kind][1]}")
+
+
+def packed_type(descriptor: Any, url: str) -> Any:
+    """Return the descriptor of the content of an ``Any``. Raises KeyError if it is unknown."""
     return TypeFinder(descriptor.file.pool).FindMessageTypeByName(url.rpartition("/")[2])
 
 
@@ -250,7 +264,7 @@ def _sort_packed(message: Any) -> None:
     """Sort the maps in each ``Any``, so that equal JSON has the same digest in every process."""
     if message.DESCRIPTOR.full_name == _ANY and message.type_url:
         factory = importlib.import_module("google.protobuf.message_factory")
-        content = factory.GetMessageClass(_packed_type(message.DESCRIPTOR, message.type_url)).FromString(
+        content = factory.GetMessageClass(packed_type(message.DESCRIPTOR, message.type_url)).FromString(
             message.value
         )
         _sort_packed(content)

@@ -24,12 +24,13 @@ from rpcfw._core.codec.models import custom_mode
 from rpcfw._core.codec.pydantic_types import serializers_of
 from rpcfw._core.codec.structure import fields_of, is_union
 from rpcfw._core.custom_types import custom_of, described_of
+from rpcfw._core.custom_types.messages import oneofs_of
 from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.speedups import choice
 from rpcfw._protocols.protobuf import model_fields, well_known
 from rpcfw._protocols.protobuf.converter import Converter
 from rpcfw._protocols.protobuf.forms import Form, Member
-from rpcfw._protocols.protobuf.records import Convert, oneofs_of
+from rpcfw._protocols.protobuf.records import Convert
 
 # These flags and kinds must match protobuf.h.
 _REPEATED, _PACKED, _PRESENCE, _NULLABLE, _OPTIONAL, _KNOWN_DEFAULT, _OMITTED = (1 << n for n in range(7))

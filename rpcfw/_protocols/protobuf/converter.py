@@ -20,7 +20,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec.json_literals import truncated
 from rpcfw._core.codec.unset import PREFIX, without_marks
-from rpcfw._core.custom_types.messages import MessageType, message_type
+from rpcfw._core.custom_types.messages import FieldError, MessageType, message_type
 from rpcfw._protocols.protobuf import model_fields, well_known
 from rpcfw._protocols.protobuf.forms import Form, Member
 from rpcfw._protocols.protobuf.layout import key_type
@@ -29,7 +29,6 @@ from rpcfw._protocols.protobuf.records import (
     ABSENT,
     MISSING,
     Convert,
-    FieldError,
     as_data,
     data_reader,
     data_writer,

@@ -12,6 +12,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec.models import data_converter
+from rpcfw._core.custom_types.messages import FieldError, check_oneofs, oneofs_of
 from rpcfw._core.hints.shape import UNKNOWN
 from rpcfw._protocols.protobuf.forms import Form, Member
 
@@ -29,15 +30,6 @@ _UNCONVERTED: Final[dict[int, type]] = {
 }
 """The class whose instances need no conversion, for the most common types of field."""
 MISSING: Final = "a required value is missing"
-
-
-class FieldError(ValueError):
-    """A value cannot be converted. `path` locates it in the message."""
-
-    def __init__(self, name: str, error: Exception | str) -> None:
-        self.path: str = f"{name}.{error.path}" if isinstance(error, FieldError) else name
-        self.problem: str = error.problem if isinstance(error, FieldError) else str(error)
-        super().__init__(f"{self.path}: {self.problem}")
 
 
 def missing() -> Any:
@@ -67,23 +59,6 @@ def _getter(names: Sequence[str]) -> Convert:
         return lambda _: ()
     (name,) = names
     return lambda value: (getattr(value, name),)
-
-
-def oneofs_of(fields: Sequence[Any]) -> list[list[str]]:
-    """Return the names of the fields in each oneof that has several."""
-    groups = {field.containing_oneof for field in fields} - {None}
-    return [[field.name for field in group.fields] for group in groups if len(group.fields) > 1]
-
-
-def check_oneofs(oneofs: list[list[str]], values: dict[str, Any]) -> None:
-    """Raise FieldError if two fields of one oneof have a value."""
-    for group in oneofs:
-        chosen = None
-        for name in group:
-            if values.get(name) is not None:
-                if chosen:
-                    raise FieldError(chosen, f"only one field of a oneof can be set, but {name} is also set")
-                chosen = name
 
 
 def fields_writer(fields: Sequence[Any], writers: list[Convert]) -> Convert:

@@ -9,14 +9,21 @@ import re
 from typing import Any
 
 import pytest
-from google.protobuf import json_format
+from google.api import annotations_pb2, field_behavior_pb2
+from google.protobuf import field_mask_pb2, json_format
+from google.protobuf.descriptor_pb2 import FieldOptions, FileDescriptorProto, MethodOptions
+from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
 from google.protobuf.wrappers_pb2 import Int64Value
 from google.rpc.status_pb2 import Status
 
 import rpcfw
+from rpcfw._core.codec.limits.expansion import json_costs
+from rpcfw._core.codec.limits.json_limits import check_json
+from rpcfw._core.codec.problems import MessageTooLarge
+from rpcfw._core.codec.validators import JSON, read_custom
+from rpcfw._core.custom_types import custom_of
 from rpcfw._core.interface.declare import spec_of
-from rpcfw._protocols.protobuf import json_messages
 from rpcfw._protocols.protobuf.json_messages import parse_json
 from rpcfw._protocols.protobuf.method import proto_method
 
@@ -150,16 +157,94 @@ def test_the_content_of_an_any_is_checked_and_sorted():
         parse(Int64Value.__name__, "9007199254740993.0")
 
 
-def test_one_uncommon_item_does_not_slow_down_its_list(monkeypatch):
-    parsed, parse = [], json_messages._parsed
-    monkeypatch.setattr(json_messages, "_parsed", lambda *given: parsed.append(given[1]) or parse(*given))
-    message = parse_json(DESCRIPTOR, b'{"numbers": [1, "1e2", 2.0], "colors": [1, 7]}')
-    assert (message.numbers, message.colors, parsed) == ([1, 100, 2], [1, 7], [{"numbers": ["1e2"]}])
+def read_over_http(descriptor, text):
+    return read_custom(custom_of(GetMessageClass(descriptor)), json.loads(text), JSON)
+
+
+@pytest.fixture
+def slow_parses(monkeypatch):
+    documents, parse = [], json_format.ParseDict
+    monkeypatch.setattr(json_format, "ParseDict", lambda *given: documents.append(given[0]) or parse(*given))
+    return documents
+
+
+def packed(name, /, **content):
+    return {"@type": f"type.googleapis.com/google.protobuf.{name}", **content}
+
+
+@pytest.mark.parametrize("parse", [parse_json, read_over_http])
+@pytest.mark.parametrize(
+    ("descriptor", "document"),
+    [
+        (
+            DESCRIPTOR,
+            {"numbers": [1, "1e2", 2.0, "+3"], "colors": [1, 7, "1", 1.0], "counts": {"1e1": "2.0"}},
+        ),
+        (DESCRIPTOR, {"children": [{"share": each} for each in ("1.5", "-2e3", "NaN", "1e308")]}),
+        (DESCRIPTOR, {"children": [{"data": "YQ==\n", "anything": None, "notes": None}]}),
+        (DESCRIPTOR, {"children": [{"at": "1969-12-31T23:59:59.25-00:30"}, {"at": "2026-1-2T3:4:5+01:00"}]}),
+        (
+            Status.DESCRIPTOR,
+            {"details": [{}, packed("FieldOptions", packed=True), packed("Int64Value", value="1")]},
+        ),
+        (Status.DESCRIPTOR, {"details": [packed("FieldMask", value=each) for each in ("", "userId,a.bC")]}),
+        (Status.DESCRIPTOR, {"details": [packed("Any", value=packed("Duration", value="1.5s"))]}),
+        (
+            FieldOptions.DESCRIPTOR,
+            {"packed": True, f"[{field_behavior_pb2.field_behavior.full_name}]": ["REQUIRED", 3]},
+        ),
+        (MethodOptions.DESCRIPTOR, {f"[{annotations_pb2.http.full_name}]": {"get": "/"}}),
+    ],
+)
+def test_valid_values_do_not_need_the_slow_parser(parse, descriptor, document, slow_parses):
+    expected = json_format.ParseDict(document, GetMessageClass(descriptor)())
+    slow_parses.clear()
+    message = parse(descriptor, json.dumps(document).encode())
+    assert (message.SerializeToString(), slow_parses) == (expected.SerializeToString(), [])
+
+
+def test_unknown_enum_names_are_ignored_without_the_slow_parser(slow_parses):
+    message = parse_json(DESCRIPTOR, b'{"colors": ["COLOR_BLUE", "COLOR_RED"], "color": "?"}')
+    assert (message.colors, message.color, slow_parses) == ([1], 0, [])
+
+
+@pytest.mark.parametrize("parse", [parse_json, read_over_http])
+def test_only_the_invalid_item_of_a_long_list_needs_the_slow_parser(parse, slow_parses):
+    details = [packed("ListValue", value=[1])] * 5_000 + [packed("FieldMask", value="a_b")]
+    with pytest.raises(ValueError, match="must not contain"):
+        parse(Status.DESCRIPTOR, json.dumps({"details": details}).encode())
+    assert slow_parses == [{"details": details[-1:]}]
+
+
+@pytest.mark.parametrize(
+    ("descriptor", "document", "problem"),
+    [
+        (DESCRIPTOR, {"color": "+4294967297"}, "out of range"),
+        (Status.DESCRIPTOR, {"details": [packed("Duration", value=" 1s")]}, "not a duration"),
+    ],
+)
+def test_values_that_json_format_misreads_are_rejected(descriptor, document, problem):
+    with pytest.raises(ValueError, match=problem):
+        parse_json(descriptor, json.dumps(document).encode())
+
+
+def test_the_number_of_field_masks_is_limited():
+    file = FileDescriptorProto(name="masks.proto", dependency=[field_mask_pb2.DESCRIPTOR.name])
+    file.message_type.add(name="Masks").field.add(
+        name="masks", number=1, label="LABEL_REPEATED", type_name=".google.protobuf.FieldMask"
+    )
+    pool = DescriptorPool()
+    pool.AddSerializedFile(field_mask_pb2.DESCRIPTOR.serialized_pb)
+    pool.Add(file)
+    costs = json_costs((pool.FindMessageTypeByName("Masks"),))
+    check_json(json.dumps({"masks": ["a"] * 250_000}).encode(), costs)
+    with pytest.raises(MessageTooLarge, match="max_decoded_bytes"):
+        check_json(json.dumps({"masks": ["a"] * 300_000}).encode(), costs)
 
 
 def test_common_fields_do_not_need_the_slow_parser(monkeypatch):
     item = {"share": "NaN", "name": None, "data": "YQ", "at": "2026-01-01T00:00:00Z", "span": "1.5s"}
     text = json.dumps({"children": [item | {"notes": {"a": [1]}, "counts": {"1": 2}}]}).encode()
     expected = json_format.Parse(text, GetMessageClass(DESCRIPTOR)()).SerializeToString()
-    monkeypatch.delattr("rpcfw._protocols.protobuf.json_messages._parsed")
+    monkeypatch.delattr(json_format, "ParseDict")
     assert parse_json(DESCRIPTOR, text).SerializeToString() == expected

@@ -42,7 +42,8 @@ _JSON_FIELD_BYTES = 2 * FIELD_BYTES
 _JSON_SCALAR_BYTES = 128
 """The price of a list item or map value in JSON, which that parser also visits."""
 _JSON_VALUE_BYTES = 1024
-_UNTYPED = tuple(f"google.protobuf.{name}" for name in ("Value", "Struct", "ListValue", "Any"))
+_UNTYPED = tuple(f"google.protobuf.{name}" for name in ("Value", "Struct", "ListValue", "Any", "FieldMask"))
+"""The messages whose JSON is priced without a type. A `FieldMask` is among them because it is slow to convert."""
 _ANY_JSON = Cost(_JSON_VALUE_BYTES)
 _ANY_JSON.members = (Cost(items=_ANY_JSON), Cost(entries=(Cost(), _ANY_JSON)))
 
