@@ -97,8 +97,6 @@ class _Walker:
             elif kind == "json-or-python":
                 # the Python schema of a Sequence starts with an instance check
                 schema = schema["json_schema"]
-            elif kind == "call":
-                return schema["arguments_schema"], owner
             elif kind != "json" and (inner := schema.get("schema") or schema.get("lax_schema")):
                 schema = inner
             else:
@@ -124,8 +122,6 @@ def _fields_in(schema: Schema) -> Mapping[str, Schema]:
 
 
 def _items_in(schema: Schema) -> list[Schema]:
-    if schema["type"] == "arguments":  # a NamedTuple
-        return [argument["schema"] for argument in schema["arguments_schema"]]
     if schema["type"] == "named-tuple":
         return [field["schema"] for field in schema["fields"]]
     items = schema.get("items_schema", _ANY) if schema["type"] in _SEQUENCES else []
@@ -506,27 +502,9 @@ def _put(container: Any, path: list[Any], value: Any) -> Any:
 def needs_aliases(schema: Schema) -> bool:
     """Return whether a model's input must use field aliases instead of field names.
 
-    pydantic ignores `by_name=True` in models that have a custom `__init__`. Some versions also ignore it in wrap
-    validators.
+    pydantic ignores `by_name=True` in models that have a custom `__init__`.
     """
     parts = list(nested_schemas(schema))
     return any("validation_alias" in part for part in parts) and any(
-        part.get("custom_init") or (_wraps_fields(part) and _wrap_ignores_names()) for part in parts
+        part.get("custom_init") for part in parts
     )
-
-
-def _wraps_fields(schema: Schema) -> bool:
-    return schema["type"] == "function-wrap" and any(
-        "validation_alias" in part or part["type"] == "definition-ref" for part in nested_schemas(schema)
-    )
-
-
-@functools.cache
-def _wrap_ignores_names() -> bool:
-    from pydantic_core import SchemaValidator, core_schema
-
-    field = core_schema.typed_dict_field(core_schema.any_schema(), required=False, validation_alias="alias")
-    schema = core_schema.no_info_wrap_validator_function(
-        lambda value, handler: handler(value), core_schema.typed_dict_schema({"name": field})
-    )
-    return not SchemaValidator(schema).validate_python({"name": 1}, by_alias=False, by_name=True)

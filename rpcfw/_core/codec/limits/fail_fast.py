@@ -20,8 +20,8 @@ _NOT_SCHEMAS = ("config", "metadata", "serialization", "default", "expected", "m
 _WRAPPERS = ("definitions", "default", "function-after")
 _NOT_MAPS = ("none", "bool", "int", "float", "str", "bytes", "literal", "list", "tuple")
 _ANY_MEMBER = "any"
-_RECORDS = ("model-fields", "dataclass-args", "typed-dict", "named-tuple", "arguments")
-"""The types that have fields. Before pydantic 2.14, a named tuple is "arguments"."""
+_RECORDS = ("model-fields", "dataclass-args", "typed-dict", "named-tuple")
+"""The types that have fields."""
 _CHECKED = (*_COLLECTIONS, *_NOT_MAPS, *_RECORDS, "date", "time", "datetime", "timedelta", "uuid", "decimal")
 """The types that reject a `_Missing` without running the user's code."""
 _PRESENT = "<present>"
@@ -186,7 +186,7 @@ class _Copy:
         if kind in _COLLECTIONS:
             copy["fail_fast"] = self._is_changed = True
         elif kind in _RECORDS:
-            fields = copy.get("fields", copy.get("arguments_schema", ()))
+            fields = copy["fields"]
             for name, field in (
                 fields.items() if isinstance(fields, dict) else ((f["name"], f) for f in fields)
             ):
