@@ -23,7 +23,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool
 import rpcfw
 from rpcfw._core.codec import plan_of
 from rpcfw._core.interface import spec_of
-from rpcfw._protocols.protobuf.codec import Direction
+from rpcfw._protocols.protobuf.converter import Direction
 from rpcfw._protocols.protobuf.forms import Forms
 from rpcfw._protocols.protobuf.method import ProtoMethod, _whole
 from rpcfw._protocols.protobuf.model_fields import varint

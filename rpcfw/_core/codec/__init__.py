@@ -1,7 +1,8 @@
 """Serialization of values to and from msgpack, based on their type annotations."""
 
 from rpcfw._core.codec.containers import GUARDED_BYTES
-from rpcfw._core.codec.encoders import Buffer, Encoded, encode_revealing, encode_value
+from rpcfw._core.codec.encoders import Buffer, Encoded
+from rpcfw._core.codec.models import encode_revealing, encode_value
 from rpcfw._core.codec.plan import (
     ArgumentsPlan,
     Plan,

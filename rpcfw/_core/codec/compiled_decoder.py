@@ -18,7 +18,7 @@ import msgspec
 
 from rpcfw._core.codec.containers import GUARDED_BYTES
 from rpcfw._core.codec.models import custom_mode
-from rpcfw._core.codec.pydantic_types import holds_unknown
+from rpcfw._core.codec.pydantic_types import holds_unknown, member_schemas
 from rpcfw._core.codec.structure import fields_of, is_union
 from rpcfw._core.codec.validators import is_strict
 from rpcfw._core.hints.shape import sort_of
@@ -235,10 +235,7 @@ class _ModelReader:
         if kind == "list":
             return Shape(item=self._shape_in(schema.get("items_schema", {}), within))
         if kind == "union":
-            choices = [
-                part[0] if isinstance(part, tuple) else part for part in schema["choices"]
-            ]  # with a tag
-            parts = [self._shape_in(choice, within) for choice in choices]
+            parts = [self._shape_in(member, within) for member in member_schemas(schema)]
             if any(map(_is_validated, parts)):  # pydantic would try the other members too
                 raise _UnsupportedError
             return _union_of(parts)

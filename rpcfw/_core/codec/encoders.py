@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from rpcfw._core.codec.instances import instance_maker, revealing
-from rpcfw._core.codec.models import encoder_with, pack_foreign, pack_revealing
+from rpcfw._core.codec.models import encode_revealing
 from rpcfw._core.codec.problems import mismatch
 from rpcfw._core.codec.projection import Projection, Purpose, projection_of, reduced
 from rpcfw._core.codec.pydantic_types import holds_messages
@@ -28,10 +28,6 @@ Encoded = bytes | list[Buffer]
 LARGE_BYTES = 64 * 1024
 """A bytes argument of at least this size is sent without being copied into the message."""
 
-ENCODER = encoder_with(pack_foreign)
-encode_value: Callable[[Any], bytes] = ENCODER.encode
-encode_revealing: Callable[[Any], bytes] = encoder_with(pack_revealing).encode
-"""Encodes call arguments. Unlike `encode_value`, this function does not mask pydantic secrets such as `SecretStr`."""
 _UNKNOWN = object()
 
 

@@ -17,10 +17,12 @@ import msgspec
 from rpcfw._core.codec.models import dump, pack_foreign, pack_revealing, packer_of, written_fields
 from rpcfw._core.codec.pydantic_types import (
     adapter_of,
+    first_path,
     holds_encoded,
     holds_messages,
     holds_secrets,
     is_adapted,
+    member_schemas,
     nested_schemas,
     nested_types,
     sees_input,
@@ -29,12 +31,11 @@ from rpcfw._core.codec.structure import bare, fields_of, is_union, shape_of
 from rpcfw._core.codec.unset import PREFIX, expose_marks, is_marked, without_marks
 from rpcfw._core.codec.walker import Walker, same
 from rpcfw._core.custom_types import custom_of
-from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.hints.shape import PLAIN_FACTORIES, sort_of
 
 Schema = Mapping[str, Any]
 _SEQUENCES = ("list", "set", "frozenset", "tuple")
 _RECORDS = ("model-fields", "typed-dict", "dataclass-args")
-_EMPTY_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
 _EMPTY: tuple[Any, ...] = (None, "", b"", [], {})
 _NESTED = (dict, list)
 _ANY: Schema = {"type": "any"}
@@ -65,7 +66,7 @@ class _Walker:
             return value
         schema, owner = self._resolve(schema)
         if "choices" in schema:
-            schema, owner = self._choose(schema["choices"], value)
+            schema, owner = self._choose(schema, value)
         kind = schema["type"]
         if isinstance(value, dict):
             if kind in _RECORDS:
@@ -102,12 +103,12 @@ class _Walker:
             else:
                 return schema, owner
 
-    def _choose(self, choices: Any, value: Any) -> tuple[Schema, Schema]:
+    def _choose(self, union: Schema, value: Any) -> tuple[Schema, Schema]:
         """Return the union member that a value belongs to. Classes are distinguished by their Literal fields."""
-        for choice in choices.values() if isinstance(choices, Mapping) else choices:
-            schema, owner = self._resolve(choice[0] if isinstance(choice, tuple) else choice)
+        for member in member_schemas(union):
+            schema, owner = self._resolve(member)
             if "choices" in schema:
-                schema, owner = self._choose(schema["choices"], value)
+                schema, owner = self._choose(schema, value)
             if isinstance(value, list):
                 if _items_in(schema):
                     return schema, owner
@@ -161,10 +162,9 @@ class UnsetFields(_Walker):
         self._validated = set[str]() if validated is None else validated  # the names of such fields
         self._validate = validate
         self._defaults: dict[tuple[int, bool], tuple[Any, tuple[Any, ...]]] = {}
-        unions = (part["choices"] for part in nested_schemas(schema) if "choices" in part)
-        choices = (each for some in unions for each in (some.values() if isinstance(some, Mapping) else some))
+        unions = (part for part in nested_schemas(schema) if "choices" in part)
         self._members = {
-            self._resolve(each[0] if isinstance(each, tuple) else each)[1].get("cls") for each in choices
+            self._resolve(each)[1].get("cls") for union in unions for each in member_schemas(union)
         }
 
     def __call__(self, value: Any) -> Any:
@@ -265,7 +265,7 @@ def _sent_defaults(model: Any, name: str, schema: Schema, is_empty: bool) -> tup
     from pydantic_core import to_jsonable_python
 
     factory = None if schema.get("default_factory_takes_data") else schema.get("default_factory")
-    if not ("default" in schema or factory in _EMPTY_FACTORIES or (factory and is_empty)):
+    if not ("default" in schema or factory in PLAIN_FACTORIES or (factory and is_empty)):
         return None, ()
     declared, original, forms = model.model_fields[name].rebuild_annotation(), None, []
     with contextlib.suppress(Exception):  # a serializer may need other fields, so the value must be validated
@@ -466,7 +466,7 @@ class Aliases(_Walker):
             if name in value:
                 alias = field.get("validation_alias") if config.get("validate_by_alias", True) else None
                 is_named = owner.get("custom_init") and name in _parameters_of(owner["cls"])
-                path = [name] if alias is None or is_named else _first_path(alias)
+                path = [name] if alias is None or is_named else first_path(alias)
                 given = _put(given, path, self._walk(field["schema"], value[name]))
         return given
 
@@ -476,12 +476,6 @@ def _parameters_of(cls: Any) -> frozenset[str]:
     """Return the named parameters of a pydantic model's custom `__init__` method."""
     code = getattr(cls.__init__, "__code__", None)
     return frozenset(code.co_varnames[1 : code.co_argcount + code.co_kwonlyargcount] if code else ())
-
-
-def _first_path(alias: Any) -> list[Any]:
-    if isinstance(alias, str):
-        return [alias]
-    return list(alias[0] if isinstance(alias[0], list) else alias)
 
 
 def _put(container: Any, path: list[Any], value: Any) -> Any:

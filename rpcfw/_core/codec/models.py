@@ -132,11 +132,17 @@ def data_converter(*kept: type, reveal: bool) -> Callable[[Any], Any]:
     )
 
 
-def encoder_with(hook: Any) -> msgspec.msgpack.Encoder:
+def _encoder_with(hook: Any) -> msgspec.msgpack.Encoder:
     """Return a msgpack encoder for `pack_foreign` or `pack_revealing`, which uses the C extension for simple models."""
     if records is not None:
         hook = functools.partial(hook.func, *hook.args[:-1], msgspec.Raw)
     return msgspec.msgpack.Encoder(enc_hook=hook)
+
+
+ENCODER = _encoder_with(pack_foreign)
+encode_value: Callable[[Any], bytes] = ENCODER.encode
+encode_revealing: Callable[[Any], bytes] = _encoder_with(pack_revealing).encode
+"""Encodes call arguments. Unlike `encode_value`, this function does not mask pydantic secrets such as `SecretStr`."""
 
 
 def _is_simple(declared: Any, seen: set[type]) -> bool:

@@ -24,8 +24,6 @@ from rpcfw._core.codec.encoders import (
     Encoded,
     bytes_encoder,
     checked,
-    encode_revealing,
-    encode_value,
     encoder_of,
     reducer_of,
     vectored,
@@ -34,6 +32,7 @@ from rpcfw._core.codec.instances import revealing
 from rpcfw._core.codec.limits.costs import cost_model, holds_models
 from rpcfw._core.codec.limits.expansion import counting_messages
 from rpcfw._core.codec.model_inputs import layout_of
+from rpcfw._core.codec.models import encode_revealing, encode_value
 from rpcfw._core.codec.problems import MessageError, explain_decoding, explain_encoding
 from rpcfw._core.codec.projection import Purpose, projection_of, reduced
 from rpcfw._core.codec.pydantic_types import holds_arrays, holds_secrets

@@ -106,6 +106,19 @@ def nested_schemas(schema: Any) -> Iterator[Mapping[str, Any]]:
             yield from nested_schemas(part)
 
 
+def member_schemas(union: Mapping[str, Any]) -> list[Any]:
+    """Return the members of a union in a pydantic core schema, without their tags or labels."""
+    choices = union["choices"].values() if isinstance(union["choices"], Mapping) else union["choices"]
+    return [each[0] if isinstance(each, tuple) else each for each in choices]
+
+
+def first_path(alias: Any) -> list[Any]:
+    """Return the steps of the first path in a validation alias of a pydantic core schema."""
+    if isinstance(alias, str):
+        return [alias]
+    return list(alias[0] if isinstance(alias[0], list) else alias)
+
+
 def hashable(part: Any) -> Any:
     """Return a key that identifies a type in a set or dict."""
     try:

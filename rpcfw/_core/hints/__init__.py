@@ -11,8 +11,7 @@ from rpcfw._core.hints.annotations import (
     is_as_written,
     namespace_of,
 )
-from rpcfw._core.hints.deferred import import_deferred
-from rpcfw._core.hints.scope import Namespace, UnresolvedAnnotation
+from rpcfw._core.hints.scope import Namespace, UnresolvedAnnotation, import_deferred
 from rpcfw._core.hints.variables import (
     Bindings,
     class_bindings,

@@ -6,8 +6,7 @@ import functools
 import sys
 from typing import Any, get_args, get_origin
 
-from rpcfw._core.hints.deferred import file_of, import_deferred
-from rpcfw._core.hints.scope import Scope, UnresolvedAnnotation
+from rpcfw._core.hints.scope import Scope, UnresolvedAnnotation, file_of, import_deferred
 from rpcfw._core.hints.variables import bind, completed, substitute
 
 

@@ -11,12 +11,11 @@ import enum
 import sys
 import types
 import typing
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Annotated, Any, Final, Literal, get_args, get_origin
 
 from rpcfw._core.hints.annotations import NO_NAMES, QUALIFIERS, class_hints
-from rpcfw._core.hints.deferred import import_deferred
-from rpcfw._core.hints.scope import Namespace
+from rpcfw._core.hints.scope import Namespace, import_deferred
 from rpcfw._core.hints.variables import is_typed_dict
 
 Sort = Literal["", "dataclass", "struct", "model", "typed dict", "named tuple"]
@@ -232,10 +231,7 @@ def _deferred(modules: list[str], name: str) -> Any:
 
 
 def _typed_dict(cls: Any, hints: dict[str, Any]) -> Shape:
-    return Shape(tuple(_typed_dict_fields(cls, hints)), sort="typed dict")
-
-
-def _typed_dict_fields(cls: Any, hints: dict[str, Any]) -> Iterator[Field]:
+    fields = []
     for name, hint in hints.items():
         # wrong if annotations are postponed, so the qualifiers below override it
         required = name in cls.__required_keys__
@@ -246,10 +242,11 @@ def _typed_dict_fields(cls: Any, hints: dict[str, Any]) -> Iterator[Field]:
             hint, *more = get_args(hint)
             metadata += more
         hint = Annotated[(hint, *metadata)] if metadata else hint
-        yield Field(name, hint, REQUIRED if required else UNKNOWN, not required, name)
+        fields.append(Field(name, hint, REQUIRED if required else UNKNOWN, not required, name))
+    return Shape(tuple(fields), sort="typed dict")
 
 
-_PLAIN_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
+PLAIN_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
 
 
 def _field(name: str, hint: Any, default: Any, factory: Any = None) -> Field:
@@ -259,7 +256,7 @@ def _field(name: str, hint: Any, default: Any, factory: Any = None) -> Field:
     """
     may_be_absent = False
     if factory is not None:
-        default = factory() if factory in _PLAIN_FACTORIES else UNKNOWN
+        default = factory() if factory in PLAIN_FACTORIES else UNKNOWN
     if get_origin(hint) is typing.Final:
         hint = get_args(hint)[0]
     if get_origin(hint) in (typing.Union, types.UnionType) and any(map(_is_unset, get_args(hint))):

@@ -28,27 +28,11 @@ from rpcfw._core.codec.validators import BUILT_IN, MARKED
 from rpcfw._core.custom_types import MessageType
 from rpcfw._core.speedups import choice
 from rpcfw._protocols.protobuf.compiled import layout_of
-from rpcfw._protocols.protobuf.converter import Converter, located
+from rpcfw._protocols.protobuf.converter import Converter, Direction, located
 from rpcfw._protocols.protobuf.forms import Form
 from rpcfw._protocols.protobuf.records import ABSENT, Convert
 
 Codec = tuple[Callable[[Any], bytes], Callable[[bytes], Any]]
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Direction:
-    """The conventions of the messages that one side sends.
-
-    Attributes:
-        is_request: Whether the client sends them. Only requests contain the values of secrets.
-        is_described: Whether the messages of models say which of their fields are set.
-        omits_defaults: Whether unset fields with a built-in default are absent. Other programs do not know the default,
-            so this is limited to the messages in which version 0.3.0 omitted them.
-    """
-
-    is_request: bool
-    is_described: bool
-    omits_defaults: bool = False
 
 
 def message_codec(
@@ -69,7 +53,7 @@ def message_codec(
     """
     unchecked, check_size = guard = size_guard(descriptor, plan.type)
     encode, decode = _python_codec(descriptor, form, plan, build, direction, parser_of(descriptor, guard))
-    layout = layout_of(descriptor, plan.type, build, **dataclasses.asdict(direction))
+    layout = layout_of(descriptor, plan.type, build, direction)
     if layout is None or choice.records is None:
         return encode, decode
 
@@ -94,7 +78,7 @@ def _python_codec(
     parse: Callable[[bytes], Any],
 ) -> Codec:
     cls = GetMessageClass(descriptor)
-    converter = Converter(plain=True, **dataclasses.asdict(direction))
+    converter = Converter(plain=True, direction=direction)
     write_plain, read_plain = build(converter)
     as_data = data_converter(datetime.datetime, reveal=direction.is_request)
     reduce, convert, convert_marked = (

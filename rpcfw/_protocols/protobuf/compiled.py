@@ -28,7 +28,7 @@ from rpcfw._core.custom_types.messages import oneofs_of
 from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.speedups import choice
 from rpcfw._protocols.protobuf import model_fields, well_known
-from rpcfw._protocols.protobuf.converter import Converter
+from rpcfw._protocols.protobuf.converter import Converter, Direction
 from rpcfw._protocols.protobuf.forms import Form, Member
 from rpcfw._protocols.protobuf.records import Convert
 
@@ -85,19 +85,19 @@ class _Timestamp(NamedTuple):
     nanos: int
 
 
-def layout_of(descriptor: Any, declared: Any, build: Callable[[Any], Any], **direction: bool) -> Any:
+def layout_of(descriptor: Any, declared: Any, build: Callable[[Any], Any], direction: Direction) -> Any:
     """Return the layout of a message, or None if the compiled codec is missing or does not support it.
 
     Args:
         descriptor: The message's descriptor.
         declared: The type of its values, or the class of a method's arguments.
         build: Builds the message's converters. It receives an object with the same methods as `Converter`.
-        direction: The fields of `codec.Direction`.
+        direction: The side that sends the message.
     """
     if choice.records is None:
         return None
     try:
-        return build(_Layouts(descriptor, declared, **direction))
+        return build(_Layouts(descriptor, declared, direction))
     except _UnsupportedError:
         return None
 
@@ -192,13 +192,9 @@ class _Layouts:
     A `Shape` argument holds the validators for a value inside a model, and is empty elsewhere.
     """
 
-    def __init__(
-        self, descriptor: Any, declared: Any, *, is_request: bool, is_described: bool, omits_defaults: bool
-    ) -> None:
-        self._descriptor, self._declared = descriptor, declared
-        self._is_described, self._omits_defaults = is_described, omits_defaults
-        unset = model_fields.UNSET if is_request else model_fields.REPLY_UNSET
-        self._lists = (model_fields.SET[1], unset[1], model_fields.ZERO[1])
+    def __init__(self, descriptor: Any, declared: Any, direction: Direction) -> None:
+        self._descriptor, self._declared, self._direction = descriptor, declared, direction
+        self._lists = (model_fields.SET[1], direction.unset[1], model_fields.ZERO[1])
         self._known: dict[tuple[Form, Any], Any] = {}
         self._depth = 0
 
@@ -248,7 +244,7 @@ class _Layouts:
             cls=shape.cls, fields=tuple((each.name, Shape()) for each in members), state=shape.state
         )
         fields.sort(key=lambda field: field.number)
-        is_described = self._is_described and kind == _MODEL
+        is_described = self._direction.is_described and kind == _MODEL
         assert choice.records is not None
         return choice.records.Layout(kind, names, tuple(fields), self._lists, is_described)
 
@@ -311,7 +307,7 @@ class _Layouts:
                 (shape.validate or id)(default)
             except ValueError:  # pydantic may or may not validate the default
                 return field
-            is_omitted = self._omits_defaults and isinstance(default, _SCALARS)
+            is_omitted = self._direction.omits_defaults and isinstance(default, _SCALARS)
             is_listed = bool(getattr(default, "value", default)) or not is_omitted
             flags |= _OMITTED * is_omitted | _LISTED_IF_UNSET * is_listed
         else:

@@ -7,6 +7,7 @@ value of a message's attribute. None in place of either function means that the 
 from __future__ import annotations
 
 import base64
+import dataclasses
 import datetime
 import functools
 import operator
@@ -20,6 +21,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec.json_literals import truncated
 from rpcfw._core.codec.unset import PREFIX, without_marks
+from rpcfw._core.codec.walker import Convert, same
 from rpcfw._core.custom_types.messages import FieldError, MessageType, message_type
 from rpcfw._protocols.protobuf import model_fields, well_known
 from rpcfw._protocols.protobuf.forms import Form, Member
@@ -28,7 +30,6 @@ from rpcfw._protocols.protobuf.model_fields import ModelField
 from rpcfw._protocols.protobuf.records import (
     ABSENT,
     MISSING,
-    Convert,
     as_data,
     data_reader,
     data_writer,
@@ -75,30 +76,40 @@ def located(descriptor: Any, fields: Any) -> FieldError | None:
     return None
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class Direction:
+    """The conventions of the messages that one side sends.
+
+    Attributes:
+        is_request: Whether the client sends them. Only requests contain the values of secrets.
+        is_described: Whether the messages of models say which of their fields are set.
+        omits_defaults: Whether unset fields with a built-in default are absent. Other programs do not know the default,
+            so this is limited to the messages in which version 0.3.0 omitted them.
+    """
+
+    is_request: bool = False
+    is_described: bool = False
+    omits_defaults: bool = False
+
+    @property
+    def unset(self) -> tuple[str, int]:
+        """The name and number of the field that lists a model's unset fields."""
+        return model_fields.UNSET if self.is_request else model_fields.REPLY_UNSET
+
+
 class Converter:
     """Creates writers and readers.
 
     Args:
         plain: Whether the Python values are built-in data, instead of instances of the declared types.
-        is_request: Whether the messages are requests.
-        is_described: Whether the messages of models say which of their fields are set.
-        omits_defaults: Whether the unset fields of models are absent if they have a built-in default.
+        direction: The side that sends the messages. It only affects plain values.
 
     Attributes:
         last_mark: An object that is replaced whenever a reader marks a field as unset.
     """
 
-    def __init__(
-        self,
-        *,
-        plain: bool,
-        is_request: bool = False,
-        is_described: bool = False,
-        omits_defaults: bool = False,
-    ) -> None:
-        self._omits_defaults = omits_defaults
-        self._unset = model_fields.UNSET if is_request else model_fields.REPLY_UNSET
-        self._plain, self._is_request, self._is_described = plain, is_request, is_described
+    def __init__(self, *, plain: bool, direction: Direction | None = None) -> None:
+        self._plain, self._direction = plain, direction or Direction()
         self._records: dict[tuple[Form, Any], tuple[Convert, Convert]] = {}
         self.last_mark = object()
 
@@ -125,12 +136,11 @@ class Converter:
             return fields_writer(fields, checked), lambda message: tuple(read(message))
         if form.shape.layout == "array":
             return plain_array(form, fields_writer(fields, checked), read)
-        pair = data_writer(form, fields, checked, reveal=self._is_request), data_reader(form, read)
+        pair = data_writer(form, fields, checked, reveal=self._direction.is_request), data_reader(form, read)
         if form.shape.sort != "model":
             return pair
         described = [
-            _model_field(*each, reveal=self._is_request, omits_default=self._omits_defaults)
-            for each in zip(form.members, fields, pairs, strict=True)
+            _model_field(*each, self._direction) for each in zip(form.members, fields, pairs, strict=True)
         ]
         return self._model(form, pair, described, own[-1])
 
@@ -138,8 +148,9 @@ class Converter:
         self, form: Form, pair: tuple[Convert, Convert], fields: list[ModelField], last: Any
     ) -> tuple[Convert, Convert]:
         """Extend the writer and reader of a pydantic model. `last` is the last field of its message."""
-        write = model_fields.writer(pair[0], fields, self._unset[0], is_described=self._is_described)
-        read = model_fields.reader(pair[1], fields, self._unset[0], self._mark)
+        unset, is_described = self._direction.unset[0], self._direction.is_described
+        write = model_fields.writer(pair[0], fields, unset, is_described=is_described)
+        read = model_fields.reader(pair[1], fields, unset, self._mark)
         if not form.shape.allows_extra:
             return write, read
         value = last.message_type.fields[0].message_type.fields[1].message_type
@@ -148,7 +159,7 @@ class Converter:
             each.name: any(part.name and part.kind == "record" for part in each.form.walk())
             for each in form.members
         }
-        return model_fields.with_extra((write, read), extra, has_classes, is_described=self._is_described)
+        return model_fields.with_extra((write, read), extra, has_classes, is_described=is_described)
 
     def field(self, member: Member, field: Any) -> Pair:
         """Return the writer and reader of a field that is present."""
@@ -199,7 +210,7 @@ class Converter:
             if not form.is_recursive:
                 return pair
             return model_fields.with_flags(
-                pair[0], self._unset[1], self._mark, is_described=self._is_described
+                pair[0], self._direction.unset[1], self._mark, is_described=self._direction.is_described
             )
         if form.kind == "datetime":
             return _lax(form, well_known.write_timestamp), well_known.read_timestamp
@@ -261,8 +272,8 @@ class Converter:
 
     def _map(self, form: Form, _: Any, field: Any) -> Pair:
         write, read = self.single(form.parts[1], field)
-        write_key: Convert = _same
-        read_key: Convert = _same
+        write_key: Convert = same
+        read_key: Convert = same
         if form.parts[0].kind in ("str", "any") and self._plain:
             write_key = _unmarked
         elif form.parts[0].kind == "float":
@@ -273,7 +284,7 @@ class Converter:
             write_key = str
             choices = {str(value): value for value in form.parts[0].choices.values()}
             read_key = lambda text: choices.get(text, text)  # noqa: E731
-        write_value, read_value = write or not_none, read or _same
+        write_value, read_value = write or not_none, read or same
         if field.message_type is not None and field.message_type.full_name not in well_known.UNTYPED:
             cls, write_fields = GetMessageClass(field.message_type), write_value
             write_value = lambda value: _created(cls, write_fields(value))  # noqa: E731
@@ -328,7 +339,7 @@ class Converter:
         def read(message: Any) -> Any:
             name = message.WhichOneof("kind")
             if name is not None:
-                value = (pairs[name][1] or _same)(getattr(message, name))
+                value = (pairs[name][1] or same)(getattr(message, name))
                 for tag, default, is_marked in tags.get(name, ()) if type(value) is dict else ():
                     if tag not in value and PREFIX + tag not in value:
                         value[self._mark(tag) if is_marked else tag] = default
@@ -347,10 +358,6 @@ def _created(cls: Any, fields: dict[str, Any]) -> Any:
         raise located(cls.DESCRIPTOR, fields) or error from None
 
 
-def _same(value: Any) -> Any:
-    return value
-
-
 def _unmarked(key: Any) -> Any:
     """Return a key without the mark of an unset field, which it has if a model was passed in place of the dict."""
     return key.removeprefix(PREFIX) if type(key) is str else key
@@ -358,7 +365,7 @@ def _unmarked(key: Any) -> Any:
 
 def _checked(member: Member, write: Convert | None) -> Convert:
     """Return a field's writer, or one that only rejects None, which protobuf would send as the zero value."""
-    return write or (_same if member.is_nullable else not_none)
+    return write or (same if member.is_nullable else not_none)
 
 
 def _write_none(value: Any) -> dict[str, Any]:
@@ -380,7 +387,7 @@ def _plain_writer(form: Form) -> Convert | None:
         return lambda value: value if type(value) is str else as_data(convert(not_none(value)))
     if form.kind == "str":  # a datetime is not converted to text in advance
         return lambda value: value if type(value) is str else _as_text(value)
-    return _lax(form, _same) if form.is_lax and form.cls in (bool, int, float) else None
+    return _lax(form, same) if form.is_lax and form.cls in (bool, int, float) else None
 
 
 def _lax(form: Form, write: Convert) -> Convert:
@@ -481,8 +488,9 @@ def _is_built_in(value: Any) -> bool:
     return value is None or isinstance(value, str | bytes | int | float | datetime.datetime)
 
 
-def _model_field(member: Member, field: Any, pair: Pair, *, reveal: bool, omits_default: bool) -> ModelField:
+def _model_field(member: Member, field: Any, pair: Pair, direction: Direction) -> ModelField:
     """Describe a field of a model."""
+    reveal = direction.is_request
     default, (write, read) = default_data(member, reveal=reveal), pair
 
     @functools.cache
@@ -491,18 +499,18 @@ def _model_field(member: Member, field: Any, pair: Pair, *, reveal: bool, omits_
             return default
         try:
             message = GetMessageClass(field.containing_type)(
-                **{field.name: (write or _same)(default_data(member, reveal=reveal))}
+                **{field.name: (write or same)(default_data(member, reveal=reveal))}
             )
-            return (read or _same)(getattr(message, field.name))
+            return (read or same)(getattr(message, field.name))
         except Exception:
             return ABSENT
 
     container = (dict if member.form.kind == "map" else list) if has_empty_default(member) else None
     empty = type(None) if member.is_nullable and member.default else container
-    is_omitted = omits_default and member.default is not None and _is_built_in(member.default())
+    is_omitted = direction.omits_defaults and member.default is not None and _is_built_in(member.default())
     accepts_none = any(part.kind == "null" for part in member.form.parts if member.form.kind == "union")
     is_scalar = not (field.is_repeated or field.message_type or field.enum_type)
-    zero = functools.partial(read or _same, field.default_value) if is_scalar else None
+    zero = functools.partial(read or same, field.default_value) if is_scalar else None
     return ModelField(
         member.name,
         field.number,

@@ -19,8 +19,8 @@ from rpcfw._core.custom_types.message_pools import TypeFinder
 from rpcfw._core.custom_types.messages import message_type
 from rpcfw._core.interface import Marker, MethodSpec
 from rpcfw._core.method_codec import ERROR_ARGS, ErrorCodec, codec_of
-from rpcfw._protocols.protobuf.codec import Codec, Direction, message_codec, passing_codec
-from rpcfw._protocols.protobuf.converter import Converter
+from rpcfw._protocols.protobuf.codec import Codec, message_codec, passing_codec
+from rpcfw._protocols.protobuf.converter import Converter, Direction
 from rpcfw._protocols.protobuf.descriptors import describe
 from rpcfw._protocols.protobuf.forms import Form, Forms
 from rpcfw._protocols.protobuf.json_messages import parse_json

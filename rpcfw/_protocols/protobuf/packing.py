@@ -10,7 +10,8 @@ from google.protobuf import any_pb2, empty_pb2, field_mask_pb2
 from google.protobuf.message import Message
 
 from rpcfw._core.codec import MessageError, plan_of
-from rpcfw._protocols.protobuf.codec import Codec, Direction
+from rpcfw._protocols.protobuf.codec import Codec
+from rpcfw._protocols.protobuf.converter import Direction
 from rpcfw._protocols.protobuf.forms import Forms
 from rpcfw._protocols.protobuf.messages import BOUND, AnyMessage, Empty, FieldMask
 from rpcfw._protocols.protobuf.method import _whole

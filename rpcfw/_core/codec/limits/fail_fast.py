@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from rpcfw._core.codec.pydantic_types import nested_schemas
+from rpcfw._core.codec.pydantic_types import first_path, member_schemas, nested_schemas
 
 _COLLECTIONS = ("list", "tuple", "set", "frozenset", "dict")
 _NOT_SCHEMAS = ("config", "metadata", "serialization", "default", "expected", "members")
@@ -124,7 +124,7 @@ def _reported_path(name: str, field: Any, config: Any) -> tuple[str | int, ...]:
     path = field.get("validation_alias", field.get("alias"))
     if not (path and config.get("loc_by_alias", True) and config.get("validate_by_alias", True)):
         return (name,)
-    return (path,) if isinstance(path, str) else tuple(path[0] if isinstance(path[0], list) else path)
+    return tuple(first_path(path))
 
 
 class _Copy:
@@ -217,7 +217,7 @@ class _Copy:
         if kind in ("nullable", "model", "dataclass") and not schema.get("custom_init"):
             parts = [schema["schema"]]
         elif kind == "union":
-            parts = [each[0] if isinstance(each, tuple) else each for each in schema["choices"]]
+            parts = member_schemas(schema)
         elif kind == "tagged-union":
             return not callable(schema["discriminator"])
         elif kind == "enum":  # its `_missing_` method may accept any value
@@ -228,7 +228,7 @@ class _Copy:
 
     def _tagged(self, union: dict[str, Any]) -> dict[str, Any]:
         """Return a union that tries only one member if several may be recursive, and the value has a tag."""
-        choices = [each[0] if isinstance(each, tuple) else each for each in union["choices"]]
+        choices = member_schemas(union)
         nested = [
             each for each in choices if any(p["type"] == "definition-ref" for p in nested_schemas(each))
         ]

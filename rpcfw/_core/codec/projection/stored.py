@@ -17,11 +17,10 @@ from typing import Any
 from rpcfw._core.codec.instances import instance_maker, is_revealing
 from rpcfw._core.codec.models import (
     custom_mode,
-    encoder_with,
+    encode_revealing,
+    encode_value,
     is_conditional,
     is_plain_field,
-    pack_foreign,
-    pack_revealing,
     packer_of,
 )
 from rpcfw._core.codec.projection.projection import Projection, reduced
@@ -41,14 +40,12 @@ from rpcfw._core.codec.validators import BUILT_IN
 from rpcfw._core.codec.walker import Convert
 from rpcfw._core.hints.shape import sort_of
 
-_encode_masked = encoder_with(pack_foreign).encode
-_encode_revealing = encoder_with(pack_revealing).encode
 _reduced = ContextVar[dict[Any, tuple[Any, Any]] | None]("rpcfw_reduced", default=None)
 _MINUTE = datetime.timedelta(minutes=1)
 
 
 def _encode(data: Any) -> bytes:
-    return _encode_revealing(data) if is_revealing() else _encode_masked(data)
+    return encode_revealing(data) if is_revealing() else encode_value(data)
 
 
 def fill_datetime(made: Projection) -> None:
@@ -175,7 +172,7 @@ def _differs(first: Any, second: Any) -> bool:
     with contextlib.suppress(ValueError):  # an array has no truth value
         if first == second:
             return False
-    return repr(first) != repr(second) or _encode_revealing(first) != _encode_revealing(second)
+    return repr(first) != repr(second) or encode_revealing(first) != encode_revealing(second)
 
 
 def _written_differently(model: Any, first: Any, second: Any) -> set[str]:
@@ -187,7 +184,7 @@ def _written_differently(model: Any, first: Any, second: Any) -> set[str]:
 
 
 def _is_same(first: Any, second: Any) -> bool:
-    return bool(first == second) or _encode_revealing(first) == _encode_revealing(second)
+    return bool(first == second) or encode_revealing(first) == encode_revealing(second)
 
 
 def may_need_serializer(declared: Any) -> bool:
