@@ -264,7 +264,7 @@ def _enum_reader(field: Any, is_strict: bool) -> Read:
         try:
             number = int(value)
         except ValueError:
-            value.encode()  # an unpaired surrogate is an error, even in an unknown name
+            str(value).encode()  # an unpaired surrogate is an error, even in an unknown name
             return _uncommon() if is_strict else None
         return number if number in numbers or number in others else _uncommon()
 
@@ -321,7 +321,7 @@ def _integer(value: Any, *, may_round: bool = False) -> Any:
         raise UncommonError
     if abs(number) < 2**53:
         return int(number)
-    if type(value) is float or (FLOAT_TEXT.fullmatch(value) and not may_round):
+    if type(value) is float or (FLOAT_TEXT.fullmatch(str(value)) and not may_round):
         raise UncommonError
     try:
         return int(value)
