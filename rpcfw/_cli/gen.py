@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from rpcfw._cli.output import CommandError, Exit, put, put_text, say, to_json
+from rpcfw._cli.output import Exit, put, put_text, say, to_json
 from rpcfw._core.interface.schema_file import document_of
 from rpcfw_codegen import (
     GeneratedFile,
@@ -37,21 +37,6 @@ def files_from_proto(sources: list[str], output: Path, includes: list[Path]) -> 
     for warning in warnings:
         say(f"warning: {warning}")
     return files
-
-
-def only_target(targets: list[str], includes: list[Path]) -> str:
-    """Return the module to generate from. Raises CommandError for arguments that require --from-proto."""
-    if len(targets) > 1 or includes or targets[0].endswith(".proto"):
-        raise CommandError(
-            "specify one module or package; .proto files and -I require --from-proto", Exit.USAGE
-        )
-    return targets[0]
-
-
-def check_proto_options(*, language: str, schema: bool) -> None:
-    """Raise CommandError for options that cannot be combined with --from-proto."""
-    if schema or language != "python":
-        raise CommandError("--from-proto generates Python code; remove --lang and --schema", Exit.USAGE)
 
 
 def write_files(files: list[GeneratedFile], *, as_json: bool) -> None:
@@ -99,16 +84,6 @@ def check_versions(old: str, new: str, *, as_json: bool) -> None:
             say(f"note: {note}")
     if report.breaking:
         raise SystemExit(Exit.DIFFERS)
-
-
-def output_folder(output: Path | None) -> Path:
-    """Return the output folder. Raises CommandError if none was given."""
-    if output is None:
-        raise CommandError(
-            "missing option -o DIR; specify an output directory, or use --schema to print the schema",
-            Exit.USAGE,
-        )
-    return output
 
 
 def _shown(path: Path) -> str:

@@ -96,6 +96,11 @@ class Group(TyperGroup):
         sys.exit(code if isinstance(code, int) else 0)
 
 
+def command_group(help: str) -> typer.Typer:
+    """Create the Typer application of a command that has subcommands."""
+    return typer.Typer(cls=Group, help=help, no_args_is_help=True, pretty_exceptions_enable=False)
+
+
 def _report_usage_error(error: Any, *, as_json: bool) -> NoReturn:
     """Report a usage error and exit."""
     from rpcfw._cli.output import Exit, reporting, say, to_json  # --version does not need this module

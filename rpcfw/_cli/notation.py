@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import base64
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from rpcfw._cli.samples import sample_arguments, simplest_method
 from rpcfw._core.interface import CallKind, Schema
 from rpcfw._core.interface.notation import spell
-from rpcfw._core.text.addresses import DEFAULT_ENDPOINT
+from rpcfw._core.text.addresses import DEFAULT_ENDPOINT as DEFAULT_ENDPOINT  # noqa: PLC0414  # for the commands
 from rpcfw._core.text.printable import as_line
 
 DEFAULT_REGISTRY = "zeroconf://"
@@ -63,7 +63,31 @@ def _marker(marker: Mapping[str, Any]) -> str:
 
 def messages(schema: Schema, methods: Mapping[str, Schema]) -> list[str]:
     """Return a Python class definition for each message type that the given methods use."""
-    return list(_Messages(schema["definitions"]).of_all(methods.values()))
+    definitions, classes = schema["definitions"], dict[str, str]()
+
+    def add(part: Schema, parent: str = "") -> None:
+        kind = part["kind"]
+        if kind == "ref" and part["name"] not in classes:
+            definition = definitions[part["name"]]
+            classes[part["name"]] = _class(definition, definitions, parent)
+            for field in definition["fields"]:
+                add(field["type"])
+        elif kind == "enum" and "name" in part and f"enum {part['name']}" not in classes:
+            head = as_line(f"class {part['name']}(Enum):")
+            classes[f"enum {part['name']}"] = f"{head}\n    {' | '.join(map(repr, part['values']))}"
+        elif kind in ("union", "tuple"):
+            for member in part["members" if kind == "union" else "items"]:
+                add(member)
+        elif kind in ("array", "set", "map"):
+            add(part["values" if kind == "map" else "items"])
+
+    for method in methods.values():
+        for parameter in method["parameters"]:
+            add(parameter["type"])
+        add(method["result"])
+        for error in method["raises"]:
+            add(error["type"], "Exception")
+    return [*classes.values()]
 
 
 def sample_call(schema: Schema, endpoint: str = "") -> str:
@@ -92,63 +116,13 @@ def _default(named: Schema) -> str:
     return f" = {default!r}"
 
 
-class _Messages:
-    """Formats the message types that a service's methods refer to as Python class definitions."""
-
-    def __init__(self, definitions: Mapping[str, Schema]) -> None:
-        self._definitions = definitions
-        self._seen: set[str] = set()
-
-    def of_all(self, methods: Any) -> Iterator[str]:
-        for method in methods:
-            for parameter in method["parameters"]:
-                yield from self._of(parameter["type"])
-            yield from self._of(method["result"])
-            for error in method["raises"]:
-                yield from self._of(error["type"], "Exception")
-
-    def _of(self, schema: Schema, parent: str = "") -> Iterator[str]:
-        kind = schema["kind"]
-        if kind == "ref" and schema["name"] not in self._seen:
-            self._seen.add(schema["name"])
-            definition = self._definitions[schema["name"]]
-            yield self._class(definition, parent)
-            for field in definition["fields"]:
-                yield from self._of(field["type"])
-        elif kind == "enum" and "name" in schema and f"enum {schema['name']}" not in self._seen:
-            self._seen.add(f"enum {schema['name']}")
-            head = as_line(f"class {schema['name']}(Enum):")
-            yield f"{head}\n    {' | '.join(map(repr, schema['values']))}"
-        elif kind == "union":
-            for member in schema["members"]:
-                yield from self._of(member)
-        elif kind == "tuple":
-            for item in schema["items"]:
-                yield from self._of(item)
-        elif kind in ("array", "set"):
-            yield from self._of(schema["items"])
-        elif kind == "map":
-            yield from self._of(schema["values"])
-
-    def _class(self, definition: Schema, parent: str) -> str:
-        tag = definition.get("tag")
-        lines = [f"{tag['field']}: Literal[{tag['value']!r}]"] if tag else []
-        lines += [
-            f"{f['name']}: {spell(f['type'], self._definitions, constraints=True)}{_default(f)}"
-            for f in definition["fields"]
-        ]
-        body = "\n".join(map(as_line, lines)) or "pass"
-        head = as_line(f"class {definition['name']}{f'({parent})' if parent else ''}:")
-        return f"{head}\n{indented(body)}"
-
-
-__all__ = [
-    "DEFAULT_ENDPOINT",
-    "DEFAULT_REGISTRY",
-    "indented",
-    "messages",
-    "parameters_of",
-    "remarks",
-    "sample_call",
-    "signature",
-]
+def _class(definition: Schema, definitions: Mapping[str, Schema], parent: str) -> str:
+    tag = definition.get("tag")
+    lines = [f"{tag['field']}: Literal[{tag['value']!r}]"] if tag else []
+    lines += [
+        f"{f['name']}: {spell(f['type'], definitions, constraints=True)}{_default(f)}"
+        for f in definition["fields"]
+    ]
+    body = "\n".join(map(as_line, lines)) or "pass"
+    head = as_line(f"class {definition['name']}{f'({parent})' if parent else ''}:")
+    return f"{head}\n{indented(body)}"

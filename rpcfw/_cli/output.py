@@ -19,7 +19,6 @@ import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
-from rpcfw._cli.grpc_details import readable
 from rpcfw._cli.values import jsonable
 from rpcfw._core.text.printable import as_json, as_line, as_text
 from rpcfw.errors import Code, InterfaceError, RpcError, ServiceError
@@ -128,20 +127,16 @@ def put(*lines: str) -> None:
 
 def put_text(text: str) -> None:
     """Print multi-line text on stdout."""
-    _write(as_text(text))
+    put_rendered(as_text(text))
 
 
 def put_content(text: str) -> None:
     """Print a text result. The text is sanitized if stdout is a terminal, and written unchanged otherwise."""
-    _write(as_text(text) if sys.stdout.isatty() else text)
+    put_rendered(as_text(text) if sys.stdout.isatty() else text)
 
 
 def put_rendered(text: str) -> None:
     """Print preformatted text on stdout without escaping terminal control sequences."""
-    _write(text)
-
-
-def _write(text: str) -> None:
     sys.stdout.write(f"{text}\n")  # in one write, so that lines of several processes do not mix
     sys.stdout.flush()
 
@@ -205,7 +200,7 @@ def _classify(error: Exception) -> tuple[Exit, dict[str, Any]]:
             "message": error.message,
             "origin": error.origin.value,
         }
-        data |= {"details": readable(error.details)} if error.details else {}
+        data |= {"details": _readable(error.details)} if error.details else {}
         data |= {"remote_traceback": error.remote_traceback} if error.remote_traceback else {}
         if error.code in _UNREACHABLE:
             return Exit.UNREACHABLE, data
@@ -216,6 +211,24 @@ def _classify(error: Exception) -> tuple[Exit, dict[str, Any]]:
     message = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
     message = message.replace(_NULL_BYTES, f"{_NULL_BYTES}; the file appears to be UTF-16, save it as UTF-8")
     return code, {"error": type(error).__name__, "message": message}
+
+
+def _readable(details: dict[str, Any]) -> dict[str, Any]:
+    """Return an error's details with the standard google.rpc messages decoded. Other messages are unchanged."""
+    packed = details.get("grpc_details")
+    return {**details, "grpc_details": list(map(_decoded, packed))} if isinstance(packed, list) else details
+
+
+def _decoded(detail: Any) -> Any:
+    with contextlib.suppress(Exception):  # an unknown or invalid message, or protobuf is not installed
+        from google.protobuf import json_format
+        from google.rpc import error_details_pb2
+
+        name, data = detail
+        message = getattr(error_details_pb2, name.removeprefix("google.rpc.")).FromString(data)
+        if message.DESCRIPTOR.full_name == name:
+            return [name, json_format.MessageToDict(message, preserving_proto_field_name=True)]
+    return detail
 
 
 def _is_codegen_error(error: Exception) -> bool:

@@ -79,7 +79,7 @@ class ValueReader:
         if kind == "timedelta" and _SECONDS.fullmatch(text):
             return _duration(text, path)
         if kind == "bytes":
-            return self._typed_bytes(text, path)
+            return content_of(text, path) if text.startswith("@") else self._bytes(text, path)
         if kind == "union":
             return self._union_from_text(text, schema, path)
         if kind in ("any", "message") or (kind == "enum" and text not in schema["values"]):
@@ -286,9 +286,6 @@ class ValueReader:
         if text.lower() in (*_TRUE, *_FALSE):
             return text.lower() in _TRUE
         raise ValueProblem(f"invalid boolean {path}={text!r}; use {path}=true or {path}=false")
-
-    def _typed_bytes(self, text: str, path: str) -> bytes:
-        return content_of(text, path) if text.startswith("@") else self._bytes(text, path)
 
     def _bytes(self, text: str, path: str) -> bytes:
         if not text.startswith(BASE64):

@@ -18,9 +18,8 @@ from rpcfw._cli.bench.generator_processes import GeneratorProcesses
 from rpcfw._cli.bench.load import Plan
 from rpcfw._cli.bench.report import BenchReport, time_in_words
 from rpcfw._cli.bench.results import Results
-from rpcfw._cli.call.arguments import read_arguments
-from rpcfw._cli.call.messages import with_messages
-from rpcfw._cli.call.show import callable_method
+from rpcfw._cli.call.arguments import read_arguments, with_messages
+from rpcfw._cli.call.show import callable_method, method_name
 from rpcfw._cli.output import CommandError, Exit, put_rendered, to_json
 from rpcfw._cli.progress import ProgressLine
 from rpcfw._cli.serve.run import loop_factory
@@ -28,7 +27,6 @@ from rpcfw._cli.serve.signals import on_signals
 from rpcfw._cli.targets import TargetServers
 from rpcfw._cli.values import ValueProblem
 from rpcfw._core.interface import CallKind, Schema, service_schema
-from rpcfw._core.text.method_names import declared_name
 
 PROGRESS_INTERVAL_S = 1.0
 """Interval between progress updates in a terminal. Each update takes about 1 ms and delays the calls in flight."""
@@ -105,13 +103,7 @@ async def _resolved(options: BenchOptions) -> BenchTarget:
     async with TargetServers(options.access, show_notices=not options.as_json) as servers:
         service, name = await servers.split(options.method)
         schema = await _schema(servers, service, options.interface)
-    if name is None:
-        message = (
-            f"{service} is a service, not a method; specify one of its methods: "
-            f"{', '.join(schema['methods'])}"
-        )
-        raise CommandError(message, Exit.USAGE)
-    name = declared_name(service, name, schema["methods"])
+    name = method_name(service, name, schema)
     method = callable_method(schema, name)
     _check_method_supported(schema, method)
     try:

@@ -121,7 +121,6 @@ class Generator:
         self._call = _call(self, method, arguments)
         self._grace_s = _grace_s(target.timeout_s or method.timeout_s, method)
         self._load: Load | None = None
-        self._shares = _Shares(self._client)
 
     async def __aenter__(self) -> Self:
         self._renew_token()
@@ -151,7 +150,7 @@ class Generator:
         """Run the load test and report progress periodically. Raises RpcError if the server rejects the call."""
         if self.stopped:
             return Results()
-        self._shares.begin()
+        before = {node: _completed(node) for node in self._nodes()}
         self._load = Load(self._call, self._plan, self._clock, grace_s=self._grace_s)
         reporter = asyncio.get_running_loop().create_task(
             _report_periodically(self._load, on_progress, every_s)
@@ -160,7 +159,9 @@ class Generator:
             await self._load.run()
         finally:
             reporter.cancel()
-        self._load.results.nodes = self._shares.counts()
+        shares = self._load.results.nodes
+        for node in dict.fromkeys([*before, *self._nodes()]):
+            shares[node.address] = shares.get(node.address, 0) + _completed(node) - before.get(node, 0)
         return self._load.results
 
     def stop(self) -> None:
@@ -169,30 +170,11 @@ class Generator:
         if self._load is not None:
             self._load.stop()
 
-
-class _Shares:
-    """Counts the calls that each server completes during a load test."""
-
-    def __init__(self, client: Client) -> None:
-        self._client = client
-        self._before: dict[Node, int] = {}
-
-    def begin(self) -> None:
-        self._before = {node: _taken(node) for node in self._nodes()}
-
-    def counts(self) -> dict[str, int]:
-        for node in self._nodes():
-            self._before.setdefault(node, 0)
-        found: dict[str, int] = {}
-        for node, before in self._before.items():
-            found[node.address] = found.get(node.address, 0) + _taken(node) - before
-        return found
-
     def _nodes(self) -> list[Node]:
         return [node for node in self._client.nodes if isinstance(node, Node)]
 
 
-def _taken(node: Node) -> int:
+def _completed(node: Node) -> int:
     return node.statistics.successes + node.statistics.failures
 
 

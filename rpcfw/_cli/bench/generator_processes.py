@@ -24,7 +24,7 @@ from rpcfw._cli.bench.load import Plan, share
 from rpcfw._cli.bench.results import Results, merged
 from rpcfw._cli.output import CommandError, Exit
 from rpcfw._cli.serve.run import loop_factory
-from rpcfw.errors import Code, RpcError
+from rpcfw.errors import RpcError
 
 _SETTLE_S = 5.0
 """Seconds to wait for a process to exit before killing it."""
@@ -92,14 +92,19 @@ class GeneratorProcesses:
         waiting, ready, reported_s = set(self._results), 0, math.inf
         while waiting:
             for link in cast("list[Connection]", wait(list(waiting), every_s)):
-                kind, content = _received(link)
+                try:
+                    kind, content = link.recv()
+                except (EOFError, OSError):
+                    message = "a load generator process exited unexpectedly; it may have been killed"
+                    raise CommandError(message) from None
                 if kind == "ready":
                     ready += 1
                     if ready == len(self._results):
                         reported_s = time.monotonic()
                         self._send(_GO)
                 elif kind == "failed":
-                    raise _error(*content)
+                    message, code, exit_code = content
+                    raise CommandError(message, exit_code) if code is None else RpcError(code, message)
                 else:
                     self._results[link] = content
                     waiting -= {link} if kind == "done" else set()
@@ -119,22 +124,6 @@ class GeneratorProcesses:
         for link in self._results:
             with contextlib.suppress(OSError):  # the process has ended
                 link.send(word)
-
-
-def _received(link: Connection) -> tuple[str, Any]:
-    try:
-        kind, content = link.recv()
-    except (EOFError, OSError):
-        return "failed", (
-            "a load generator process exited unexpectedly; it may have been killed",
-            None,
-            Exit.FAILED,
-        )
-    return kind, content
-
-
-def _error(message: str, code: Code | None, exit_code: Exit) -> Exception:
-    return CommandError(message, exit_code) if code is None else RpcError(code, message)
 
 
 def _generate(target: BenchTarget, plan: Plan, warm_up_s: float, link: Connection) -> None:

@@ -145,7 +145,8 @@ class Load:
     def stop(self) -> None:
         """Stop the test and make `run` return. Calls in progress are cancelled and counted as unfinished."""
         self._stop_starting()
-        self._cancel_running()
+        for task in self._running:
+            task.cancel()
 
     def measure(self) -> Results:
         """Update the load test's elapsed times, and return the results recorded so far."""
@@ -235,10 +236,6 @@ class Load:
         self._stopped = True
         if self._pacing is not None:
             self._pacing.cancel()  # it may be sleeping until a much later call
-
-    def _cancel_running(self) -> None:
-        for task in self._running:
-            task.cancel()
 
 
 def share(plan: Plan, parts: int) -> list[Plan]:

@@ -14,6 +14,7 @@ from typing import Any
 from rpcfw._cli.notation import parameters_of
 from rpcfw._cli.output import suggestion
 from rpcfw._cli.values import ValueProblem, ValueReader, content_of, parse_json, with_field_names
+from rpcfw._core.custom_types.messages import message_type
 from rpcfw._core.interface import Schema
 from rpcfw._core.text.text_input import TextError, text_of
 
@@ -80,6 +81,31 @@ def read_arguments(
     if missing:
         raise ValueProblem(f"missing required argument {missing[0]!r}; method signature: {path}")
     return found
+
+
+def with_messages(schema: Schema) -> Any:
+    """Return a service's schema for `ValueReader`, in which each message has the kind "message" and a "codec".
+
+    The ``_pb2`` messages of native calls then use protobuf's JSON. Without protobuf, they remain bytes.
+    """
+    if "proto_files" not in schema:
+        return schema
+    try:
+        from google.protobuf.message_factory import GetMessageClass
+
+        from rpcfw._protocols.protobuf.descriptors import messages_in_schema
+    except ImportError:
+        return schema
+    descriptors = messages_in_schema(schema)
+
+    def replaced(part: Any) -> Any:
+        if not isinstance(part, dict):
+            return [*map(replaced, part)] if isinstance(part, list) else part
+        if part.get("kind") == "bytes" and (descriptor := descriptors.get(part.get("message", ""))):
+            return {**part, "kind": "message", "codec": message_type(GetMessageClass(descriptor))}
+        return {key: replaced(each) for key, each in part.items()}
+
+    return replaced(schema)
 
 
 def read_data(text: str) -> str:

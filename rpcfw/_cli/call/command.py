@@ -12,10 +12,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from rpcfw._cli.access import Access
-from rpcfw._cli.call.arguments import read_arguments, read_data
+from rpcfw._cli.call.arguments import read_arguments, read_data, with_messages
 from rpcfw._cli.call.item_input import ItemInput
-from rpcfw._cli.call.messages import with_messages
-from rpcfw._cli.call.show import callable_method
+from rpcfw._cli.call.show import callable_method, method_name
 from rpcfw._cli.output import CommandError, Exit, put, put_content, put_text, say, say_text, to_json
 from rpcfw._cli.targets import TargetServers
 from rpcfw._cli.values import ValueProblem, ValueReader
@@ -23,7 +22,6 @@ from rpcfw._client.client import DEFAULT_TIMEOUT_S
 from rpcfw._core.call_route import CallRoute, Note
 from rpcfw._core.interface import Schema
 from rpcfw._core.metadata import parts_of
-from rpcfw._core.text.method_names import declared_name
 from rpcfw._core.text.printable import as_line
 from rpcfw.errors import Code, RpcError
 from rpcfw.generic import GenericError, GenericStub, _grpc_reflection, service_from_schema
@@ -95,13 +93,7 @@ async def _call(options: CallOptions) -> None:
     async with TargetServers(options.access, show_notices=not options.as_json) as servers:
         service, name = await servers.split(options.method)
         schema = await servers.schema(service)
-        if name is None:
-            raise CommandError(
-                f"{service} is a service, not a method; specify one of its methods: "
-                f"{', '.join(schema['methods'])}",
-                Exit.USAGE,
-            )
-        name = declared_name(service, name, schema["methods"])
+        name = method_name(service, name, schema)
         typed = with_messages(schema)
         method = callable_method(typed, name)
         show: Show = (lambda value, _: value) if typed is schema else ValueReader(typed["definitions"]).shown

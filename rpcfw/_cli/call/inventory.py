@@ -242,7 +242,6 @@ class LiveInventory:
         return bool(pending) if self._names else bool(self._problem and not self._listed)
 
     async def __aenter__(self) -> Self:
-        loop = asyncio.get_running_loop()
         for name in self._names:
             self._follow(name)
         if not self._names:
@@ -252,7 +251,7 @@ class LiveInventory:
                 if error.code is not rpcfw.Code.UNAVAILABLE:
                     raise
                 self._problem = error.message
-            self._naming = loop.create_task(self._poll_service_names())
+            self._naming = asyncio.create_task(self._poll_service_names())
         return self
 
     async def __aexit__(
@@ -266,7 +265,6 @@ class LiveInventory:
         await self._clients.__aexit__(kind, error, trace)
 
     async def __aiter__(self) -> AsyncIterator[list[Entry]]:
-        loop = asyncio.get_running_loop()
         while True:
             self._updated.clear()
             listed = in_order(
@@ -274,9 +272,8 @@ class LiveInventory:
             )
             await self._update_pollers({one.endpoint.address: one.endpoint for one in listed})
             yield [entry_of(one, self._states.get(one.endpoint.address)) for one in listed]
-            until = loop.time() + POLL_S
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(until):
+                async with asyncio.timeout(POLL_S):
                     await self._updated.wait()
 
     async def _poll_service_names(self) -> None:

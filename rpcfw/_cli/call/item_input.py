@@ -83,7 +83,8 @@ class ItemInput:
                     empty += 1
                     continue
                 if is_first and not self._raw and _is_json_text(line, schema):
-                    async for item in self._values(reader, schema, lines, first=(number, line)):
+                    yield self._value(reader, schema, number, line)
+                    async for item in self._values(reader, schema, lines):
                         yield item
                     return
                 for _ in range(empty):
@@ -94,15 +95,9 @@ class ItemInput:
             yield ""
 
     async def _values(
-        self,
-        reader: ValueReader,
-        schema: Schema,
-        lines: AsyncIterator[tuple[int, str]],
-        first: tuple[int, str] | None = None,
+        self, reader: ValueReader, schema: Schema, lines: AsyncIterator[tuple[int, str]]
     ) -> AsyncIterator[Any]:
         """Read one JSON value per line. Empty lines are skipped."""
-        if first is not None:
-            yield self._value(reader, schema, *first)
         async for number, line in lines:
             if line.strip():
                 yield self._value(reader, schema, number, line)

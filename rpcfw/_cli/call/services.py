@@ -25,18 +25,16 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
 
 HEADERS = (
-    *(
-        "SERVICE",
-        "VERSION",
-        "ADDRESS",
-        "HEALTH",
-        "RUNNING",
-        "LAG",
-        "WEIGHT",
-        "LABELS",
-        "INSTANCE",
-        "UP SINCE",
-    ),
+    "SERVICE",
+    "VERSION",
+    "ADDRESS",
+    "HEALTH",
+    "RUNNING",
+    "LAG",
+    "WEIGHT",
+    "LABELS",
+    "INSTANCE",
+    "UP SINCE",
     "NOTE",
 )
 _OPTIONAL_COLUMNS = ("INSTANCE", "UP SINCE", "WEIGHT", "LABELS", "VERSION")
@@ -48,13 +46,17 @@ _LONGEST = 60
 """Maximum length of a cell, since text from the network can be arbitrarily long."""
 
 
-def show(access: Access, names: Sequence[str], *, as_json: bool, timeout_s: float) -> None:
-    """Print the table of services and servers once."""
+def show(access: Access, names: Sequence[str], *, watch: bool, as_json: bool, timeout_s: float) -> None:
+    """Print the table of services and servers. With `watch`, update it until the user interrupts the command."""
     url, transports = access.url, transports_of(*access.tls, access.url)
 
     async def take() -> list[Entry]:
         registry = await registry_at(access, timeout_s)
         try:
+            if watch:
+                screen = _json_lines if as_json else _on_terminal if sys.stdout.isatty() else _on_change
+                async with LiveInventory(registry, names, timeout_s, shown(url), transports) as live:
+                    await screen(live, url, names)  # never returns
             return await take_inventory(registry, names, timeout_s, shown(url), transports)
         finally:
             await registry.close()
@@ -71,14 +73,6 @@ def show(access: Access, names: Sequence[str], *, as_json: bool, timeout_s: floa
         say(_nothing(url, names))
 
 
-def watch_on(access: Access, names: Sequence[str], *, as_json: bool, timeout_s: float) -> None:
-    """Print the table of services and update it on every change, until the user interrupts the command."""
-    try:
-        asyncio.run(_watch_on(access, names, as_json, timeout_s))
-    except RpcError as error:
-        raise named_error(error, access.url) from error
-
-
 async def registry_at(access: Access, timeout_s: float) -> Registry:
     """Connect to the service registry at a URL.
 
@@ -88,17 +82,6 @@ async def registry_at(access: Access, timeout_s: float) -> Registry:
         return opened(access.url)
     async with TargetServers(access, timeout_s) as servers:
         return StaticRegistry({info.name: [access.url] for info in await servers.infos()})
-
-
-async def _watch_on(access: Access, names: Sequence[str], as_json: bool, timeout_s: float) -> None:
-    url, transports = access.url, transports_of(*access.tls, access.url)
-    registry = await registry_at(access, timeout_s)
-    try:
-        async with LiveInventory(registry, names, timeout_s, shown(url), transports) as live:
-            screen = _json_lines if as_json else _on_terminal if sys.stdout.isatty() else _on_change
-            await screen(live, url, names)
-    finally:
-        await registry.close()
 
 
 async def _json_lines(live: LiveInventory, url: str, names: Sequence[str]) -> None:

@@ -97,6 +97,15 @@ async def _all_schemas(servers: TargetServers) -> list[Schema]:
     return schemas
 
 
+def method_name(service: str, name: str | None, schema: Schema) -> str:
+    """Return the declared name of a method. Raises CommandError if the user only named the service."""
+    if name is None:
+        known = ", ".join(schema["methods"])
+        message = f"{service} is a service, not a method; specify one of its methods: {known}"
+        raise CommandError(message, Exit.USAGE)
+    return declared_name(service, name, schema["methods"])
+
+
 def method_in(schema: Schema, name: str) -> Schema:
     """Return a method's schema. If the method does not exist, raise a CommandError that lists the available methods."""
     found: Schema | None = schema["methods"].get(name)

@@ -242,8 +242,8 @@ def services(  # one parameter per option
       rpcfw services --json | jq '.[] | select(.health != "SERVING")'
     """
     with reporting(as_json=json, debug=debug):
-        from rpcfw._cli.call.services import show, watch_on
+        from rpcfw._cli.call.services import show
 
         place, wanted = split_url(names or ())
         access = server.access(place, prefers_registry=True)
-        (watch_on if watch else show)(access, wanted, as_json=json, timeout_s=timeout)
+        show(access, wanted, watch=watch, as_json=json, timeout_s=timeout)

@@ -8,13 +8,11 @@ from typing import Annotated
 
 import typer
 
-from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, Group
+from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, command_group
 from rpcfw._cli.options import JsonOption
 from rpcfw._cli.output import CommandError, Exit, put, put_table, reporting, to_json
 
-app = typer.Typer(
-    cls=Group, help="Inspect configuration.", no_args_is_help=True, pretty_exceptions_enable=False
-)
+app = command_group("Inspect configuration.")
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)

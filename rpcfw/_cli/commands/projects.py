@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 import typer
 
 from rpcfw._cli.options import DebugOption, JsonOption, WidthOption
-from rpcfw._cli.output import reporting
+from rpcfw._cli.output import CommandError, Exit, reporting
 
 
 def new(
@@ -82,22 +82,25 @@ def gen(  # noqa: PLR0913  # one parameter per option
     with reporting(as_json=json, debug=debug):
         from rpcfw._cli import gen as generator
 
-        act = generator.check_files if check else generator.write_files
-        if from_proto:
-            generator.check_proto_options(language=lang, schema=schema)
-            act(
-                generator.files_from_proto(targets, generator.output_folder(output), include or []),
-                as_json=json,
+        if from_proto and (schema or lang != "python"):
+            raise CommandError("--from-proto generates Python code; remove --lang and --schema", Exit.USAGE)
+        if not from_proto and (len(targets) > 1 or include or targets[0].endswith(".proto")):
+            raise CommandError(
+                "specify one module or package; .proto files and -I require --from-proto", Exit.USAGE
             )
-            return
-        target = generator.only_target(targets, include or [])
         if schema:
-            generator.print_schema(target)
-        else:
-            act(
-                generator.files_of(target, generator.output_folder(output), language=lang, width=width),
-                as_json=json,
+            generator.print_schema(targets[0])
+            return
+        if output is None:
+            raise CommandError(
+                "missing option -o DIR; specify an output directory, or use --schema to print the schema",
+                Exit.USAGE,
             )
+        if from_proto:
+            files = generator.files_from_proto(targets, output, include or [])
+        else:
+            files = generator.files_of(targets[0], output, language=lang, width=width)
+        (generator.check_files if check else generator.write_files)(files, as_json=json)
 
 
 def check(

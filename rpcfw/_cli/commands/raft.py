@@ -13,7 +13,7 @@ import typer
 
 import rpcfw
 from rpcfw._cli.access import ServerOptions, asks_server
-from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, Group
+from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, command_group
 from rpcfw._cli.options import JsonOption, TimeoutOption
 from rpcfw._cli.output import CommandError, Exit, put, put_table, reporting, to_json
 from rpcfw._cli.replication import addresses_of, fix_hash_seed
@@ -26,12 +26,7 @@ Address = Annotated[str, typer.Argument(metavar="ADDRESS", help="The member's ad
 File = Annotated[Path, typer.Argument(metavar="FILE", help="The backup file.")]
 _ATTEMPTS = 20
 
-app = typer.Typer(
-    cls=Group,
-    help="Inspect and operate a replicated service.",
-    no_args_is_help=True,
-    pretty_exceptions_enable=False,
-)
+app = command_group("Inspect and operate a replicated service.")
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)

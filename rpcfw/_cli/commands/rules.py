@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
-from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, Group
+from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, command_group
 from rpcfw._cli.options import JsonOption, TimeoutOption
 from rpcfw._cli.output import CommandError, Exit, put, put_table, reporting, say, to_json
 from rpcfw._core.text.addresses import as_url
@@ -57,9 +57,7 @@ Servers = Annotated[
     ),
 ]
 
-app = typer.Typer(
-    cls=Group, help="Show and edit traffic rules.", no_args_is_help=True, pretty_exceptions_enable=False
-)
+app = command_group("Show and edit traffic rules.")
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)

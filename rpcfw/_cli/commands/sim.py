@@ -10,23 +10,13 @@ from typing import Annotated
 
 import typer
 
-from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, Group
+from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, command_group
 from rpcfw._cli.options import DebugOption, JsonOption
 from rpcfw._cli.output import CommandError, Exit, reporting
 
 DEFAULT_SEEDS = 100
 
-app = typer.Typer(
-    cls=Group,
-    help="Run scenarios on a simulated cluster, in virtual time, with many seeds or with one.",
-    no_args_is_help=True,
-    pretty_exceptions_enable=False,
-)
-
-
-@app.callback()
-def options() -> None:
-    """Prevent Typer from merging the only subcommand, `run`, into the `sim` command."""
+app = command_group("Run scenarios on a simulated cluster, in virtual time, with many seeds or with one.")
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)

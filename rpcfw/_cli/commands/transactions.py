@@ -11,7 +11,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 import typer
 
-from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, Group
+from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, command_group
 from rpcfw._cli.options import JsonOption
 from rpcfw._cli.output import CommandError, put, put_table, reporting, to_json
 from rpcfw.transactions._log import Status, request, statuses
@@ -32,12 +32,7 @@ Application = Annotated[
     typer.Option("--application", metavar="NAME", help="The application, if several have used this ID."),
 ]
 
-app = typer.Typer(
-    cls=Group,
-    help="Inspect and repair sagas and the outbox.",
-    no_args_is_help=True,
-    pretty_exceptions_enable=False,
-)
+app = command_group("Inspect and repair sagas and the outbox.")
 
 
 @app.command("list", cls=Command, epilog=EXIT_CODES_SHORT)

@@ -79,8 +79,8 @@ class _Pollers(StatusClients):
         return False
 
     async def _read(self, address: str, windows: dict[str, Window], is_grpc: bool) -> str:
-        stub, metadata = make_stub(StatisticsService, self._clients[address]), bearer(self._token())
-        stub = with_options(stub, timeout_s=TIMEOUT_S, metadata=metadata)
+        stub = make_stub(StatisticsService, self._clients[address])
+        stub = with_options(stub, timeout_s=TIMEOUT_S, metadata={"authorization": f"Bearer {self._token()}"})
         try:
             if is_grpc:
                 reports = msgspec.msgpack.decode(await stub.read_packed(), type=list[Report | None])
@@ -102,11 +102,6 @@ class _Pollers(StatusClients):
         self.hints.pop(address, None)
         self._probe_at.pop(address, None)
         await super().forget(address)
-
-
-def bearer(token: str) -> dict[str, str]:
-    """Return the metadata that sends a bearer token."""
-    return {"authorization": f"Bearer {token}"}
 
 
 class Fleet(LiveInventory):

@@ -40,18 +40,14 @@ class PeerOptions:
     peer_secret_file: str = ""
 
 
-def run(
-    listen: Sequence[str], lease_s: float, options: PeerOptions | None = None, *, uvloop: bool | None = None
-) -> None:
+def run(listen: Sequence[str], lease_s: float, options: PeerOptions) -> None:
     """Run a registry until the process receives a stop signal.
 
     Args:
         listen: The endpoints to listen on.
         lease_s: Seconds until a registration expires unless it is renewed.
         options: The replication options.
-        uvloop: Whether to use uvloop, or None to use it if it is installed.
     """
-    options = options or PeerOptions()
     peers = _peers(options)
 
     def make() -> rpcfw.Server:
@@ -65,7 +61,7 @@ def run(
 
     prepare_process()
     start_logging()
-    with Shutdown(say) as shutdown, asyncio.Runner(loop_factory=loop_factory(uvloop)) as runner:
+    with Shutdown(say) as shutdown, asyncio.Runner(loop_factory=loop_factory(None)) as runner:
         try:
             runner.run(serve_opened(opened(make), RunOptions("the registry"), on_serving, shutdown))
         except (ValueError, OSError) as error:

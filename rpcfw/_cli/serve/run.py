@@ -307,7 +307,3 @@ def _announce(server: rpcfw.Server, write: Callable[[str], None]) -> str:
     for endpoint in server.endpoints:
         write(f"serving {names} at {endpoint.address} (pid {os.getpid()})")
     return hint_of(server)
-
-
-def ignore(line: str) -> None:
-    """Do nothing. Used in place of a callback that is not needed."""

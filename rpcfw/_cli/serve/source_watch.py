@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import os
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from rpcfw._cli.serve.app_loader import LIBRARIES, RPCFW
@@ -50,12 +50,13 @@ class SourceWatch:
     Attributes:
         folders: The watched directories.
         changes: The number of changes detected so far.
+        next_change: Set at the next change, and then replaced.
     """
 
     def __init__(self) -> None:
         self.folders: set[Path] = set()
         self.changes = 0
-        self._next = asyncio.Event()
+        self.next_change = asyncio.Event()
         self._seen: dict[Path, tuple[int, ...]] = {}
 
     def add(self, files: Iterable[str]) -> None:
@@ -70,17 +71,8 @@ class SourceWatch:
             names = await self.changed()
             self.changes += 1
             on_change(names)
-            self._next.set()
-            self._next = asyncio.Event()
-
-    async def next_change(self, ending: asyncio.Event) -> None:
-        """Wait until a watched source file changes, or `ending` is set."""
-        either = [asyncio.ensure_future(event.wait()) for event in (self._next, ending)]
-        try:
-            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for waiting in either:
-                waiting.cancel()
+            self.next_change.set()
+            self.next_change = asyncio.Event()
 
     async def changed(self) -> list[str]:
         """Wait for source files to change, and return their names once no further changes are detected."""
@@ -95,7 +87,8 @@ class SourceWatch:
                 if later == found:
                     break
                 found = later
-            names = sorted(_shown(path) for path in _different(self._seen, found))
+            different = {path for path, _ in self._seen.items() ^ found.items()}
+            names = sorted(map(_shown, different))
             self._seen = found
             if names:  # empty if the change was undone
                 return names
@@ -122,7 +115,3 @@ def _found_in(folders: Iterable[Path]) -> Iterator[tuple[Path, tuple[int, ...]]]
 
 def _shown(path: Path) -> str:
     return str(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path)
-
-
-def _different(one: Mapping[Path, object], other: Mapping[Path, object]) -> Iterator[Path]:
-    return (path for path in {*one, *other} if one.get(path) != other.get(path))

@@ -244,7 +244,7 @@ class Supervisor:
             if self._watch is not None and not self._ending.is_set():
                 if changes == self._watch.changes:
                     say(f"the server {exit_reason(code)}; it will restart when a file changes")
-                    await self._watch.next_change(self._ending)
+                    await _first_of(self._watch.next_change, self._ending)
                 continue
             if await self._is_ending(code):
                 self._check_exit(worker, code)

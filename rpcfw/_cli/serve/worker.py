@@ -21,7 +21,7 @@ from concurrent.futures import Future
 import rpcfw
 from rpcfw._cli.output import reporting, say
 from rpcfw._cli.serve.hangup import survive_hangups
-from rpcfw._cli.serve.run import RunOptions, ignore, serve
+from rpcfw._cli.serve.run import RunOptions, serve
 from rpcfw._cli.serve.shutdown import Shutdown
 from rpcfw._cli.serve.source_watch import own_files
 from rpcfw._cli.serve.steering import HANDSHAKES_S, steer_to_replacement
@@ -55,7 +55,7 @@ def main(descriptor: str, options_json: str) -> None:
         reporters.append(asyncio.create_task(_report_changes(link, server, hint, server.health._not_ready())))
         _send_heartbeats(link)
 
-    with reporting(debug=options.debug), Shutdown(ignore, supervised=True) as shutdown:
+    with reporting(debug=options.debug), Shutdown(lambda _: None, supervised=True) as shutdown:
         threading.Thread(
             target=_follow_orders, args=(link, reserved, shutdown), name="rpcfw-link", daemon=True
         ).start()

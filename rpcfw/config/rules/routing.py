@@ -9,18 +9,18 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, cast
 
 from rpcfw import balancer as balancers
 from rpcfw._client.cluster.choice import unavailable
 from rpcfw._core.call import Call, Candidates, RuledCall
+from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.metadata import grouped
 from rpcfw._core.text.logs import get_logger
-from rpcfw.balancer import Balancer, Node
+from rpcfw.balancer import Balancer, Node, PowerOfTwo, RoundRobin, WeightedRandom
 from rpcfw.config.rules.matching import is_named, selects, version_of
 from rpcfw.config.rules.model import Route, Selector, TargetRules
-from rpcfw.config.rules.weights import WeightRule
 from rpcfw.errors import Code, RpcError
 from rpcfw.router.derived import Derived, weighted
 
@@ -83,7 +83,7 @@ class Routing:
         self._rules = rules
         self._balancer = balancer
         self._weights = {address: weight for address, weight in rules.weight.items() if weight}
-        self._weighted: WeightRule | None = None
+        self._weighted: _WeightRule | None = None
         self._reported: set[str] = set()
         self._enabled: list[_Filter] = []
         if disabled := {address for address, is_disabled in rules.disabled.items() if is_disabled}:
@@ -177,7 +177,7 @@ class Routing:
             balancer = self._balancer
             note(call, f"{self._service} balancer: {self._rules.balancer}")
         if self._weights:
-            balancer = self._weighted = self._weighted or WeightRule(self._weights, balancer)
+            balancer = self._weighted = self._weighted or _WeightRule(self._weights, balancer)
             note(call, f"{self._service} weight: set for {len(self._weights)} nodes")
         dropped: list[_Filter] = []
 
@@ -318,6 +318,50 @@ class Routing:
         if rule.name not in self._reported and rule not in self._tag:  # a caller can send any tag
             self._reported.add(rule.name)
             logger.warning("ignoring the rule %r while it would leave no instance", rule.name)
+
+
+@dataclasses.dataclass(frozen=True)
+class _View:
+    """A node whose endpoint has the weight from a rule. The node itself is not modified."""
+
+    node: Node
+    endpoint: Endpoint = dataclasses.field(compare=False)
+
+    @property
+    def weight(self) -> float:
+        registered = self.node.endpoint.weight
+        warmth = self.node.weight / registered if registered else 1.0
+        return self.endpoint.weight * warmth
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.node, name)
+
+
+class _WeightRule:
+    """A balancer that replaces the weights of some nodes, by address, and delegates to another balancer."""
+
+    def __init__(self, weights: Mapping[str, int], balancer: Balancer) -> None:
+        self._weights = weights
+        # These two balancers do not divide calls in proportion to the weights.
+        self._balancer = WeightedRandom() if type(balancer) in (PowerOfTwo, RoundRobin) else balancer
+        self._unweighted = balancer
+        self._views = Derived(self._with_weights)
+
+    def pick(self, nodes: Sequence[Node], call: Call) -> Node:
+        """Return the node that the balancer picks, given the new weights."""
+        views = self._views.of(nodes)
+        if not views:
+            return self._unweighted.pick(nodes, call)
+        picked = self._balancer.pick(views, call)
+        return picked.node if isinstance(picked, _View) else picked
+
+    def _with_weights(self, nodes: Sequence[Node]) -> Sequence[Any]:
+        """Return the nodes with their new weights, or an empty list if no rule applies to them."""
+        views: list[Any] = list(nodes)
+        for index, node in enumerate(nodes):
+            if weight := self._weights.get(node.endpoint.address):
+                views[index] = _View(node, dataclasses.replace(node.endpoint, weight=weight))
+        return views if any(isinstance(view, _View) for view in views) else []
 
 
 def _selector(rule: Selector) -> tuple[object, ...]:
