@@ -17,10 +17,9 @@ from msgspec import UNSET, UnsetType
 
 from rpcfw._client.callbacks import Callbacks
 from rpcfw._client.channels import channel_to
-from rpcfw._client.cluster.cluster import Cluster
+from rpcfw._client.cluster.cluster import Cluster, NodeHook
 from rpcfw._client.cluster.events import EventKind
 from rpcfw._client.cluster.node import Node
-from rpcfw._client.cluster.node_hook import NodeHook
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.replicated import ReplicatedCaller
 from rpcfw._client.rules import ClientView, RuleProvider, subscribe
@@ -180,7 +179,7 @@ class Client:
         self.attach()
         if self._cluster is None:
             return {self.channels[0].endpoint.address: True}, set()
-        return await self._cluster.servers(call)
+        return await self._cluster.watch(call.method.service).servers(call)
 
     async def _excluded(self, service: str) -> set[str]:
         """Return the addresses of the connected servers that the traffic rules of a service exclude."""
@@ -266,7 +265,7 @@ class Client:
         """
         self.attach()
         if self._cluster is not None:
-            await self._cluster.ready(spec_of(interface).name, nodes)
+            await self._cluster.watch(spec_of(interface).name).ready(nodes)
         elif isinstance(self._sole, Channel):
             await self._sole.connected()
 

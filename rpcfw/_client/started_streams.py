@@ -60,9 +60,8 @@ def mark_started() -> None:
         )
     if not call.method.kind.streams_out:
         raise TypeError(f"mark_started() requires a method that returns a stream, not {call.method.path}")
-    locate = getattr(
-        call.server_context, "locate", None
-    )  # a middleware may have replaced the `ServerContext`
+    # A middleware may have replaced the `ServerContext`.
+    locate = getattr(call.server_context, "locate", None)
     context, dispatcher = (None, None) if locate is None else locate()
     if context is not None and dispatcher is not None:
         dispatcher.run_on_loop(lambda: None if context.ended else context.announce_stream())

@@ -109,9 +109,8 @@ class Attempts:
         if self._paid and is_unsent:
             rules.budget.refund()
         self._paid = False
-        if error.executed is not False or (
-            route is not None and route.moved
-        ):  # a call that was moved may still run on the original node
+        # A call that was moved may still run on the original node.
+        if error.executed is not False or (route is not None and route.moved):
             self._may_have_run = True
         now, wait_s, hint_s = self._loop.time(), 0.0, 0.0
         if is_unsent and route is not None and route.redirects and route.pinned is not None:

@@ -58,10 +58,9 @@ class Broadcast:
             route = CallRoute(every=True)
             if given is not None:
                 route.tried, route.notes = given.tried, given.notes
-            result = await handler(msgspec.structs.replace(call, route=route))
-            if not isinstance(result, Outcomes):  # the client has a single endpoint
-                return {"": result} if self._all else result
-            outcomes = result
+            outcomes = await handler(msgspec.structs.replace(call, route=route))
+            if not isinstance(outcomes, Outcomes):  # the client has a single endpoint
+                return {"": outcomes} if self._all else outcomes
             if given is not None:
                 failed = sum(isinstance(outcome, BaseException) for _, outcome in outcomes)
                 now = asyncio.get_running_loop().time()

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import math
 import random
+from collections import Counter
 from types import TracebackType
 from typing import Any, Self
 
@@ -139,10 +140,8 @@ class Failback:
 
     def _queue(self, handler: Handler, call: Call, timeout_s: float) -> None:
         arguments = tuple(map(_copy, call.arguments, (each.type for each in call.method.parameters)))
-        call = Call(
-            *msgspec.structs.astuple(call)[: len(Call.__struct_fields__)]
-        )  # without its traffic rules
-        call = msgspec.structs.replace(call, arguments=arguments, route=None, reply_metadata=None)
+        fields = msgspec.structs.astuple(call)[: len(Call.__struct_fields__)]  # without its traffic rules
+        call = msgspec.structs.replace(Call(*fields), arguments=arguments, route=None, reply_metadata=None)
         task = asyncio.get_running_loop().create_task(
             self._deliver(handler, call, timeout_s), name=f"rpcfw failback {call.method.path}"
         )
@@ -194,7 +193,5 @@ def _is_safe(call: Call, error: RpcError) -> bool:
 
 
 def _paths(calls: list[Call]) -> str:
-    counts: dict[str, int] = {}
-    for call in calls:
-        counts[call.method.path] = counts.get(call.method.path, 0) + 1
+    counts = Counter(call.method.path for call in calls)
     return ", ".join(f"{count} to {path}" for path, count in counts.items())

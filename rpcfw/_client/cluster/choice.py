@@ -63,10 +63,8 @@ class RuledNodes:
 
     def is_failing(self, nodes: Sequence[Node], among: Sequence[Node], call: Call) -> bool:
         """See `Candidates.is_failing`."""
-        tried, has_better = (
-            call.route.tried if call.route else (),
-            not any(self._ranks[self.best(among)[0]][1:3]),
-        )
+        tried = call.route.tried if call.route else ()
+        has_better = not any(self._ranks[self.best(among)[0]][1:3])
         return all(node.address in tried or (has_better and any(self._ranks[node][1:3])) for node in nodes)
 
 
@@ -105,7 +103,6 @@ class Choice:
                     {},
                 )
             nodes = routed
-        permitted: Sequence[Node] = nodes
         if not all(node.permits(call, now) for node in nodes):
             permitted = [node for node in nodes if node.permits(call, now)]
             if note is not None:
@@ -144,9 +141,8 @@ class Choice:
             except RpcError:
                 if len(best) == len(permitted):
                     raise
-                return self.narrow(
-                    permitted, call, now, balancer
-                )  # routers or breakers only allow the others
+                # Routers or breakers only allow the other nodes.
+                return self.narrow(permitted, call, now, balancer)
 
         node: Node = routing.choose(candidates, call, self._balancer, pick)
         return node

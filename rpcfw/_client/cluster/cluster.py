@@ -15,17 +15,20 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from rpcfw._client.cluster.events import ClusterEvent, EventKind
 from rpcfw._client.cluster.fast_path import FastPath, call_at_node
 from rpcfw._client.cluster.handover import moved
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.options import ClusterOptions
-from rpcfw._client.cluster.peer import Peer, PeerResources
+from rpcfw._client.cluster.peer import Peer
 from rpcfw._client.cluster.pool import Pool
 from rpcfw._client.cluster.raft_members import RaftMembers
 from rpcfw._client.cluster.redirect_targets import RedirectTargets
 from rpcfw._client.cluster.silence import CHECK_INTERVAL_S, SilenceWatch
-from rpcfw._core.call import Call, Recover, RetryableHandler
+from rpcfw._core.call import Call, Handler, Recover, RetryableHandler
+from rpcfw._core.call_route import CallRoute
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.calls.attempts import Abandoned, Unsent
@@ -87,7 +90,8 @@ class Cluster(RetryableHandler):
             idle_s=None,  # heartbeats need a connection
         )
         self.fast_paths: dict[str, FastPath] = {}
-        self._peer_resources = PeerResources(options, shared, transports)
+        self._shared = shared
+        self._transports = transports
         permits = options.redirect_to
         self._redirect_targets = RedirectTargets(permits, shared, transports) if permits is not None else None
         self._members = RaftMembers(source) if isinstance(source, Sequence) else None
@@ -132,8 +136,7 @@ class Cluster(RetryableHandler):
             self._source = members.endpoints
             for service, pool in self._pools.items():
                 pool.update(Registration(service, endpoint, version="") for endpoint in members.endpoints)
-        service = call.method.service
-        return await (self._pools.get(service) or self._open(service)).call_with_routing(call, recover)
+        return await self.watch(call.method.service).call_with_routing(call, recover)
 
     def call_again(self, call: Call, recover: Recover | None, error: Unsent | Abandoned) -> Awaitable[Any]:
         """Select a node again and resend a call that was never sent, or whose node stopped responding."""
@@ -156,20 +159,9 @@ class Cluster(RetryableHandler):
         """Whether any call is in progress or is waiting for a node."""
         return any(pool.is_busy for pool in self._pools.values())
 
-    def watch(self, service: str) -> None:
-        """Start discovering and connecting to the nodes of a service before its first call."""
-        if service not in self._pools:
-            self._open(service)
-
-    async def ready(self, service: str, count: int) -> None:
-        """Wait until at least `count` servers are available for a service."""
-        self.watch(service)
-        await self._pools[service].ready(count)
-
-    async def servers(self, call: Call) -> tuple[dict[str, bool], set[str]]:
-        """Return `Pool.servers` for the service of a call."""
-        self.watch(call.method.service)
-        return await self._pools[call.method.service].servers(call)
+    def watch(self, service: str) -> Pool:
+        """Return the pool of a service, and start discovering and connecting to its nodes if it is new."""
+        return self._pools.get(service) or self._open(service)
 
     async def close(self) -> None:
         """Close all connections and stop watching the registry. Calls in progress fail with UNAVAILABLE."""
@@ -202,23 +194,23 @@ class Cluster(RetryableHandler):
         if not self._supports(endpoint):
             if endpoint.address not in self._ignored_addresses and len(self._ignored_addresses) < 1000:
                 self._ignored_addresses.add(endpoint.address)
-                known = ", ".join(f"{scheme}://" for scheme in sorted(self._peer_resources.transports))
+                known = ", ".join(f"{scheme}://" for scheme in sorted(self._transports))
                 logger.warning("ignoring %s: this client only supports %s", endpoint.address, known)
             return None
         peer = self._peers.get(endpoint.address)
         if peer is None:
-            peer = self._peers[endpoint.address] = Peer(endpoint, self._peer_resources, self._peer_changed)
+            peer = Peer(endpoint, self.options, self._shared, self._transports, self._peer_changed)
+            self._peers[endpoint.address] = peer
             peer.start()
             self._silence.start(peer.context)
         peer.uses += 1
         return peer
 
     def _supports(self, endpoint: Endpoint) -> bool:
-        transports = self._peer_resources.transports
-        if endpoint.transport.scheme in transports or isinstance(self._source, Sequence):
+        if endpoint.transport.scheme in self._transports or isinstance(self._source, Sequence):
             return True
         # Datagrams are neither encrypted nor signed, so a registry must not direct a TLS-only client to them.
-        return has_transport(endpoint, transports) and "tcp" in transports
+        return has_transport(endpoint, self._transports) and "tcp" in self._transports
 
     def release(self, peer: Peer) -> None:
         """Release a reference to a server connection.
@@ -346,6 +338,34 @@ class Cluster(RetryableHandler):
             pool.changed(peer)
             if pool.is_unavailable(peer):
                 self._resolve_now(pool.service)
+
+
+class NodeHook(RetryableHandler):
+    """A cluster's handler that passes each attempt to `hook`, with the selected node's handler and address."""
+
+    def __init__(self, cluster: Cluster, hook: Callable[[Handler, str, Call], Any]) -> None:
+        self._cluster, self._hook, cluster.send_to_node = cluster, hook, self._send
+
+    def attempt(self, call: Call, recover: Recover | None = None) -> Any:
+        """Make a call without the fast path, which would skip the hook."""
+        routed = call if call.route is not None else replace(call, route=CallRoute())
+        return self._cluster.call_with_routing(routed, recover)
+
+    async def _send(self, node: Node, call: Call) -> Any:
+        statistics, waiting = node.statistics, 1
+
+        def send(call: Call) -> Any:
+            nonlocal waiting
+            statistics.in_flight -= waiting
+            waiting = 0
+            return node.handler(call)
+
+        statistics.in_flight += 1  # the balancer must see a call that waits in the hook
+        try:
+            return await self._hook(send, node.address, call)
+        finally:
+            statistics.in_flight -= waiting
+            waiting = 0
 
 
 def _order(known: Registration) -> tuple[str, ...]:

@@ -12,8 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Protocol
 
-from rpcfw._client.cluster.node import Node
-from rpcfw._client.cluster.streamed import Passed
+from rpcfw._client.cluster.node import Node, Passed
 from rpcfw._core.call import Call, Recover
 from rpcfw._core.interface import CallKind
 from rpcfw._core.observers.client import CountedCalls
@@ -36,8 +35,6 @@ class Nodes(Repeater, Protocol):
 
     def call_with_routing(self, call: Call, recover: Recover | None) -> Awaitable[Any]:
         """Send a call to a server, applying routers, circuit breakers and redirects."""
-        # Simple unary calls skip these steps. This method handles streaming calls, calls that have a `CallRoute`, and
-        # calls that must wait for an available node.
         ...
 
 

@@ -48,7 +48,8 @@ class Handover:
             return call.rules.routing.can_move(reachable, known, call)
 
         def take(call: Call) -> bool:
-            return can_reroute(call) and _may_move(call) and self._budget.withdraw(now)
+            may_move = call.method.idempotent and not (call.route is not None and call.route.moved)
+            return can_reroute(call) and may_move and self._budget.withdraw(now)
 
         def can_reroute(call: Call) -> bool:
             return call.method.service == self._service and not _is_bound(call) and has_target(call)
@@ -74,12 +75,6 @@ def moved(call: Call, error: Abandoned, now: float) -> Call:
         route.tried.append(error.endpoint)
     route.note(now, "cluster", f"{error.endpoint} is not responding: moving the call to another node")
     return call
-
-
-def _may_move(call: Call) -> bool:
-    return (
-        call.method.idempotent and not _is_bound(call) and not (call.route is not None and call.route.moved)
-    )
 
 
 def _is_bound(call: Call) -> bool:

@@ -80,7 +80,6 @@ class KnownNodes:
         self._pick: Callable[[Sequence[Any], Call], Any] = owner.balancer.pick
         self._options = owner.options
         self._loop = asyncio.get_running_loop()
-        self._make_node = WarmingNode if owner.options.warm_up_s else Node
         rules = owner.options.outlier
         self._outlier = Outlier(rules) if rules is not None else None
         self._ready: tuple[Node, ...] = ()
@@ -127,9 +126,8 @@ class KnownNodes:
                 self._descriptions_changed |= node.registration != registration
                 node.describe(registration)
                 node.unlisted_at = None
-        for address in [address for address in self.nodes if address not in wanted]:
-            node = self.nodes[address]
-            if node.unlisted_at is None:
+        for address, node in self.nodes.items():
+            if address not in wanted and node.unlisted_at is None:
                 node.unlisted_at = now
         self._refresh()
 
@@ -168,7 +166,8 @@ class KnownNodes:
         peer = self._owner.acquire(registration.endpoint)
         if peer is None:
             return
-        node = self._make_node(
+        make_node = WarmingNode if self._options.warm_up_s else Node
+        node = make_node(
             peer, registration, self._options, self._outlier, self._failed, self._breaker_changed
         )
         self.nodes[peer.address] = node

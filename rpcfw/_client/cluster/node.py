@@ -13,10 +13,9 @@ from typing import Any
 
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.cluster.peer import Peer
-from rpcfw._client.cluster.streamed import Passed, StreamedCall
 from rpcfw._core.call import Call
 from rpcfw._core.endpoint import Endpoint
-from rpcfw._core.interface import CallKind, MethodSpec
+from rpcfw._core.interface import MethodSpec
 from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.runtime.clock import clock_of
 from rpcfw._protocols.calls.attempts import Abandoned
@@ -27,7 +26,9 @@ from rpcfw.detector import Outlier
 from rpcfw.errors import Code, Origin, Redirect, RpcError
 from rpcfw.registry import Registration
 
-_UNARY = CallKind.UNARY
+Passed = tuple[tuple[Breaker, int], ...]
+"""The circuit breakers that allowed a call, each paired with the value that its `enter()` method returned."""
+
 _MAX_METHOD_BREAKERS = 4096
 """The maximum number of per-method circuit breakers for each node."""
 _PAUSE_WINDOW_S = 30.0
@@ -61,7 +62,7 @@ class Node:
 
     # While `circuit` is closed, a unary call may skip `begins`. See `counted_from` for `is_untimed`.
 
-    __slots__ = ("_has_method_breakers", "_judge_error", "_losses", "_on_breaker", "_on_failure", "_options",
+    __slots__ = ("_has_method_breakers", "_losses", "_on_breaker", "_on_failure", "_options",
                  "_outlier", "_reported_s", "_reported_successes", "_timed_from", "address", "breaker",
                  "channel", "circuit", "ejected", "is_untimed", "method_breakers", "now", "peer",
                  "registration", "statistics", "unlisted_at", "weight")  # fmt: skip
@@ -90,7 +91,6 @@ class Node:
         self.now = clock_of(asyncio.get_running_loop())
         self._has_method_breakers = options.method_breaker is not None
         self.channel = peer.channel
-        self._judge_error = options.is_failure
         self._reported_successes, self._reported_s = 0, 0.0  # successes already reported to outlier detection
         self._losses = -1  # the last connection loss that was counted
         self.breaker: Breaker | None = None
@@ -218,7 +218,7 @@ class Node:
         begun, passed = self.now(), None
         try:
             if not self.peer.uses:
-                raise self._unlisted()
+                raise self._unavailable(f"{self.address} is no longer listed in the registry")
             passed = self.begins(call, begun)
             result = await self.channel.handler(call)
         except BaseException as error:
@@ -226,8 +226,7 @@ class Node:
                 self.failed(begun, error, passed)
             raise
         if call.method.kind.streams_out:
-            # `now` is not a method.
-            stream = StreamedCall(self, passed, begun, self._judge)  # pyright: ignore[reportArgumentType]
+            stream = StreamedCall(self, passed, begun)
             return through(result, lambda items: WatchedItems(items, stream.ended, stream.began))
         self.succeeded(begun, self.now(), passed)
         return result
@@ -277,7 +276,15 @@ class Node:
 
     def failed(self, begun: float, error: BaseException, passed: Passed) -> None:
         """Record a failed or cancelled call in the node's statistics and circuit breakers."""
-        self._left(passed, begun, self._judge(error))
+        failed = self._judge(error)
+        now, statistics = self.now(), self.statistics
+        statistics.in_flight -= 1
+        for breaker, ticket in passed:
+            breaker.leave(now, ticket, failed)
+        if failed:
+            self._count_failure(now, now - begun)
+        elif failed is False:
+            statistics.succeeded(now, now - begun)
 
     def _enter_method(self, call: Call, now: float, passed: Passed) -> Passed:
         """Check the call against the method's circuit breaker, once the node's breaker has allowed it.
@@ -298,10 +305,9 @@ class Node:
             raise self._refused(breaker, call.method.path, now)
         return (*passed, (breaker, ticket))
 
-    def _unlisted(self) -> RpcError:
-        """Create the UNAVAILABLE error for a call whose node was removed from the registry before it was sent."""
-        message = f"{self.address} is no longer listed in the registry"
-        error = RpcError(Code.UNAVAILABLE, message, executed=False)
+    def _unavailable(self, message: str, details: dict[str, Any] | None = None) -> RpcError:
+        """Create the UNAVAILABLE error for a call that was not sent to this node."""
+        error = RpcError(Code.UNAVAILABLE, message, details, executed=False)
         error.endpoint = self.address
         error.names_nodes = True
         return error
@@ -314,10 +320,7 @@ class Node:
         else:
             then = "only trial calls are allowed until they succeed"
         message = f"{self.address}: {about} is {state.value} after recent failures; {then}"
-        error = RpcError(Code.UNAVAILABLE, message, {"breaker": state.value}, executed=False)
-        error.endpoint = self.address
-        error.names_nodes = True
-        return error
+        return self._unavailable(message, {"breaker": state.value})
 
     def _listen(self, breaker: Breaker, method: str) -> None:
         def changed(old: State, new: State, why: str) -> None:
@@ -346,23 +349,9 @@ class Node:
                 counted, self._losses = self._losses == self.peer.losses, self.peer.losses
                 if counted:
                     return None
-        return self._judge_error(error)
+        return self._options.is_failure(error)
 
-    def _left(self, breakers: Passed, begun: float, failed: bool | None) -> None:
-        """Update the statistics and circuit breakers for a call that ended with an error.
-
-        `failed` is True for a node failure, False if the node was not at fault, or None to ignore the outcome.
-        """
-        now, statistics = self.now(), self.statistics
-        statistics.in_flight -= 1
-        for breaker, ticket in breakers:
-            breaker.leave(now, ticket, failed)
-        if failed:
-            self.count_failure(now, now - begun)
-        elif failed is False:
-            statistics.succeeded(now, now - begun)
-
-    def count_failure(self, now: float, latency_s: float) -> None:
+    def _count_failure(self, now: float, latency_s: float) -> None:
         """Record a failed call in the node's statistics, and report it to outlier detection."""
         self.statistics.failed(now, latency_s)
         self._on_failure(self, now)
@@ -381,3 +370,42 @@ class WarmingNode(Node):
     @weight.setter
     def weight(self, weight: float) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]  # it has a setter
         self._weight = weight
+
+
+class StreamedCall:
+    """Records the latency and outcome of a server-streaming call in the server's statistics."""
+
+    # The call counts as in progress until it ends.
+    # Circuit breakers are updated when the first item arrives. The node also records how the stream ended, but not how
+    # long it lasted.
+
+    def __init__(self, node: Node, breakers: Passed, begun: float) -> None:
+        self._node = node
+        self._breakers = breakers
+        self._begun = begun
+        self._latency_s = -1.0  # time to the first item
+
+    def began(self, failed: bool | None = False) -> None:
+        """Report the call's outcome to the circuit breakers.
+
+        This is called when the first item arrives, or when the stream ends without any items.
+        """
+        now = self._node.now()
+        if failed is False:
+            self._latency_s = now - self._node.counted_from(self._begun, now)
+        for breaker, ticket in self._breakers:
+            breaker.leave(now, ticket, failed)
+        self._breakers = ()
+
+    def ended(self, error: BaseException | None) -> None:
+        """Record the end of the stream. A stream that the caller closed early counts as a success."""
+        node = self._node
+        failed = None if isinstance(error, GeneratorExit) else error is not None and node._judge(error)
+        if self._latency_s < 0:
+            self.began(failed)
+        now, statistics = node.now(), node.statistics
+        statistics.in_flight -= 1
+        if failed:
+            node._count_failure(now, 0.0)
+        elif self._latency_s >= 0:
+            statistics.succeeded(now, self._latency_s)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import dataclasses
 import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
@@ -37,15 +36,6 @@ _MAX_NAMES = 64
 """The maximum number of unhealthy service names to read from a heartbeat."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class PeerResources:
-    """The settings and objects that all of a client's server connections (`Peer` objects) share."""
-
-    options: ClusterOptions
-    shared: Shared
-    transports: Mapping[str, Transport]
-
-
 class Peer:
     """The connection and health state of one endpoint.
 
@@ -69,18 +59,18 @@ class Peer:
     def __init__(
         self,
         endpoint: Endpoint,
-        resources: PeerResources,
+        options: ClusterOptions,
+        shared: Shared,
+        transports: Mapping[str, Transport],
         on_change: Callable[[Peer, ClusterEvent | None], None],
     ) -> None:
         self.endpoint = endpoint
         self.address = endpoint.address
-        self._options = resources.options
+        self._options = options
         self._on_change = on_change
         self.services: Services = {}
         self.offered: Mapping[str, Any] = {}  # from the last handshake
-        self.channel = channel_to(
-            endpoint, resources.transports, resources.shared, self._channel_changed, services=self.services
-        )
+        self.channel = channel_to(endpoint, transports, shared, self._channel_changed, services=self.services)
         self.one_way = self.up = self.attempted = isinstance(self.channel, DatagramChannel)
         self.draining = False
         self.reason = "the endpoint supports one-way calls only" if self.one_way else "not connected yet"
@@ -92,8 +82,8 @@ class Peer:
         self.was_silent = False
         self.context = contextvars.Context()
         self._silence = Silence()
-        self._rng = resources.shared.rng
-        self._first_backoff_s = resources.shared.options.first_backoff_s
+        self._rng = shared.rng
+        self._first_backoff_s = shared.options.first_backoff_s
         self._started_at = -math.inf
         self._woke_at = -math.inf  # when this process resumed after a pause
         self._close_reason = ""  # why the last connection closed, while reconnecting
@@ -142,10 +132,9 @@ class Peer:
         if isinstance(self.channel, Channel) and (connections := self.channel.connections):
             heard_at = max(connection.session.heard_at for connection in connections)
             has_calls = any(connection.pending for connection in connections)
-            if self._silence.check(now, heard_at, late_s, has_calls=has_calls):
-                least_s = self.reported.get("ping_s", 0.0) * SLOWER
-                if self._silence.may_ping(now, least_s):
-                    self._ping(connections, now)
+            is_overdue = self._silence.check(now, heard_at, late_s, has_calls=has_calls)
+            if is_overdue and self._silence.may_ping(now, self._least_ping_s()):
+                self._ping(connections, now)
 
     def unlist(self) -> None:
         """Stop reconnecting to this server, because the service registry no longer lists it."""
@@ -224,7 +213,7 @@ class Peer:
             while connection.usable:
                 now = loop.time()
                 self._ping(channel.connections, now)
-                every_s = self._every_s()
+                every_s = max(self._options.heartbeat_s, self._least_ping_s())
                 if not is_slow and every_s >= longest_s:  # the server allows too few pings for this detector
                     is_slow, detector = True, self._options.new_detector(every_s)
                 following = now + every_s * share
@@ -244,11 +233,11 @@ class Peer:
     def _ping(self, connections: Iterable[PooledConnection], now: float) -> None:
         for connection in connections:  # there are several if `pool_size` > 1
             connection.session.beat()
-        self._silence.pinged(now, self.reported.get("ping_s", 0.0) * SLOWER)
+        self._silence.pinged(now, self._least_ping_s())
 
-    def _every_s(self) -> float:
-        """Return the configured heartbeat interval, or the server's minimum if that is longer."""
-        return max(self._options.heartbeat_s, self.reported.get("ping_s", 0.0) * SLOWER)
+    def _least_ping_s(self) -> float:
+        """Return the minimum interval between pings that the server allows."""
+        return self.reported.get("ping_s", 0.0) * SLOWER
 
     async def _until(self, at: float, connection: PooledConnection) -> float:
         """Sleep until the given time or until the connection becomes unusable, and return the current time."""
@@ -279,13 +268,11 @@ class Peer:
         self.instance = (instance[:64] if isinstance(instance, str) else "") or before
         uptime_s = numbers.get("uptime_s")
         self._started_at = now - uptime_s if uptime_s is not None else -math.inf
-        unhealthy = load.get("unhealthy", ())
-        services = (
-            frozenset(str(name) for name in unhealthy[:_MAX_NAMES]) if isinstance(unhealthy, list) else ()
-        )
+        listed = load.get("unhealthy")
+        services = frozenset(map(str, listed[:_MAX_NAMES] if isinstance(listed, list) else ()))
         draining = load.get("draining") is True
-        changed = frozenset(services) != self.unhealthy
-        self.unhealthy = frozenset(services)
+        changed = services != self.unhealthy
+        self.unhealthy = services
         was_draining, self.draining = self.draining, draining
         if before and before != self.instance:
             self._emit_event(

@@ -169,11 +169,9 @@ class Pool(KnownNodes):
             if route is not None and route.redirects and self._is_target_unreachable(route):
                 raise self._pinned_node_error(call, route)
             if not in_time:
-                raise (
-                    self._no_node_error(call)
-                    if route is None or route.pinned is None
-                    else self._pinned_node_error(call, route)
-                )
+                if route is None or route.pinned is None:
+                    raise self._no_node_error(call)
+                raise self._pinned_node_error(call, route)
             if route is not None and not is_noted:
                 is_noted = True
                 route.note(now, "cluster", f"waiting for a node: {route.pinned or self._no_node_reason()}")

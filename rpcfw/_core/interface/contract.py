@@ -48,10 +48,8 @@ def _method(method: MethodSpec) -> Schema:
             if type(note).__module__ == "fastapi.params" and hasattr(note, "is_required"):
                 schema.setdefault("fastapi", {})[each.name] = {"required": note.is_required()}
     for error, described in zip(method.raises, method.schema["raises"], strict=True):
-        info, bases = (
-            error_info(error),
-            [base.__name__ for base in error.__mro__[1:] if base in method.raises],
-        )
+        info = error_info(error)
+        bases = [base.__name__ for base in error.__mro__[1:] if base in method.raises]
         codes = {"code": info.code.name, "reason": info.reason, "status": status_of_declared(error)}
         schema["raises"].append({**described, **codes, "bases": bases})
     for marker in reversed(method.markers):

@@ -34,9 +34,8 @@ def is_async(method: Any) -> bool:
 def is_blocking_generator(method: Any) -> bool:
     """Return whether a method is a sync generator function, looking through decorators that use `functools.wraps`."""
     function = inspect.unwrap(method, stop=_determines_result)
-    return inspect.isgeneratorfunction(function) and not inspect.isasyncgenfunction(
-        function
-    )  # a mock is both
+    # A mock is both kinds of generator function.
+    return inspect.isgeneratorfunction(function) and not inspect.isasyncgenfunction(function)
 
 
 def _determines_result(method: Any) -> bool:

@@ -1,6 +1,6 @@
 """Type aliases for schemas, and the names that schemas use for built-in types."""
 
-# Container types are handled in `describer`, and enums and Literals in `choices`.
+# Container types, enums and Literals are handled in `describer`.
 
 from __future__ import annotations
 

@@ -49,9 +49,8 @@ def _held_by(holder: Any) -> list[Any]:
     if kind is MethodType:
         return [holder.__func__]
     if kind is FunctionType:
-        if (
-            holder.__name__ == "__annotate__"
-        ):  # Python 3.14 creates it, and it refers to all methods of its class
+        # Python 3.14 creates this function, which refers to all methods of its class.
+        if holder.__name__ == "__annotate__":
             return []
         # rpcfw's own globals include the table of all guarded functions, which the holder does not wrap.
         is_own = str(holder.__globals__.get("__name__")).startswith("rpcfw._core.interface.")

@@ -56,7 +56,6 @@ class ClientObservers:
         self._forwarder: Forwarder | None = None
         if len(notified) == 1 and isinstance(notified[0], Forwarder) and set(notified[0].sides) >= _BOTH:
             self._forwarder = notified[0]
-        self._peer = ""
 
     def around_attempts(self, handler: Handler, peer: str) -> Handler:
         """Wrap the client's innermost handler so that observers are notified of each attempt.
@@ -65,7 +64,6 @@ class ClientObservers:
             handler: The handler that makes the attempts.
             peer: The server's address, if there is only one server.
         """
-        self._peer = peer
         if self._forwarder is not None:
             return _ForwardedAttempts(
                 handler, observed_attempts(handler, self._notified, peer), self._forwarder
@@ -110,10 +108,7 @@ def _unless_skipped(unobserved: Handler, observed: Handler, skip: Callable[[Call
     # The handler avoids the overhead of an extra coroutine.
 
     def choose(call: Call) -> Awaitable[Any]:
-        try:
-            given = skip(call)
-        except Exception:  # logged later, when the observer is notified and fails again
-            given = None
+        given = skip(call)
         return observed(call) if given is None else unobserved(given)
 
     return choose

@@ -8,7 +8,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
 from rpcfw._core.call import MAX_TIMEOUT_S, Call
@@ -62,31 +62,8 @@ class DatagramChannel:
         self._closed = False
         self._opening = asyncio.Lock()
 
-    def handler(self, call: Call) -> Awaitable[Any]:
+    async def handler(self, call: Call) -> None:
         """Send a one-way call. Raises RpcError UNIMPLEMENTED for any other call."""
-        return self._send(call)
-
-    __call__ = handler
-
-    async def ping(self) -> float:
-        """Return the round-trip time in seconds. Use a timeout, because this waits forever if a datagram is lost."""
-        link, loop = await self._opened(), asyncio.get_running_loop()
-        self._pings = number = (self._pings + 1) & 0xFFFF_FFFF
-        waiter = self._receiver.waiting[number] = loop.create_future()
-        started = loop.time()
-        link.send(frame(PING, 0, 0, 0, number))
-        try:
-            return float(await waiter) - started
-        finally:
-            self._receiver.waiting.pop(number, None)
-
-    async def close(self) -> None:
-        """Close the socket."""
-        self._closed = True
-        if self._link is not None:
-            self._link.close()
-
-    async def _send(self, call: Call) -> None:
         spec = call.method
         if codec_of(spec).has_references:
             message = (
@@ -109,6 +86,26 @@ class DatagramChannel:
         data = with_metadata(metadata, body)
         extra = ticks_of(left_s) if (left_s := call.remaining_s(loop)) <= MAX_TIMEOUT_S else 0
         link.send(frame(REQUEST, END | METADATA | ONEWAY, BY_NAME, 0, extra, data))
+
+    __call__ = handler
+
+    async def ping(self) -> float:
+        """Return the round-trip time in seconds. Use a timeout, because this waits forever if a datagram is lost."""
+        link, loop = await self._opened(), asyncio.get_running_loop()
+        self._pings = number = (self._pings + 1) & 0xFFFF_FFFF
+        waiter = self._receiver.waiting[number] = loop.create_future()
+        started = loop.time()
+        link.send(frame(PING, 0, 0, 0, number))
+        try:
+            return float(await waiter) - started
+        finally:
+            self._receiver.waiting.pop(number, None)
+
+    async def close(self) -> None:
+        """Close the socket."""
+        self._closed = True
+        if self._link is not None:
+            self._link.close()
 
     async def _opened(self) -> DatagramLink:
         if self._link is None or self._link.is_closing():

@@ -321,14 +321,11 @@ class FrameWriter(WriteBatcher):
     def _schedule_pump(self) -> None:
         if self._bulk and not self._pumping:
             self._pumping = True
-            self._loop.call_soon(self._pump_turn, context=self._context)
-
-    def _pump_turn(self) -> None:
-        self._pumping = False
-        self._pump()
+            self._loop.call_soon(self._pump, context=self._context)
 
     def _pump(self) -> None:
         """Write the next few chunks of the queued large messages, stopping if the transport's write buffer fills up."""
+        self._pumping = False
         if not self._bulk:
             return
         self.flush()

@@ -195,21 +195,18 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self._liveness = Liveness(interval_s or math.inf, timeout_s, self._loop.time())
         self._schedule_keepalive()
 
-    def wait_for_reader(self) -> None:
-        """Enable backpressure, so that the server stops reading requests while the client is not reading replies."""
-        # Only servers may enable this, because the two sides could otherwise deadlock. Without backpressure, queued
+    def guard_against_client(self, min_ping_interval_s: float) -> None:
+        """Stop reading requests while the client is not reading replies, and disconnect it if it pings too often."""
+        # Only servers may stop reading, because the two sides could otherwise deadlock. Without backpressure, queued
         # replies could exhaust memory. Large replies are not counted, because the budget limits them. If the client
         # never reads again, keepalive closes the connection.
         self._waits_for_reader = True
+        self._ping_guard = PingGuard(min_ping_interval_s)
 
     @property
     def reason(self) -> str:
         """The reason why the connection ended, or an empty string while it is open."""
         return self._reason or ""
-
-    def guard_pings(self, min_interval_s: float) -> None:
-        """Disconnect the peer if it keeps pinging more often than every `min_interval_s` seconds."""
-        self._ping_guard = PingGuard(min_interval_s)
 
     def beat(self) -> None:
         """Send a heartbeat ping without waiting for the response.
@@ -370,10 +367,8 @@ class Session(Receiver, asyncio.BufferedProtocol):
         """Shorten the keepalive settings if necessary, so that a silent peer is disconnected within `lease_s`."""
         interval_s = timeout_s = lease_s / 2
         if self._liveness is not None:
-            interval_s, timeout_s = (
-                min(interval_s, self._liveness.interval_s),
-                min(timeout_s, self._liveness.timeout_s),
-            )
+            interval_s = min(interval_s, self._liveness.interval_s)
+            timeout_s = min(timeout_s, self._liveness.timeout_s)
         if self._timer is not None:
             self._timer.cancel()
         self.context.copy().run(self.keep_alive, interval_s, timeout_s)

@@ -12,8 +12,8 @@ import msgspec
 import pytest
 
 from rpcfw._core.interface import schema_of
+from rpcfw._core.interface.versions.comparison import fit_of
 from rpcfw._core.interface.versions.drift import Fit
-from rpcfw._core.interface.versions.readable import fit_of
 
 NOON = datetime.datetime(2026, 5, 1, 12)
 VALUES: dict[Any, list[Any]] = {

@@ -190,7 +190,7 @@ def _includes(own: Any, declared: Any) -> bool:
         return ours in ((str,) if label(theirs).endswith("Str") else (datetime.date, datetime.datetime))
     groups = ((int, float), (*ARRAYS, *SETS, tuple, Iterable), MAPS)
     is_similar = any(ours in group and theirs in group for group in groups)
-    return is_similar or theirs is ours or theirs in getattr(ours, "__mro__", ())
+    return is_similar or theirs in getattr(ours, "__mro__", ())
 
 
 def _is_stricter(own: Any, declared: Any) -> bool:
@@ -264,15 +264,9 @@ def _keep_class(value: Any, validate: Callable[[Any], Any]) -> Any:
 def _without_items(hint: Any) -> Any:
     """Return a type without its metadata and item types, which must not be validated twice."""
     classes = [_class_of(each) for each in _members(hint) if each is not types.NoneType]
-    return (
-        Any
-        if len(classes) > 1
-        else list
-        if classes[0] in ARRAYS
-        else dict
-        if classes[0] in MAPS
-        else classes[0]
-    )
+    if len(classes) > 1:
+        return Any
+    return list if classes[0] in ARRAYS else dict if classes[0] in MAPS else classes[0]
 
 
 def _identity(note: Any) -> Any:

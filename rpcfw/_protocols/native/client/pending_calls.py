@@ -1,6 +1,6 @@
 """Tracks the calls in progress on a client connection until they get a reply, time out, or are cancelled.
 
-`requests` sends the calls. This module also tracks whether the connection accepts new ones.
+`requests` sends the calls. This module decodes the replies, and tracks whether the connection accepts new ones.
 """
 
 # pyright: reportIncompatibleVariableOverride=false
@@ -14,7 +14,10 @@ from typing import Any
 
 from rpcfw._core.call import Call
 from rpcfw._core.codec import GUARDED_BYTES, Encoded
+from rpcfw._core.interface.refusals import label
+from rpcfw._core.metadata import unpack_metadata
 from rpcfw._core.method_codec import MethodCodec
+from rpcfw._core.references import TooManyReferences
 from rpcfw._core.runtime.clock import clock_of
 from rpcfw._core.runtime.deadlines import Deadlines
 from rpcfw._core.speedups import Caller
@@ -22,12 +25,29 @@ from rpcfw._core.speedups.choice import compiled, futures
 from rpcfw._protocols.calls.attempts import Abandoned, Unsent, unsent_error
 from rpcfw._protocols.calls.call_queue import CallQueue
 from rpcfw._protocols.calls.connection import PooledConnection
-from rpcfw._protocols.native.client.replies import Pending, settle, unreadable
+from rpcfw._protocols.native.client.drifted import DriftedCodec
 from rpcfw._protocols.native.client.streams import ClientStreams
+from rpcfw._protocols.native.failures import unpack_failure
 from rpcfw._protocols.native.session import Session
-from rpcfw._protocols.native.wire.frames import END, REPLY, RESET
+from rpcfw._protocols.native.wire.frames import (
+    END,
+    ERROR,
+    METADATA,
+    PARTED,
+    REFUSED,
+    REPLY,
+    RESET,
+    UNALLOCATED,
+    UNKEPT,
+    split_metadata,
+)
 from rpcfw._protocols.native.wire.handshake import Hello
 from rpcfw.errors import Code, Origin, RpcError
+
+_NO_MEMORY = "the client host is out of memory"
+
+Pending = tuple["asyncio.Future[Any]", MethodCodec, Call]
+"""A call in progress. Its future receives the outcome, or None if the result is a stream."""
 
 
 class PendingCalls(Caller, PooledConnection):
@@ -116,11 +136,53 @@ class PendingCalls(Caller, PooledConnection):
                 future.set_result(decode(body))
             except Exception as error:
                 if not future.done():  # it is done if the caller was just cancelled
-                    future.set_exception(unreadable(codec, error, body))
+                    future.set_exception(_unreadable(codec, error, body))
         elif not future.done():
-            settle(pending, flags, body, self)
+            self._settle(pending, flags, body)
         if not self._pending:
             self._rest()
+
+    def _settle(self, pending: Pending, flags: int, body: bytes | memoryview) -> None:
+        """Set the result or exception of a call's future from a reply that is more than a simple result."""
+        # A reply holds a result, an error or the end of a stream, and may also carry metadata. If the metadata exceeds
+        # `max_metadata_bytes`, it is not decoded and the call fails.
+        future, codec, call = pending
+        session = self.session
+        if flags & UNKEPT:
+            what = _NO_MEMORY if body == UNALLOCATED else "increase max_memory_bytes on the client"
+            message = f"{codec.path}: not enough memory for the reply: {what}"
+            future.set_exception(RpcError(Code.RESOURCE_EXHAUSTED, message, executed=True))
+            return
+        if flags & METADATA:
+            try:
+                metadata, body = split_metadata(body, session.settings.max_metadata_bytes)
+                if call.reply_metadata is not None:
+                    call.reply_metadata.update(unpack_metadata(metadata))
+            except RpcError as error:
+                message = f"{codec.path}: failed to decode the reply metadata: {error.message}"
+                future.set_exception(
+                    RpcError(Code.INTERNAL, message, origin=Origin.CONNECTION, executed=True)
+                )
+                return
+        if call.traffic is not None:
+            head = len(session.head) if flags & PARTED else 0
+            call.traffic.reply(self.peer, 0 if flags & ERROR else head + len(body))
+        if flags & ERROR:
+            failure = unpack_failure(codec, body, refused=bool(flags & REFUSED))
+            future.set_exception(codec.explained(failure) if isinstance(codec, DriftedCodec) else failure)
+        elif codec.items_out is not None:
+            future.set_result(None)
+        else:
+            try:
+                if flags & PARTED:
+                    future.set_result(codec.result.decode_parts(session.head, memoryview(body)))
+                else:
+                    future.set_result(codec.decode_result(body))
+            except MemoryError:
+                message = f"{codec.path}: not enough memory for the reply: {_NO_MEMORY}"
+                future.set_exception(RpcError(Code.RESOURCE_EXHAUSTED, message, executed=True))
+            except Exception as error:
+                future.set_exception(_unreadable(codec, error, session.head + body))
 
     def _reply_and_admit(
         self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview
@@ -223,3 +285,14 @@ class PendingCalls(Caller, PooledConnection):
     def _closing(self, *, has_waited: bool) -> Unsent:
         why = f": {self.farewell}" if self.farewell else ""
         return unsent_error(f"the connection to {self.peer} is closing{why}", has_waited=has_waited)
+
+
+def _unreadable(codec: MethodCodec, error: Exception, body: bytes | memoryview) -> RpcError:
+    """Return the error for a result that cannot be decoded."""
+    if isinstance(error, TooManyReferences):
+        return RpcError(error.code, f"{codec.path}: {error.message}", executed=True)
+    problem = codec.result.decoding_error(error, body)
+    message = (
+        f"{codec.path}: the reply does not match the declared type {label(codec.spec.result)}: {problem}"
+    )
+    return RpcError(Code.INTERNAL, message, origin=Origin.CONNECTION, executed=True)

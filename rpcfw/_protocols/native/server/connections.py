@@ -150,9 +150,8 @@ class ServerConnections:
             on_open=self._opened,
             on_closed=self._gone,
         )
-        connection.session.guard_pings(limits.min_ping_interval_s)
+        connection.session.guard_against_client(limits.min_ping_interval_s)
         connection.is_local = self._is_local
-        connection.session.wait_for_reader()
         connection.session.allows_compression = limits.compression
         connection.session.load = self._report_load
         return connection.session

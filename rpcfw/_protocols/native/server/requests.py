@@ -23,11 +23,11 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod
 from rpcfw._protocols.dispatcher.tasks import STARTS_AT_ONCE, task_starter
 from rpcfw._protocols.native.server.exchange import MethodTable, ServerExchange
-from rpcfw._protocols.native.server.streams import ServerStreams
 from rpcfw._protocols.native.session import Session
-from rpcfw._protocols.native.streams import HELD_BYTES
+from rpcfw._protocols.native.streams import HELD_BYTES, ItemReceiver, ItemSender
 from rpcfw._protocols.native.wire.frames import (
     BY_NAME,
+    CREDIT,
     END,
     ERROR,
     METADATA,
@@ -81,7 +81,6 @@ class ServerRequests:
         self._rested_at = self._loop.time()
         self._max_streams = session.settings.max_streams
         self._silent = 0  # the number of running calls that expect no reply
-        self._streams = ServerStreams(session, self._exchanges)
         self._linked_methods: dict[ServedMethod, ServedMethod] = {}
         self._compiled: Any = None  # the compiled handler for small unary requests
 
@@ -167,7 +166,7 @@ class ServerRequests:
             self._refuse(flags, stream, error, name if entry is None else entry, metadata)
             return
         if not entry.is_plain:
-            arguments = self._streams.open(exchange, stream, flags, arguments)
+            arguments = self._open_streams(exchange, flags, arguments)
         call = Call(entry.spec, arguments, deadline, metadata, None, exchange)
         if (observers := dispatcher.observers).each:
             if is_small and entry.is_plain and not is_oneway:
@@ -201,7 +200,7 @@ class ServerRequests:
             raise RpcError(Code.UNIMPLEMENTED, message, executed=False)
         if method not in self._linked_methods:
             self._linked_methods[method] = method.with_codec(self.session.codecs.link(method.codec))
-            self._linked_methods[method].is_plain = False  # `ServerStreams.open` keeps its objects
+            self._linked_methods[method].is_plain = False  # `_open_streams` keeps its objects
         return self._linked_methods[method]
 
     def _undecodable(self, entry: ServedMethod, error: Exception, body: bytes | memoryview) -> RpcError:
@@ -262,6 +261,54 @@ class ServerRequests:
         )
         logger.warning("rejected a call from %s: %s", self.session.peer_name, message)
         return RpcError(Code.RESOURCE_EXHAUSTED, message, executed=False)
+
+    # Streams. The sender and the receiver belong to the call's `ServerExchange`, and are closed when the call ends.
+
+    def _open_streams(
+        self, exchange: ServerExchange, flags: int, arguments: tuple[Any, ...]
+    ) -> tuple[Any, ...]:
+        """Set up sending and receiving for a call, and return the handler's arguments, including any stream."""
+        codec, stream, writer = exchange.codec, exchange.stream, self.session.writer
+        items_in = codec.items_in
+        if codec.has_references:
+            items_in, release = self.session.codecs.keep_received(items_in)
+            exchange.cleanups = [release]
+        if codec.items_out is not None:
+            exchange.sender = ItemSender(self._loop, writer, codec.items_out, stream)
+        if items_in is None:
+            return arguments
+        exchange.receiver = receiver = ItemReceiver(
+            items_in,
+            codec.path,
+            self.session.settings.window_bytes,
+            self.session.budget,
+            lambda credit: writer.send(CREDIT, 0, 0, stream, credit),
+            lambda _: None,
+        )
+        if flags & END:
+            receiver.end()
+        return codec.with_stream(arguments, receiver.items())
+
+    def _take_items(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
+        """Pass a batch of stream items from the client (an ITEMS frame) to the handler that is reading them."""
+        exchange = self._exchanges.get(stream)
+        if exchange is None or exchange.receiver is None:
+            return  # the handler has ended or takes no stream
+        receiver = exchange.receiver
+        if extra or len(body):
+            problem = receiver.take(body, extra, kept=not flags & UNKEPT)
+            if problem is not None:
+                receiver.end(problem)
+        if flags & END:
+            receiver.end()
+
+    def _take_credit(
+        self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview
+    ) -> None:
+        """Handle a flow control update from the client (a CREDIT frame), which lets a handler send more items."""
+        exchange = self._exchanges.get(stream)
+        if exchange is not None and exchange.sender is not None:
+            exchange.sender.grant(extra)
 
     # Call completion
 

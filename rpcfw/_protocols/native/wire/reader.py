@@ -51,7 +51,6 @@ _PARTED = frozenset((REQUEST, REPLY))
 """The frame types whose trailing binary value may get a separate buffer. Errors and frames with metadata never do."""
 _UNPARTED_FLAGS = METADATA | ERROR
 
-_Header = Header
 _TLS_RECORDS = (b"\x15\x03", b"\x16\x03")
 """The first bytes of a TLS alert and a TLS handshake."""
 _TYPE_PLACE = 4
@@ -100,7 +99,7 @@ class FrameReader(Splitter):
         self._ahead = False
         self._after_large = False
         self._large: LargeBody | None = None
-        self._header: _Header = (0, 0, 0, 0, 0, 0)
+        self._header: Header = (0, 0, 0, 0, 0, 0)
         self._greeted = False
         self._is_server = max_hello_bytes is not None
         self.max_frame_bytes = max_frame_bytes
@@ -215,7 +214,7 @@ class FrameReader(Splitter):
             "send larger messages in chunks"
         )
 
-    def _within(self, header: _Header, body: bytes, handlers: OnFrames) -> int:
+    def _within(self, header: Header, body: bytes, handlers: OnFrames) -> int:
         """Append a frame to a partly received message, or call its handler if the frame is not part of one."""
         _, kind, flags, method, stream, extra = header
         if kind == CHUNK or (stream in self._assemblies and kind in _MESSAGE_FRAMES):
@@ -250,7 +249,7 @@ class FrameReader(Splitter):
             )
         self._greeted = True
 
-    def _begin_direct(self, header: _Header, first: memoryview) -> None:
+    def _begin_direct(self, header: Header, first: memoryview) -> None:
         """Start reading the rest of a frame directly into its final buffer."""
         self._rest = b""
         self._header = header
@@ -327,7 +326,7 @@ class FrameReader(Splitter):
             self._early.give(large.taken)
         return large
 
-    def _destination(self, header: _Header, first: bytes | memoryview) -> tuple[memoryview, int]:
+    def _destination(self, header: Header, first: bytes | memoryview) -> tuple[memoryview, int]:
         """Return the buffer that the body of a frame should be read into."""
         # The result also includes the number of bytes to skip at the start of `first`.
         # If the frame is part of a chunked message, the buffer is a slice of that message's buffer. Otherwise a new
@@ -342,7 +341,7 @@ class FrameReader(Splitter):
         large = self._large = LargeBody(length, first, taken=taken, may_part=may_part)
         return large.view, len(large.head)
 
-    def _complete(self, header: _Header, handlers: OnFrames) -> int:
+    def _complete(self, header: Header, handlers: OnFrames) -> int:
         length, kind, flags, method, stream, extra = header
         assembly = self._assemblies.get(stream)
         if assembly is None:
@@ -360,7 +359,7 @@ class FrameReader(Splitter):
             self._deliver(header, assembly.body, handlers)
         return 1
 
-    def _deliver(self, header: _Header, large: LargeBody, handlers: OnFrames) -> None:
+    def _deliver(self, header: Header, large: LargeBody, handlers: OnFrames) -> None:
         _, kind, flags, method, stream, extra = header
         body = large.whole()
         if large.head:
