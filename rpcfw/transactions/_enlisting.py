@@ -130,7 +130,7 @@ class _StepCall:
         backoff, owner = Backoff(0.01, 0.5), self.block.owner
         while (status := await owner.status(id)) and any(step.name == branch for step in status.steps):
             if status.outcome != "open":
-                return status.outcome == "committed"
+                return bool(status.outcome == "committed")
             await asyncio.sleep(backoff.next_s())
         warn_once(
             f"IdempotencyCache has replayed a step of another application for {self.event.method}, which that "

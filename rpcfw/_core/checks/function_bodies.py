@@ -1,4 +1,4 @@
-"""Detects three mistakes in the body of a function, so that they are reported at startup instead of during a call.
+"""Reads the body of a function, so that three mistakes are reported at startup instead of during a call.
 
 This is the only module that reads bytecode instructions. Python has no other API for a function's body, and the source
 is missing in frozen applications and may have changed since the import. Unknown instructions make each check return

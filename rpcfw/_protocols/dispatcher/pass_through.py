@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import ast
 import functools
-import inspect
-import textwrap
 from types import CodeType, FunctionType
 from typing import Any, Literal
 
 from rpcfw._core.call import Handler
+from rpcfw._core.checks.function_bodies import definition_of
 
 Access = Literal["passes", "delays", "inspects"]
 """Whether a middleware returns a result at once, returns it unseen after other code has run, or may change it."""
@@ -45,10 +44,9 @@ def _is_built_in(middleware: Any) -> bool:
 @functools.lru_cache(maxsize=256)
 def _returned_call(code: CodeType) -> tuple[str, Access]:
     """Return `name` and the access of a function that only returns `await name(...)`. Otherwise, the name is empty."""
-    try:
-        nodes = [*ast.walk(ast.parse(textwrap.dedent(inspect.getsource(code))))]
-    except (OSError, SyntaxError, SystemError):  # Python 3.11 fails if another thread parses at the same time
+    if (definition := definition_of(code)) is None:
         return "", "inspects"
+    nodes = [*ast.walk(definition)]
     names = set[str]()
     for node in nodes:
         match node:
@@ -56,7 +54,7 @@ def _returned_call(code: CodeType) -> tuple[str, Access]:
                 names.add(name)
             case ast.Return():
                 return "", "inspects"
-    if len(names) != 1 or getattr(nodes[1], "name", "") != code.co_name:
+    if len(names) != 1 or getattr(definition, "name", "") != code.co_name:
         return "", "inspects"
     final = (each for node in nodes for part in getattr(node, "finalbody", ()) for each in ast.walk(part))
     only_counts = all(isinstance(each, _COUNTING) for each in final)

@@ -15,7 +15,7 @@ from rpcfw._core.principal import Principal
 from rpcfw._protocols.http.errors import JSON_HEADERS, HttpError, send_error
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.mcp.tools import Tool
-from rpcfw.auth.login import Login, logins_of
+from rpcfw.auth.login import Login, layers_of, logins_of
 from rpcfw.errors import Code, RpcError
 
 _WELL_KNOWN: Final = "/.well-known/oauth-protected-resource"
@@ -114,8 +114,8 @@ class ProtectedResource:
 
     def _predictable_logins(self, listing: MethodSpec, method: MethodSpec) -> Iterator[Any]:
         """Yield the logins of a method, up to the first middleware that may prepare credentials only for its calls."""
-        passed = [*_layers_of(self._middleware, listing)]
-        for layer in _layers_of(self._middleware, method):
+        passed = [*layers_of(self._middleware, listing)]
+        for layer in layers_of(self._middleware, method):
             if callable(getattr(layer, "admit", None)):
                 yield layer
             elif layer not in passed and not type(layer).__module__.startswith("rpcfw."):
@@ -142,11 +142,6 @@ class ProtectedResource:
         except RpcError as error:
             callers.setdefault(id(login), error)
             raise
-
-
-def _layers_of(middleware: Sequence[Any], method: MethodSpec) -> Iterator[Any]:
-    for wrap in middleware:
-        yield from _layers_of(wrap.scoped_at(method), method) if hasattr(wrap, "scoped_at") else [wrap]
 
 
 def _knows(callers: dict[int, Principal | RpcError]) -> bool:

@@ -49,7 +49,9 @@ class Tool:
             fix = f"remove {marker!r}, or mark another method that calls this one"
             raise InterfaceError(f"{spec.path} cannot be a tool: {error}; {fix}") from None
         self._names = [each.name for each in operation.in_body]
-        self._keys = msgspec.json.Decoder(raw_struct(tuple(self._names), is_closed=True))
+        self._keys: msgspec.json.Decoder[Any] = msgspec.json.Decoder(
+            raw_struct(tuple(self._names), is_closed=True)
+        )
         schemas = Schemas()
         properties = {
             each.name: schemas.field(each.type, each.default, "validation") for each in operation.in_body

@@ -100,8 +100,8 @@ def replicated(cls: C) -> C:
         owner = next((base for base in cls.__mro__ if name in vars(base)), cls)
         if any(map(checks_of, layers_of(owner, name))):
             raise InterfaceError(
-                f"{cls.__name__}.{name} has an access rule or a guard, but replicated commands run without "
-                "their caller; move the rule to the commands"
+                f"{cls.__name__}.{name} has an access rule or a guard, but is not a remote method of the "
+                "replicated service; move the rule to the commands"
             )
     methods = {name: _marked(cls, method) for name, method in spec.methods.items()}
     schema = {**spec.schema, "methods": {name: method.schema for name, method in methods.items()}}
