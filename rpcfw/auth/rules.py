@@ -34,22 +34,14 @@ class AccessRule(Marker, schema_name="access", middleware="rpcfw.auth.Login(...)
 
     def _check(self, function: Callable[..., Any], instance: object = None, *_: Any) -> None:
         """Raise RpcError unless the current callers satisfy this rule, or `Login` is responsible for the function."""
-        if self.is_public:
+        if self.is_public or ((call := serving()) is not None and self in call.method.markers):
             return
-        call, principals = serving(), current_principals()
-        if (machine := replicating.get(None)) is not None:
-            if is_remote(type(instance), function):
-                return
-            if (call := machine.checked_call()) is None:
-                warn_once(
-                    f"{function.__qualname__} has an access rule, but a replicated command does not check it in a "
-                    "validator, or until all members are upgraded from rpcfw 0.3; move the rule to the commands"
-                )
-                return
-            principals = (call.principal,)
-        if call is not None and self in call.method.markers:
-            return
-        for principal in principals:
+        if replicating.get(None) is not None and not is_remote(type(instance), function):
+            warn_once(  # an error would change the result of commands in the log
+                f"{function.__qualname__} has an access rule, but a replicated command does not check it; "
+                "move the rule to the commands"
+            )
+        for principal in current_principals():
             is_allowed = principal and not (self.roles and principal.roles.isdisjoint(self.roles))
             if is_allowed:
                 continue

@@ -17,8 +17,6 @@ from rpcfw._core.principal import NOBODY, Principal
 
 CALLER = ":caller="
 """Marks the caller among a command's defaulted parameters, where rpcfw 0.3 ignores it."""
-_UNCHECKED = ":unchecked"
-"""Follows the caller if a member runs rpcfw 0.3, which does not check access rules inside a command."""
 _encode = msgspec.msgpack.Encoder(
     enc_hook=lambda claim: dict(claim) if isinstance(claim, Mapping) else str(claim)
 ).encode
@@ -43,25 +41,11 @@ def _storable(claim: Any) -> Any:
         return ascii(claim)
 
 
-def _has_caller(defaulted: list[str]) -> bool:
-    return bool(defaulted) and defaulted[0].startswith(CALLER)
-
-
-def checks_rules(defaulted: list[str]) -> bool:
-    """Return whether access rules apply inside a command. Only its log entry decides, so all members agree."""
-    return _has_caller(defaulted) and not defaulted[0].endswith(_UNCHECKED)
-
-
-def without_rules(defaulted: list[str]) -> list[str]:
-    """Return the defaulted parameters of a command, marked so that no member checks access rules inside it."""
-    return [defaulted[0] + _UNCHECKED, *defaulted[1:]] if checks_rules(defaulted) else defaulted
-
-
 def call_of(method: MethodSpec, arguments: tuple[Any, ...], defaulted: list[str]) -> Call:
     """Return the call of a log entry. Raises `LookupError` if the entry has no caller."""
-    if not _has_caller(defaulted):
+    if not (defaulted and defaulted[0].startswith(CALLER)):
         raise LookupError("current_call() is not available in a command that rpcfw 0.3 received")
-    encoded = base64.b64decode(defaulted[0].removeprefix(CALLER).removesuffix(_UNCHECKED))
+    encoded = base64.b64decode(defaulted[0].removeprefix(CALLER))
     principal = msgspec.msgpack.decode(encoded, type=Principal) if encoded else NOBODY
     return _CommandCall(method, arguments, exchange=_Context(principal))
 

@@ -153,21 +153,24 @@ class Replica:
                     defaulted.append(DIGEST + digest.hex())
                 elif metadata.age_s:
                     defaulted.append(DIGEST + RETRIED)
-            command: Command = name, arguments, key, metadata.age_s, defaulted
+            command = name, arguments, key, metadata.age_s, defaulted
             try:
                 outcome = await self._propose(command)
             except rpcfw.Redirect as redirect:
                 if metadata.redirects:
                     raise
-                if redirect.to and (self._roster.legacy or not self._is_uniform()):
-                    command = await self._roster.adapt(command)  # the leader may run rpcfw 0.3
                 token = self._roster.token(redirect.to or "")
                 outcome = await self._forward(
                     redirect, lambda leader: leader.propose(_encode(command), token)
                 )
-                if key and not outcome[0] and not self._is_uniform():
-                    # The leader's version may have another result type.
-                    with contextlib.suppress(rpcfw.RpcError):
+                if (
+                    key
+                    and not outcome[0]
+                    and not self._roster.is_uniform(self._member._driver.node.log.configuration)
+                ):
+                    with contextlib.suppress(
+                        rpcfw.RpcError
+                    ):  # the leader's version may have another result type
                         await self._catch_up()
                         await self.confirmed()
                         outcome = self._machine.outcomes.stored.get(key, (0.0, *outcome))[1:]
@@ -260,9 +263,6 @@ class Replica:
                 raise rpcfw.Redirect(None, f"{driver.node.id} is not catching up", retry_after_s=_REDIRECT_S)
             await asyncio.sleep(_CATCH_UP_S)
 
-    def _is_uniform(self) -> bool:
-        return self._roster.is_uniform(self._member._driver.node.log.configuration)
-
     def _encode_arguments(self, codec: MethodCodec, values: tuple[Any, ...], defaulted: list[str]) -> bytes:
         """Encode arguments that every member can decode, and add any corrections for them to `defaulted`."""
         arguments = codec.encode_arguments(values)
@@ -282,9 +282,7 @@ class Replica:
         if not self._roster.is_uniform(driver.node.log.configuration):
             self._roster.check(command)
             await driver.lead()
-            command = await self._roster.adapt(await self._roster.submit(command))
-        elif self._roster.legacy:  # all such members are unreachable
-            command = await self._roster.adapt(command)
+            command = await self._roster.submit(command)
         while True:
             outcome: Outcome = await driver.propose(machine.entry(command, self._rng.getrandbits(64)))
             if outcome is not TOO_LATE or machine.is_duplicate(command[2], command[3]):

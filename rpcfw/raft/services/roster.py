@@ -15,12 +15,10 @@ from typing import Any
 import msgspec
 
 import rpcfw
-from rpcfw._core.call import outside_call
 from rpcfw._core.interface.schema import described_method
 from rpcfw._core.text.logs import get_logger
 from rpcfw.raft.member import Member
 from rpcfw.raft.services.attributes import Origin
-from rpcfw.raft.services.command_context import without_rules
 from rpcfw.raft.services.layout import Layout
 from rpcfw.raft.services.state_machine import Command, ServiceMachine
 
@@ -219,13 +217,6 @@ class Roster:
                             0
                         ] in records:
                             raise _too_early(address, name, f"it does not know {plain}")
-
-    async def adapt(self, command: Command) -> Command:
-        """Return a command without access checks if a member runs rpcfw 0.3, which would derive another state."""
-        if unknown := sorted({*self.others}.difference(self.profiles, self.legacy, self.unreachable)):
-            with outside_call():  # a caller's short deadline must not make a member look unreachable
-                await asyncio.gather(*map(self._introduce, unknown))
-        return (*command[:4], without_rules(command[4])) if self.legacy else command
 
     async def submit(self, command: Command) -> Command:
         """Let the members that run another version validate a command, and add the fields that they generate."""

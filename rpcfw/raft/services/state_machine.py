@@ -33,7 +33,7 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw.raft.core import Entry
 from rpcfw.raft.machine import UnknownCommand
 from rpcfw.raft.services.attributes import Attributes
-from rpcfw.raft.services.command_context import call_of, checks_rules
+from rpcfw.raft.services.command_context import call_of
 from rpcfw.raft.services.corrections import CORRECTIONS, corrected_arguments
 from rpcfw.raft.services.declaration import Reads
 from rpcfw.raft.services.layout import description_of
@@ -195,10 +195,6 @@ class ServiceMachine:
                 "current_call() cannot be called while the arguments of a command are validated"
             )
         return call_of(*self._call)
-
-    def checked_call(self) -> rpcfw.Call | None:
-        """Return the call of the running command, or None if access rules do not apply to the running code."""
-        return call_of(*self._call) if self._call and checks_rules(self._call[2]) else None
 
     def check(self, command: bytes) -> Command:
         """Decode a `Command`. Raise `RpcError` if this member could not apply it."""
