@@ -216,12 +216,10 @@ class Login:
 _ADMIT: Final = Login.admit
 
 
-def layers_of(middleware: Sequence[Any], method: MethodSpec) -> Iterator[Any]:
-    """Yield the middleware that applies to a method, including that inside `only_for`."""
-    for wrap in middleware:
-        yield from layers_of(wrap.scoped_at(method), method) if hasattr(wrap, "scoped_at") else [wrap]
-
-
 def logins_of(middleware: Sequence[Any], method: MethodSpec) -> Iterator[Any]:
     """Yield the authentication middleware that applies to a method."""
-    return (wrap for wrap in layers_of(middleware, method) if callable(getattr(wrap, "admit", None)))
+    for wrap in middleware:
+        if hasattr(wrap, "scoped_at"):
+            yield from logins_of(wrap.scoped_at(method), method)
+        elif callable(getattr(wrap, "admit", None)):
+            yield wrap

@@ -263,7 +263,7 @@ async def test_the_demo_loses_no_call_and_prints_its_tables() -> None:
     shares = {
         row[0]: row[2:]
         for line in tables.splitlines()
-        if (row := line.split()) and row[1:2] in (["300"], ["100"])
+        if (row := line.split()) and len(row[0]) == 1 and row[1:2] in (["300"], ["100"])
     }
     assert list(shares) == ["a", "b", "c", "d"], said
     weighted = {node: float(row[2]) for node, row in shares.items()}

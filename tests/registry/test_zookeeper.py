@@ -19,7 +19,6 @@ from examples.ports import free_port
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry import lease_keeper, open_registry
 from rpcfw.testing import registry_contract
-from rpcfw.testing._registry import failures
 from rpcfw.testing._registry.expectations import enter, opened, soon, watching
 from rpcfw.testing._registry.places import ORDERS, registration
 from tests.registry.servers import Dying, ServerPlace, ZooKeeper, owned
@@ -97,7 +96,7 @@ async def registry_at(url):
 @pytest.mark.integration
 async def test_contract(check, zookeeper, chroot):
     lease_s = 10 if check in registry_contract.REGISTERING else 1
-    timeout_s = 3 if check is failures.registering_during_an_outage_is_unavailable else 10
+    timeout_s = 3 if check is registry_contract.registering_during_an_outage_is_unavailable else 10
     async with place_of(zookeeper, chroot, lease_s=lease_s, timeout_s=timeout_s) as place:
         await check(place)
 
