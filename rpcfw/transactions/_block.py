@@ -68,12 +68,13 @@ class Block:
     Attributes:
         owner: The `Transactions` object that started it.
         is_closed: Whether it accepts no more calls.
+        holds_keys: Whether it has run a step with a chosen idempotency key, so that other sagas may wait for it.
         before_abort: Events that only need to be logged if it aborts.
     """
 
     def __init__(self, owner: Any, active: ActiveTransactions, id: str) -> None:
         self.owner, self.active, self.id = owner, active, id
-        self.is_closed = False
+        self.is_closed = self.holds_keys = False
         self.before_abort: list[Event] = []
         self._failure: BaseException | None = None
         self._running = self._last_branch = 0

@@ -113,30 +113,48 @@ class _StepCall:
                 if call.reply_metadata is not None:
                     call.reply_metadata.update(reply)
             if branch in ("", self.event.branch):
+                self.block.holds_keys |= KEY in call.metadata
                 return result
             self.record("")  # the database has no record of a replay, which an undo must accept
-            if id == self.block.id or await self._commits(id, branch):
-                event = Lock(self.event.branch, tuple(self.place._replace(has_run=NEVER)))
-                await self.block.active.post(self.block.id, event)
-                return result
+            if id == self.block.id or await self._stays(id, branch):
+                break
             if branch in aborted or KEY not in call.metadata:  # a middleware sets the key
-                problem = f"{call.method.path} has the idempotency key of a step in {id!r}"
-                raise RpcError(Code.ABORTED, f"{problem}, which has been aborted; use another key")
+                raise self._conflict(id, "which has been aborted; use another key")
             aborted.add(branch)
             call = call.with_metadata({KEY: f"after {branch}"})  # each later saga derives the same key
+        if self.event.note != "step":  # the commit must not confirm a replay
+            if self.attempts > len(aborted) + 1:
+                raise self._conflict(id, "but another attempt of this call may have run too; try again")
+            event = Lock(self.event.branch, tuple(self.place._replace(has_run=NEVER)))
+            await self.block.active.post(self.block.id, event)
+        return result
 
-    async def _commits(self, id: str, branch: str) -> bool:
-        """Wait for the outcome of the saga in which a replayed step ran."""
-        backoff, owner = Backoff(0.01, 0.5), self.block.owner
-        while (status := await owner.status(id)) and any(step.name == branch for step in status.steps):
-            if status.outcome != "open":
-                return bool(status.outcome == "committed")
+    async def _stays(self, id: str, branch: str) -> bool:
+        """Wait until a replayed step is committed or undone, and return whether it is committed."""
+        backoff, block = Backoff(0.01, 0.5), self.block
+        while status := await block.owner.status(id):
+            if not (found := [step for step in status.steps if step.name == branch]):
+                break
+            if status.outcome == "committed":
+                return True
+            if status.outcome == "open":
+                if block.holds_keys and id < block.id:  # otherwise, two sagas could wait for each other
+                    raise self._conflict(id, "which is still open; try again")
+            elif not found[0].is_pending:
+                return False
+            elif status.is_stuck:
+                raise self._conflict(id, "whose undo is stuck; see `rpcfw transactions list`")
             await asyncio.sleep(backoff.next_s())
         warn_once(
             f"IdempotencyCache has replayed a step of another application for {self.event.method}, which that "
             "application may undo; do not share idempotency keys between applications"
         )
         return True
+
+    def _conflict(self, id: str, problem: str) -> RpcError:
+        return RpcError(
+            Code.ABORTED, f"{self.event.method} has the idempotency key of a step in {id!r}, {problem}"
+        )
 
 
 class Enlisting:

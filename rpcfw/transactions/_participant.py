@@ -147,8 +147,8 @@ class Participant:
             forget_work()
             with setting(current_connection, connection):
                 result = await handler(msgspec.structs.replace(call, arguments=decode(arguments)))
-                if hasattr(connection, "flush"):  # a returned row needs its ID and defaults
-                    await connection.flush()
+                if flush := getattr(connection, "flush", None):  # a returned row needs its ID and defaults
+                    await flush()
             result = detach(call, result)
             stored = _encode_result(method, result)
             if is_inbox and exchange is not None and exchange.prepared_reply is not INSPECTED:

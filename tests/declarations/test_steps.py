@@ -217,6 +217,88 @@ async def test_a_saga_waits_for_the_saga_whose_step_it_repeats(transactions, tmp
     assert payments.effects == [number] == [1 if commits else 2]
 
 
+@rpcfw.service
+class Bookings:
+    """Its compensation finds a booking by the arguments, which a repeated step shares."""
+
+    def __init__(self):
+        self.seats, self.may_undo = set(), asyncio.Event()
+
+    @tx.step(external=True)
+    async def book(self, seat: str) -> None:
+        self.seats.add(seat)
+
+    @tx.compensate(book)
+    async def unbook(self, seat: str) -> None:
+        await self.may_undo.wait()
+        self.seats.remove(seat)
+
+
+def book(stub, seat):
+    return stub.with_options(metadata={":key": seat}).book(seat)
+
+
+async def test_a_keyed_step_only_runs_again_after_its_undo(transactions, monkeypatch):
+    stub, bookings, status = transactions.stub(Bookings), Bookings(), transactions.status
+    outcomes = []
+
+    async def allow_undo(id):
+        outcomes.append((found := await status(id)).outcome)
+        if outcomes.count("aborted") > 1:
+            bookings.may_undo.set()
+        return found
+
+    monkeypatch.setattr(transactions, "status", allow_undo)
+    async with transactions.serve(bookings, middleware=[IdempotencyCache()]), asyncio.timeout(60):
+        with contextlib.suppress(KeyError):
+            async with transactions.saga():
+                await book(stub, "1a")
+                raise KeyError
+        async with transactions.saga():
+            await book(stub, "1a")
+        bookings.may_undo.set()
+        await transactions.wait_idle(60)
+    assert bookings.seats == {"1a"}
+
+
+async def test_sagas_that_hold_each_others_keys_do_not_deadlock(transactions):
+    stub, bookings, barrier = transactions.stub(Bookings), Bookings(), asyncio.Barrier(2)
+    bookings.may_undo.set()
+
+    async def order(id, first, second):
+        async with transactions.saga(id=id, timeout_s=600):
+            await book(stub, first)
+            await barrier.wait()
+            await book(stub, second)
+
+    async with transactions.serve(bookings, middleware=[IdempotencyCache()]), asyncio.timeout(60):
+        first, second = await asyncio.gather(
+            order("1", "a", "b"), order("2", "b", "a"), return_exceptions=True
+        )
+        await transactions.wait_idle(60)
+    assert (first, bookings.seats) == (None, {"a", "b"})
+    assert "which is still open" in second.cause
+
+
+async def test_a_saga_aborts_if_only_the_retry_of_a_reservation_is_replayed(transactions):
+    def repeat(handler):
+        async def handle(call):
+            if "repeats" in call.metadata:
+                await handler(call.with_metadata({":key": "as if another cache had received it"}))
+            return await handler(call)
+
+        return handle
+
+    payments = charging("reservation", [])()
+    stub = transactions.stub(type(payments), middleware=[repeat]).with_options(metadata={":key": "1"})
+    async with transactions.serve(payments, middleware=[IdempotencyCache()]), asyncio.timeout(60):
+        await pay(transactions, stub, True)
+        with pytest.raises(tx.Aborted, match="may have run too"):
+            await pay(transactions, stub.with_options(metadata={"repeats": "1"}), True)
+        await transactions.wait_idle(60)
+    assert payments.effects == [1]
+
+
 async def test_a_key_from_a_middleware_cannot_replay_an_undone_step(transactions):
     def keyed(handler):
         return lambda call: handler(
