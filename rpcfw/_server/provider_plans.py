@@ -168,12 +168,15 @@ def _result_of(function: FunctionType) -> Any:
         return bool
     nodes = [*ast.iter_child_nodes(definition)] if (definition := definition_of(function)) else []
     for node in nodes:
+        if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            nodes += ast.iter_child_nodes(node)
+    raises = any(isinstance(node, ast.Raise) for node in nodes)
+    for node in nodes:
         match node:
-            case ast.Return(ast.BoolOp() | ast.Compare() | ast.UnaryOp(ast.Not()) | ast.Constant(True)):
+            case ast.Return(ast.BoolOp() | ast.Compare() | ast.UnaryOp(ast.Not())):
                 return bool
-            case ast.FunctionDef() | ast.AsyncFunctionDef():
-                continue
-        nodes += ast.iter_child_nodes(node)
+            case ast.Return(ast.Constant(True)) if not raises:
+                return bool
     return result
 
 

@@ -347,6 +347,21 @@ async def only_returns_true(amount):  # noqa: RET503
         return True
 
 
+class Accounts:
+    def exists(self, amount):
+        accounts = """
+ada
+"""
+        return dict(enumerate(accounts.split(), 1)).get(amount) and amount > 0
+
+
+def returns_early(amount):  # noqa: RET503
+    if amount > 100:
+        return True
+    if amount < 0:
+        raise rpcfw.RpcError(rpcfw.Code.PERMISSION_DENIED, "permission denied")
+
+
 def only_raises(amount):
     def is_invalid():
         return amount < 0
@@ -361,6 +376,8 @@ def only_raises(amount):
         is_positive,
         has_account,
         only_returns_true,
+        Accounts().exists,
+        returns_early,
         only_raises,
         lambda amount: max(amount, 0),
         lambda amount: amount > 0 or None,

@@ -11,7 +11,6 @@ import ast
 import dis
 import functools
 import inspect
-import textwrap
 from collections.abc import Callable
 from types import CodeType, FunctionType
 from typing import Any
@@ -59,9 +58,13 @@ def _returns_nothing(code: CodeType) -> bool:
 def definition_of(function: FunctionType | CodeType) -> ast.AST | None:
     """Return the syntax tree of a function's definition, or None if its source is not available."""
     try:
-        return ast.parse(textwrap.dedent(inspect.getsource(function))).body[0]
+        source = inspect.getsource(function)
+        # An indented definition cannot be dedented if one of its strings or comments is not indented.
+        node: Any = ast.parse(f"if True:\n{source}" if source[0].isspace() else source).body[0]
     except (OSError, SyntaxError, SystemError):  # Python 3.11 fails if another thread parses at the same time
         return None
+    definition: ast.AST = node.body[0] if isinstance(node, ast.If) else node
+    return definition
 
 
 def _steps(function: Callable[..., Any]) -> list[tuple[str, Any]]:
