@@ -74,6 +74,6 @@ class RaftMembers:
 
 async def _ask(peer: Peer | None, question: Call) -> list[str]:
     try:
-        return [] if peer is None else await peer.channel(question)
+        return [] if peer is None else [*(await peer.channel(question) or ())]
     except RpcError:
         return []

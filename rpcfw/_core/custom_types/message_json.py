@@ -58,10 +58,13 @@ def read_message(custom: MessageType, data: Any) -> Any:
     """Return the message for built-in data, ignoring unknown fields. Raises ValueError."""
     try:
         message = _message(custom.descriptor, reader_of(custom.descriptor, True)(data))
+    except Exception as error:
+        if not (isinstance(error, UncommonError) or _is_small(data, _SMALL_DOCUMENT)):
+            raise ValueError(f"invalid {custom.name}: {error!s:.300}") from None
+        message = custom.from_json(data)
+    try:
         custom.cls.FromString(message.SerializePartialToString())  # enforces protobuf's limit on the depth
     except Exception as error:
-        if isinstance(error, UncommonError) or _is_small(data, _SMALL_DOCUMENT):
-            return custom.from_json(data)
         raise ValueError(f"invalid {custom.name}: {error!s:.300}") from None
     return custom.checked(message)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
@@ -11,13 +11,16 @@ import msgspec
 
 from rpcfw._core.call import Call
 from rpcfw._core.interface import MethodSpec
+from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.principal import Principal
 from rpcfw._protocols.http.errors import JSON_HEADERS, HttpError, send_error
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.mcp.tools import Tool
-from rpcfw.auth.login import Login, layers_of, logins_of
+from rpcfw.auth.login import Login, logins_of
 from rpcfw.errors import Code, RpcError
 
+_Callers = dict[tuple[int, str], Principal | RpcError]
+"""The first verdict of each `Login` for each service."""
 _WELL_KNOWN: Final = "/.well-known/oauth-protected-resource"
 _URL: Final = re.compile(r"https?://[\w.:\[\]-]+(/[\w.~%/:@+=-]*)?", re.ASCII)
 _SCOPE: Final = re.compile(r"[!#-\[\]-~]+")
@@ -93,14 +96,16 @@ class ProtectedResource:
         host = quote(exchange.headers.get("host", "localhost"), ":[]")
         return f"{exchange.forwarded_scheme or exchange.scheme}://{host}"
 
-    async def allowed(self, call: Call, tools: Iterable[Tool]) -> list[Tool]:
+    async def allowed(self, call: Call, tools: Collection[Tool]) -> list[Tool]:
         """Return the tools that the caller of a listing may use. Raises RpcError if it should authenticate."""
         applied = [*logins_of(self._middleware, call.method)] if call.principal.name else []
-        callers: dict[int, Principal | RpcError] = {id(last): call.principal for last in applied[-1:]}
+        callers: _Callers = {
+            (id(last), tool.spec.service): call.principal for last in applied[-1:] for tool in tools
+        }
         found, missing = [], None
         for tool in tools:
             try:
-                for login in self._predictable_logins(call.method, tool.spec):
+                for login in logins_of(self._middleware, tool.spec):
                     await self._admit(login, call, tool.spec, callers)
                 found.append(tool)
             except RpcError as error:
@@ -112,39 +117,36 @@ class ProtectedResource:
             raise missing
         return found
 
-    def _predictable_logins(self, listing: MethodSpec, method: MethodSpec) -> Iterator[Any]:
-        """Yield the logins of a method, up to the first middleware that may prepare credentials only for its calls."""
-        passed = [*layers_of(self._middleware, listing)]
-        for layer in layers_of(self._middleware, method):
-            if callable(getattr(layer, "admit", None)):
-                yield layer
-            elif layer not in passed and not type(layer).__module__.startswith("rpcfw."):
-                return
-
-    async def _admit(
-        self, login: Any, call: Call, method: MethodSpec, callers: dict[int, Principal | RpcError]
-    ) -> None:
+    async def _admit(self, login: Any, call: Call, method: MethodSpec, callers: _Callers) -> None:
         """Raise RpcError if a middleware would reject a call of a method.
 
-        A `Login` authenticates again only if the caller seems to lack a role, because roles can depend on the method.
+        A `Login` authenticates once for each service, and again if the caller seems to lack a role, because roles can
+        depend on the method.
         """
-        call = msgspec.structs.replace(call, method=method)
+        call, key = msgspec.structs.replace(call, method=method), (id(login), method.service)
         if getattr(login.admit, "__func__", None) is not Login.admit:
             await login.admit(call)
             return
-        needed, known = login._find_roles(method), callers.get(id(login))
+        needed, known = login._find_roles(method), callers.get(key)
         if needed is None or (isinstance(known, Principal) and not any(map(known.roles.isdisjoint, needed))):
             return
         if isinstance(known, RpcError) and known.code is Code.UNAUTHENTICATED:
             raise known
         try:
-            callers[id(login)] = await login.admit(call)
+            callers.setdefault(key, await login.admit(call))
         except RpcError as error:
-            callers.setdefault(id(login), error)
+            callers.setdefault(key, error)
             raise
+        except Exception as error:  # the roles may depend on arguments, which a listing lacks
+            if known is None:
+                raise
+            warn_once(
+                f"an authenticator raised {type(error).__name__} for {method.path} without its arguments, so MCP "
+                "lists that tool for all authenticated callers"
+            )
 
 
-def _knows(callers: dict[int, Principal | RpcError]) -> bool:
+def _knows(callers: _Callers) -> bool:
     return any(
         isinstance(each, Principal) or each.code is Code.PERMISSION_DENIED for each in callers.values()
     )

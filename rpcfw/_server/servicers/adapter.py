@@ -198,7 +198,8 @@ class _Method:
 
         handler = self._handler
         has_key = self._spec.kind is CallKind.UNARY and PACKED_KEY in context._call.metadata_bytes
-        if has_key or hasattr(context_of(context._call), "in_guards"):
+        is_own = context._call.method.path == self._spec.path  # another method may call this one directly
+        if is_own and (has_key or hasattr(context_of(context._call), "in_guards")):
             kind = _kind(handler.request_streaming, handler.response_streaming)
             handler = handler._replace(**{kind: _reporting_entry(getattr(handler, kind), context)})
             context._has_entered = False

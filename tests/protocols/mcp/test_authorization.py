@@ -172,17 +172,42 @@ async def test_a_tool_is_listed_if_the_caller_only_has_its_role_for_that_method(
         assert await listed(site, {}) == ["hours", "get", "refund", "relay"]
 
 
-async def test_a_tool_is_listed_if_its_own_middleware_may_prepare_the_credentials():
-    def translate(handler):
-        return lambda call: handler(call.with_metadata(bearer(call.metadata["x-scope"])))
-
-    async with serving(Orders(), http=Mcp(), middleware=[only_for(Orders, translate, login())]) as site:
-        assert (await site.ask(*tool_call("refund", {}, {"x-scope": "admin"}))).status == 200
-        assert await listed(site, {"x-scope": "admin"}) == ["hours", "get", "refund", "relay"]
+@rpcfw.service
+class Payroll:
+    @tool
+    @requires("admin")
+    async def pay(self, user: str) -> None: ...
 
 
-async def test_middleware_that_cannot_prepare_credentials_reveals_no_tool():
-    scoped = only_for(Orders, RateLimit(100), login(), lambda handler: handler)
+async def test_credentials_for_one_service_only_list_its_tools():
+    def authenticate(call):
+        return (
+            Principal("ada", frozenset(["admin"])) if call.metadata["x-key"] == call.method.service else None
+        )
+
+    scoped = [only_for(Orders, check := Login(authenticate)), only_for(Payroll, check)]
+    async with serving(Orders(), Payroll(), http=Mcp(), middleware=scoped) as site:
+        assert await listed(site, {"x-key": "Payroll"}) == ["hours", "pay"]
+        assert await listed(site, {"x-key": rpcfw.spec_of(Orders).name}) == [
+            "hours",
+            "get",
+            "refund",
+            "relay",
+        ]
+
+
+async def test_a_tool_is_listed_if_its_role_depends_on_the_arguments(caplog):
+    def authenticate(call):
+        is_admin = call.method.name == "pay" and call.arguments[0] == "ada"
+        return Principal("ada", frozenset(["admin"] * is_admin))
+
+    async with serving(Payroll(), http=Mcp(), middleware=[Login(authenticate)]) as site:
+        assert await listed(site, {}) == ["pay"]
+    assert "raised IndexError for Payroll/pay without its arguments" in caplog.text
+
+
+async def test_scoped_middleware_reveals_no_tool():
+    scoped = only_for(Orders, lambda handler: handler, RateLimit(100), login())
     async with serving(Orders(), http=Mcp(), middleware=[scoped]) as site:
         assert await listed(site, bearer()) == ["hours", "get", "relay"]
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from google.api import annotations_pb2, field_behavior_pb2
-from google.protobuf import field_mask_pb2, json_format
+from google.protobuf import field_mask_pb2, json_format, struct_pb2
 from google.protobuf.descriptor_pb2 import FieldOptions, FileDescriptorProto, MethodOptions
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
@@ -226,6 +226,13 @@ def test_only_the_invalid_item_of_a_long_list_needs_the_slow_parser(parse, slow_
 def test_values_that_json_format_misreads_are_rejected(descriptor, document, problem):
     with pytest.raises(ValueError, match=problem):
         parse_json(descriptor, json.dumps(document).encode())
+
+
+@pytest.mark.parametrize("size", [1, 200_000])
+def test_the_limit_on_the_depth_does_not_depend_on_the_size(size):
+    document = json.loads('{"a":' * 40 + "1" + "}" * 40) | {"text": "x" * size}
+    with pytest.raises(ValueError, match=r"invalid google\.protobuf\.Struct"):
+        read_over_http(struct_pb2.Struct.DESCRIPTOR, json.dumps(document))
 
 
 def test_the_number_of_field_masks_is_limited():

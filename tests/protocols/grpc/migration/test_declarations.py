@@ -190,6 +190,29 @@ async def test_only_a_rejection_by_an_interceptor_makes_an_mcp_client_authentica
     assert "structuredContent" in served.json()["result"]
 
 
+async def test_an_interceptor_cannot_make_an_mcp_client_repeat_another_tool(notes):
+    class Notes(notes.stubs.NotesServicer):
+        async def Get(self, request, context): ...
+
+        async def intercept_service(self, continuation, details):
+            async def deny(request, context):
+                await context.abort(grpc.StatusCode.UNAUTHENTICATED, "invalid token")
+
+            return grpc.unary_unary_rpc_method_handler(deny)
+
+    inner = from_servicer(servicer := Notes(), notes.pb2, interceptors=[servicer])
+
+    @rpcfw.service
+    class Shop:
+        @tool
+        async def buy(self) -> None:
+            await inner.Get(notes.Note())
+
+    async with serving(Shop(), inner, http=Mcp()) as site:
+        response = await site.ask(*tool_call("buy"))
+    assert (response.status, "invalid token" in str(response.json()["result"])) == (200, True)
+
+
 def test_an_unresolved_request_annotation_is_reported(notes, caplog):
     class Notes(notes.stubs.NotesServicer):
         async def Get(self, request: "local_pb2.Note", context): ...  # noqa: F821
