@@ -17,6 +17,7 @@ from rpcfw import Code, ObservedCall, Observer, RefusedRequest, RpcError, Side
 from rpcfw._core.observers.observer import CallCounter
 from rpcfw.middleware import Hedge, Retry
 from rpcfw.telemetry import PrometheusMetrics, Tracing
+from tests.platforms import WINDOWS
 from tests.protocols.calls.place import Place, limits, until
 from tests.protocols.calls.virtual import virtual_time
 
@@ -142,7 +143,7 @@ async def test_a_call_is_seen_from_both_sides_with_its_bytes_and_addresses(here:
     for seen in (attempt, whole, served):
         assert (seen.request_bytes, seen.reply_bytes) == (9, 8)
         assert seen.code is None
-        assert seen.duration_s > 0
+        assert seen.duration_s > 0 or (WINDOWS and seen.duration_s == 0)  # its clock ticks every 16 ms
 
 
 async def test_streams_are_seen_item_by_item_until_their_end(here: Place) -> None:
