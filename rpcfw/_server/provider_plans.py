@@ -43,6 +43,8 @@ DECORATED: Final[Any] = (contextlib.ContextDecorator, contextlib.AsyncContextDec
 _MAY_ENTER: Final[Any] = (AsyncGeneratorType, GeneratorType, *DECORATED)
 _MAX_CLASSES: Final = 64
 _BOOLEANS: Final = (bool, bool | None, "bool", "bool | None", "Optional[bool]")
+_AMBIGUOUS: Final = object()
+"""The result of an unannotated guard that has `return True`, whose None could admit or reject."""
 _TESTED: Final = (int, str, list, tuple, set, frozenset, dict, Principal)
 """The types whose false values make a guard without a return annotation reject the call."""
 
@@ -76,7 +78,12 @@ class Plan:
 
     def tests(self, value: object, is_overridden: bool) -> bool:
         """Return whether a guard rejects the call if this value is false."""
-        if self.result is inspect.Signature.empty:
+        if self.result is _AMBIGUOUS and value is None and not is_overridden:
+            raise InterfaceError(
+                f"the guard {name_of(self.dependency.provider)} returns True or None; declare it `-> bool` if None "
+                "rejects the call, or `-> None` if it only rejects by raising an error"
+            )
+        if self.result is inspect.Signature.empty or self.result is _AMBIGUOUS:
             return type(value) in _TESTED
         return self.result in _BOOLEANS and not is_overridden
 
@@ -168,15 +175,14 @@ def _result_of(function: FunctionType) -> Any:
         return bool
     nodes = [*ast.iter_child_nodes(definition)] if (definition := definition_of(function)) else []
     for node in nodes:
-        if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            nodes += ast.iter_child_nodes(node)
-    raises = any(isinstance(node, ast.Raise) for node in nodes)
-    for node in nodes:
         match node:
             case ast.Return(ast.BoolOp() | ast.Compare() | ast.UnaryOp(ast.Not())):
                 return bool
-            case ast.Return(ast.Constant(True)) if not raises:
-                return bool
+            case ast.Return(ast.Constant(True)):
+                result = _AMBIGUOUS
+            case ast.FunctionDef() | ast.AsyncFunctionDef():
+                continue
+        nodes += ast.iter_child_nodes(node)
     return result
 
 

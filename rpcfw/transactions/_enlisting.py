@@ -42,6 +42,8 @@ from rpcfw.transactions.coordinator.machine import Enlist, Lock
 
 NEVER = "never"
 """The `has_run` of a step that no server has accepted."""
+REPLAYED = "replayed"
+"""The `has_run` of a step that has received the result of another step, and probably has no record."""
 SEVERAL = "several"
 """The `server` of a step whose attempts went to different servers with unknown databases."""
 UNSENT = "unsent"
@@ -72,7 +74,7 @@ class _StepCall:
         self.attempts, self.is_logged, self._lock = 0, False, asyncio.Lock()
         self.send: Any = None
         self.skipped: set[str] = set()
-        self.is_over = self.is_redirected = False
+        self.is_over = self.is_redirected = self.has_chosen_key = False
         self.probe_error: BaseException | None = None
 
     async def begin_attempt(self, database: str, server: str, send: Any = None) -> tuple[str, Handler]:
@@ -113,23 +115,27 @@ class _StepCall:
                 if call.reply_metadata is not None:
                     call.reply_metadata.update(reply)
             if branch in ("", self.event.branch):
-                self.block.holds_keys |= KEY in call.metadata
+                has_key = self.has_chosen_key or KEY in call.metadata
+                self.block.holds_keys |= has_key
+                if has_key and self.attempts and not branch:
+                    warn_once(
+                        f"{self.event.method} may replay an undone step for an idempotency key; upgrade its server, "
+                        "and keep Outcome.response in a custom IdempotencyStore"
+                    )
                 return result
             self.record("")  # the database has no record of a replay, which an undo must accept
-            if id == self.block.id or await self._stays(id, branch):
+            if id == self.block.id or await self._stays(id, branch, call):
                 break
             if branch in aborted or KEY not in call.metadata:  # a middleware sets the key
                 raise self._conflict(id, "which has been aborted; use another key")
             aborted.add(branch)
             call = call.with_metadata({KEY: f"after {branch}"})  # each later saga derives the same key
-        if self.event.note != "step":  # the commit must not confirm a replay
-            if self.attempts > len(aborted) + 1:
-                raise self._conflict(id, "but another attempt of this call may have run too; try again")
-            event = Lock(self.event.branch, tuple(self.place._replace(has_run=NEVER)))
+        if self.event.note != "step":  # it has a follow-up after the commit
+            event = Lock(self.event.branch, tuple(self.place._replace(has_run=REPLAYED)))
             await self.block.active.post(self.block.id, event)
         return result
 
-    async def _stays(self, id: str, branch: str) -> bool:
+    async def _stays(self, id: str, branch: str, call: Call) -> bool:
         """Wait until a replayed step is committed or undone, and return whether it is committed."""
         backoff, block = Backoff(0.01, 0.5), self.block
         while status := await block.owner.status(id):
@@ -144,6 +150,8 @@ class _StepCall:
                 return False
             elif status.is_stuck:
                 raise self._conflict(id, "whose undo is stuck; see `rpcfw transactions list`")
+            if call.remaining_s(asyncio.get_running_loop()) <= 0:
+                raise self._conflict(id, "which has not finished within the call's timeout; try again")
             await asyncio.sleep(backoff.next_s())
         warn_once(
             f"IdempotencyCache has replayed a step of another application for {self.event.method}, which that "
@@ -219,8 +227,10 @@ class Enlisting:
         return send(call) if step is None or step.kind == "inbox" else self._send_step(send, address, call)
 
     async def _send_step(self, send: Handler, address: str, call: Call, *, may_repeat: bool = True) -> Any:
-        if (own := self._calls.get(call.metadata.get(STEP_KEY))) is None:
-            raise _aborted(call.metadata.get(TRANSACTION_KEY))
+        metadata = call.metadata
+        if (own := self._calls.get(metadata.get(STEP_KEY))) is None:
+            raise _aborted(metadata.get(TRANSACTION_KEY))
+        own.has_chosen_key = isinstance(metadata.get(KEY), str)  # a middleware may have added it
         if self._databases.get(address, ("", 0))[0]:
             database = self._databases[address][0]
         else:

@@ -20,7 +20,7 @@ from rpcfw._server.server import LOCAL_URL
 from rpcfw.errors import Code, RpcError
 from rpcfw.transactions._branches import branches_of
 from rpcfw.transactions._context import DATABASE_KEY, in_trace
-from rpcfw.transactions._enlisting import NEVER, SEVERAL, UNSENT, Enlisting, Place, reply_of
+from rpcfw.transactions._enlisting import NEVER, REPLAYED, SEVERAL, UNSENT, Enlisting, Place, reply_of
 from rpcfw.transactions._markers import STEP_TIMEOUT_S, Step
 from rpcfw.transactions._methods import COMPLETE
 from rpcfw.transactions._participant import ABSENT, ABSENT_IN_COPY, ELSEWHERE, FOUND, NO_RECORD
@@ -141,6 +141,8 @@ class Link:
                 errors.append(error)
                 continue
             self._failing.pop(address, None)
+            if place.has_run == REPLAYED and reply in (NO_RECORD, ABSENT):
+                return ""
             if reply == ABSENT_IN_COPY and (address == place.server or self.client._cluster is None):
                 reply = ABSENT  # the copy has replaced its original
             # A server of release 0.3.0 replies "" to an undo, whether or not it has the record.

@@ -355,13 +355,6 @@ ada
         return dict(enumerate(accounts.split(), 1)).get(amount) and amount > 0
 
 
-def returns_early(amount):  # noqa: RET503
-    if amount > 100:
-        return True
-    if amount < 0:
-        raise rpcfw.RpcError(rpcfw.Code.PERMISSION_DENIED, "permission denied")
-
-
 def only_raises(amount):
     def is_invalid():
         return amount < 0
@@ -375,9 +368,7 @@ def only_raises(amount):
     [
         is_positive,
         has_account,
-        only_returns_true,
         Accounts().exists,
-        returns_early,
         only_raises,
         lambda amount: max(amount, 0),
         lambda amount: amount > 0 or None,
@@ -400,6 +391,19 @@ async def test_each_form_of_a_guard_covers_the_methods_of_a_mixin(provider):
         await client.stub(Bank).pay(1)
         with denied():
             await client.stub(Bank).pay(-1)
+
+
+async def test_a_guard_that_returns_true_or_none_needs_an_annotation(caplog):
+    @rpcfw.service
+    class Bank:
+        @guard(only_returns_true)
+        async def pay(self, amount: int) -> None: ...
+
+    async with rpcfw.serve(Bank()) as server, rpcfw.connect(server.endpoint) as client:
+        await client.stub(Bank).pay(1)
+        with pytest.raises(rpcfw.RpcError):
+            await client.stub(Bank).pay(-1)
+    assert "returns True or None; declare it `-> bool`" in caplog.text
 
 
 async def test_a_rejection_is_not_stored_as_the_outcome_of_a_key():

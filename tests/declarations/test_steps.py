@@ -17,7 +17,7 @@ from rpcfw import transactions as tx
 from rpcfw.auth import BearerToken, Login, Principal, StaticTokens, public
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
-from rpcfw.middleware import IdempotencyCache, only_for
+from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore, only_for
 from rpcfw.transactions._branches import branches_of
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
 
@@ -123,7 +123,7 @@ def charging(kind, guards):
     @rpcfw.service
     class Payments:
         def __init__(self):
-            self.effects, self.numbers = [], itertools.count(1)
+            self.effects, self.confirmed, self.numbers = [], [], itertools.count(1)
 
         @decorate
         async def charge(self, db=rpcfw.Depends(no_session if kind == "external" else tx.session)) -> int:
@@ -137,7 +137,8 @@ def charging(kind, guards):
         if kind == "reservation":
 
             @tx.confirm(charge)
-            async def settle(self) -> None: ...
+            async def settle(self, result) -> None:
+                self.confirmed.append(result)
 
     return Payments
 
@@ -280,11 +281,14 @@ async def test_sagas_that_hold_each_others_keys_do_not_deadlock(transactions):
     assert "which is still open" in second.cause
 
 
-async def test_a_saga_aborts_if_only_the_retry_of_a_reservation_is_replayed(transactions):
+@pytest.mark.parametrize(("key", "confirmed"), [("1", [1]), ("as if another cache had received it", [1, 2])])
+async def test_a_replayed_reservation_is_only_confirmed_if_another_attempt_has_run(
+    transactions, key, confirmed
+):
     def repeat(handler):
         async def handle(call):
             if "repeats" in call.metadata:
-                await handler(call.with_metadata({":key": "as if another cache had received it"}))
+                await handler(call.with_metadata({":key": key}))
             return await handler(call)
 
         return handle
@@ -293,10 +297,36 @@ async def test_a_saga_aborts_if_only_the_retry_of_a_reservation_is_replayed(tran
     stub = transactions.stub(type(payments), middleware=[repeat]).with_options(metadata={":key": "1"})
     async with transactions.serve(payments, middleware=[IdempotencyCache()]), asyncio.timeout(60):
         await pay(transactions, stub, True)
-        with pytest.raises(tx.Aborted, match="may have run too"):
-            await pay(transactions, stub.with_options(metadata={"repeats": "1"}), True)
+        assert await pay(transactions, stub.with_options(metadata={"repeats": "1"}), True) == 1
         await transactions.wait_idle(60)
-    assert payments.effects == [1]
+    assert sorted(payments.confirmed) == payments.effects == confirmed
+
+
+async def test_the_wait_for_another_saga_ends_with_the_call(transactions):
+    stub, bookings = transactions.stub(Bookings), Bookings()
+    async with transactions.serve(bookings, middleware=[IdempotencyCache()]), asyncio.timeout(60):
+        with contextlib.suppress(KeyError):
+            async with transactions.saga():
+                await book(stub, "1a")
+                raise KeyError
+        with pytest.raises(tx.Aborted, match=r"within the call's timeout|DEADLINE_EXCEEDED"):
+            async with transactions.saga(timeout_s=600):
+                await book(stub.with_options(timeout_s=0.5), "1a")
+        bookings.may_undo.set()
+        await transactions.wait_idle(60)
+    assert not bookings.seats
+
+
+async def test_a_store_that_loses_the_origin_of_a_step_is_reported(transactions, caplog):
+    class Store(MemoryIdempotencyStore):
+        async def finish(self, key, method, outcome):
+            await super().finish(key, method, type(outcome)(outcome.result, outcome.error, outcome.digest))
+
+    payments = charging("step", [])()
+    stub = transactions.stub(type(payments)).with_options(metadata={":key": "1"})
+    async with transactions.serve(payments, middleware=[IdempotencyCache(store=Store())]):
+        await pay(transactions, stub, True)
+    assert "keep Outcome.response in a custom IdempotencyStore" in caplog.text
 
 
 async def test_a_key_from_a_middleware_cannot_replay_an_undone_step(transactions):

@@ -137,13 +137,12 @@ class ProtectedResource:
         except RpcError as error:
             callers.setdefault(key, error)
             raise
-        except Exception as error:  # the roles may depend on arguments, which a listing lacks
-            if known is None:
-                raise
+        except (LookupError, ValueError) as error:  # it may have read the arguments, which a listing lacks
             warn_once(
-                f"an authenticator raised {type(error).__name__} for {method.path} without its arguments, so MCP "
-                "lists that tool for all authenticated callers"
+                f"MCP hides {method.path}, because an authenticator raised {type(error).__name__}; "
+                "it must accept a call without arguments"
             )
+            raise RpcError(Code.PERMISSION_DENIED, "the caller's roles are unknown") from error
 
 
 def _knows(callers: _Callers) -> bool:

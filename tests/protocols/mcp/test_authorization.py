@@ -6,6 +6,7 @@ import jwt
 import pytest
 
 import rpcfw
+from rpcfw._core.interface.dependencies import warn_once
 from rpcfw.auth import JwtTokens, Login, Principal, public, requires
 from rpcfw.mcp import Mcp, tool
 from rpcfw.middleware import RateLimit, only_for
@@ -196,14 +197,17 @@ async def test_credentials_for_one_service_only_list_its_tools():
         ]
 
 
-async def test_a_tool_is_listed_if_its_role_depends_on_the_arguments(caplog):
+@pytest.mark.parametrize("is_scoped", [False, True])
+async def test_an_authenticator_that_reads_arguments_does_not_break_the_list(is_scoped, caplog):
     def authenticate(call):
         is_admin = call.method.name == "pay" and call.arguments[0] == "ada"
         return Principal("ada", frozenset(["admin"] * is_admin))
 
-    async with serving(Payroll(), http=Mcp(), middleware=[Login(authenticate)]) as site:
-        assert await listed(site, {}) == ["pay"]
-    assert "raised IndexError for Payroll/pay without its arguments" in caplog.text
+    warn_once.cache_clear()
+    check = only_for(Payroll, Login(authenticate)) if is_scoped else Login(authenticate)
+    async with serving(Payroll(), http=Mcp(), middleware=[check]) as site:
+        assert await listed(site, {}) == []
+    assert "MCP hides Payroll/pay, because an authenticator raised IndexError" in caplog.text
 
 
 async def test_scoped_middleware_reveals_no_tool():
