@@ -332,5 +332,5 @@ def test_corrupt_arguments_have_the_same_outcome_as_with_pydantic() -> None:
 def _outcome(decode: Any, data: bytes) -> Any:
     try:
         return state_of(decode(data))
-    except msgspec.MsgspecError as error:
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:  # the latter in msgspec 0.22
         return type(error)

@@ -133,7 +133,7 @@ def test_broken_messages_end_as_with_msgspec() -> None:
 def _outcome(decode: Any, data: bytes) -> str:
     try:
         return repr(decode(data))  # so that a NaN equals itself
-    except msgspec.MsgspecError as error:
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:  # the latter in msgspec 0.22
         return f"{type(error).__name__}: {error}"
 
 

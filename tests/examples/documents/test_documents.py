@@ -163,7 +163,7 @@ async def test_concurrent_texts_share_a_batch_and_get_their_own_vectors(rpcfw_me
         vectors = await asyncio.gather(*map(client.stub(Embeddings).embed, texts))
     assert sizes == [64, 36]
     assert {(vector.dtype.name, vector.shape) for vector in vectors} == {("float32", (256,))}
-    np.testing.assert_allclose(vectors, Model().encode(texts), atol=1e-5)
+    assert np.allclose(vectors, Model().encode(texts), rtol=1e-7, atol=1e-5)
 
 
 @pytest.mark.parametrize(
