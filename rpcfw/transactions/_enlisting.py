@@ -74,7 +74,7 @@ class _StepCall:
         self.attempts, self.is_logged, self._lock = 0, False, asyncio.Lock()
         self.send: Any = None
         self.skipped: set[str] = set()
-        self.is_over = self.is_redirected = self.has_chosen_key = False
+        self.is_over = self.is_redirected = self.has_chosen_key = self.has_returned = False
         self.probe_error: BaseException | None = None
 
     async def begin_attempt(self, database: str, server: str, send: Any = None) -> tuple[str, Handler]:
@@ -117,10 +117,10 @@ class _StepCall:
             if branch in ("", self.event.branch):
                 has_key = self.has_chosen_key or KEY in call.metadata
                 self.block.holds_keys |= has_key
-                if has_key and self.attempts and not branch:
+                if has_key and self.has_returned and not branch:
                     warn_once(
                         f"{self.event.method} may replay an undone step for an idempotency key; upgrade its server, "
-                        "and keep Outcome.response in a custom IdempotencyStore"
+                        "keep Outcome.response in a custom IdempotencyStore, and reply_metadata in middleware"
                     )
                 return result
             self.record("")  # the database has no record of a replay, which an undo must accept
@@ -265,6 +265,7 @@ class Enlisting:
                 raise
             return await self._send_step(send, address, call, may_repeat=False)
         own.record("returned")
+        own.has_returned = True
         if not database and address not in self._databases:
             warn_once(
                 f"{call.method.service}.Transactions/database was rejected; allow it, or retries may cross shards"

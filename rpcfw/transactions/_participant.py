@@ -1,7 +1,7 @@
 """Runs steps and their follow-ups, each guarded by a row in `rpcfw_steps`.
 
 A step inserts its row in the same transaction as its changes, so a duplicate finds the row and returns the stored
-result. An undo that arrives first inserts a closed row, which rejects the late step.
+result. A follow-up that arrives first inserts a closed row, which rejects the late step.
 """
 
 from __future__ import annotations
@@ -238,12 +238,12 @@ class Participant:
             crash_point("follow-up has run")
 
         async def begin(connection: Connection) -> str | _Row:
-            if action == COMPLETE or self._age_s(branch) > 0.9 * self._keep_s:
+            if self._age_s(branch) > 0.9 * self._keep_s:
                 if (row := await self._read(connection, branch)) is None:
                     return NO_RECORD
             elif (row := await self._claim(connection, self._new_row(Context(id, branch), "undone"))) is None:
-                return ABSENT
-            if row.arguments is None:  # an earlier undo has inserted it
+                return ABSENT if action == UNDO else NO_RECORD
+            if row.arguments is None:  # an earlier follow-up has inserted it
                 return ABSENT if action == UNDO else NO_RECORD
             if row.state in _FINAL.values():
                 return FOUND if row.state == _FINAL[action] else f"the step is already {row.state}"

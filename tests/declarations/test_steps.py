@@ -19,6 +19,7 @@ from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore, only_for
 from rpcfw.transactions._branches import branches_of
+from rpcfw.transactions._store import new_id
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
 
 
@@ -300,6 +301,18 @@ async def test_a_replayed_reservation_is_only_confirmed_if_another_attempt_has_r
         assert await pay(transactions, stub.with_options(metadata={"repeats": "1"}), True) == 1
         await transactions.wait_idle(60)
     assert sorted(payments.confirmed) == payments.effects == confirmed
+
+
+async def test_a_reservation_cannot_run_after_its_confirmation(transactions):
+    payments, branch = charging("reservation", [])(), new_id()
+    async with transactions.serve(payments) as server, rpcfw.connect(server.endpoint) as client:
+        reply = await client.stub(branches_of("Payments")).act("1", branch, "Payments/charge", "complete")
+        late = client.stub(type(payments)).with_options(
+            metadata={"saga-id": "1", "saga-step": f"reservation {branch}"}
+        )
+        with pytest.raises(rpcfw.RpcError, match="ABORTED"):
+            await late.charge()
+    assert ("has no record" in reply, payments.effects) == (True, [])
 
 
 async def test_the_wait_for_another_saga_ends_with_the_call(transactions):
