@@ -8,6 +8,7 @@ import dataclasses
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Hashable
+from numbers import Number
 from types import AsyncGeneratorType, FunctionType, GeneratorType, MethodType
 from typing import Any, Final
 
@@ -45,8 +46,8 @@ _MAX_CLASSES: Final = 64
 _BOOLEANS: Final = (bool, bool | None, "bool", "bool | None", "Optional[bool]")
 _AMBIGUOUS: Final = object()
 """The result of an unannotated guard that has `return True`, whose None could admit or reject."""
-_TESTED: Final = (int, str, list, tuple, set, frozenset, dict, Principal)
-"""The types whose false values make a guard without a return annotation reject the call."""
+_TESTED: Final = (str, bytes, list, tuple, set, frozenset, dict, Principal)
+"""Apart from numbers, the types whose false values make a guard without a return annotation reject the call."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -83,9 +84,13 @@ class Plan:
                 f"the guard {name_of(self.dependency.provider)} returns True or None; declare it `-> bool` if None "
                 "rejects the call, or `-> None` if it only rejects by raising an error"
             )
-        if self.result is inspect.Signature.empty or self.result is _AMBIGUOUS:
-            return type(value) in _TESTED
-        return self.result in _BOOLEANS and not is_overridden
+        if self.result is inspect.Signature.empty:  # numpy's booleans are not numbers
+            return (
+                type(value) in _TESTED
+                or isinstance(value, Number)
+                or type(value).__name__ in ("bool", "bool_")
+            )
+        return (self.result is _AMBIGUOUS or self.result in _BOOLEANS) and not is_overridden
 
 
 def plan_provider(

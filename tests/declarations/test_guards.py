@@ -3,11 +3,14 @@
 import asyncio
 import contextlib
 import socket
+from collections import deque
 from collections.abc import AsyncIterator, Sequence
+from decimal import Decimal
 from typing import Annotated, Any, Literal, NewType, Protocol
 from unittest import mock
 
 import httpx
+import numpy as np
 import pydantic
 import pytest
 
@@ -355,6 +358,20 @@ ada
         return dict(enumerate(accounts.split(), 1)).get(amount) and amount > 0
 
 
+def has_credit(amount):
+    return Decimal(max(amount, 0))
+
+
+def has_any_right(amount):
+    return (np.array([amount]) > 0).any()
+
+
+def is_large_or_has_rights(amount):
+    if amount > 100:
+        return True
+    return deque(range(amount))
+
+
 def only_raises(amount):
     def is_invalid():
         return amount < 0
@@ -369,6 +386,9 @@ def only_raises(amount):
         is_positive,
         has_account,
         Accounts().exists,
+        has_credit,
+        has_any_right,
+        is_large_or_has_rights,
         only_raises,
         lambda amount: max(amount, 0),
         lambda amount: amount > 0 or None,

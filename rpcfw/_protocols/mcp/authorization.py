@@ -113,6 +113,14 @@ class ProtectedResource:
                     missing = error
                 elif error.code is not Code.PERMISSION_DENIED:
                     raise
+            except (
+                LookupError,
+                ValueError,
+            ) as error:  # it may have read the arguments, which a listing lacks
+                warn_once(
+                    f"MCP hides {tool.spec.path}, because an authenticator raised {type(error).__name__}; "
+                    "it must accept a call without arguments"
+                )
         if missing is not None and (not found or ("authorization" in call.metadata and not _knows(callers))):
             raise missing
         return found
@@ -137,12 +145,6 @@ class ProtectedResource:
         except RpcError as error:
             callers.setdefault(key, error)
             raise
-        except (LookupError, ValueError) as error:  # it may have read the arguments, which a listing lacks
-            warn_once(
-                f"MCP hides {method.path}, because an authenticator raised {type(error).__name__}; "
-                "it must accept a call without arguments"
-            )
-            raise RpcError(Code.PERMISSION_DENIED, "the caller's roles are unknown") from error
 
 
 def _knows(callers: _Callers) -> bool:
