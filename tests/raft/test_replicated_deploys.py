@@ -5,6 +5,7 @@ import dataclasses
 import functools
 import itertools
 import shutil
+from unittest import mock
 
 import pytest
 
@@ -13,6 +14,7 @@ from examples.ports import free_url
 from rpcfw import raft
 from rpcfw.auth import Login, StaticTokens, hash_token
 from rpcfw.grpc import Grpc
+from rpcfw.raft.services.agreement import Agreement
 from rpcfw.raft.services.replica import Replica
 from rpcfw.storage import FileStorage
 from rpcfw.testing import SimStorage, simulate
@@ -359,3 +361,27 @@ async def test_members_that_restart_together_adopt_the_newest_snapshot(cluster):
     await cluster.sell("b")
     await cluster.deploy(version(price=15))
     assert (await cluster.view())[0] == 20
+
+
+@pytest.mark.parametrize("later_commands", [0, 3])  # they move the evidence from the votes to the log
+@pytest.mark.parametrize("size", [3, pytest.param(5, marks=pytest.mark.slow)])
+def test_a_newer_snapshot_does_not_replace_an_acknowledged_result(size, later_commands):
+    @simulated(size)
+    async def play(cluster):
+        *upgraded, last = range(size)
+        await cluster.deploy(old := version())
+        await cluster.call("add", 1)
+        await cluster.deploy(new := version(price=20), *upgraded)
+        await cluster.deploy(old, last)
+        with mock.patch.object(Agreement, "_judge"):  # the last member saves its result before it is outvoted
+            assert await cluster.call("add", 8)
+            await cluster.hosts[last].call(cluster.servers[last].close)
+        for _ in range(later_commands):
+            await asyncio.sleep(0.5)
+            await cluster.call("add", 50)
+        await cluster.deploy(new, crash=True)
+        await asyncio.sleep(10)
+        assert not cluster.exits
+        assert (await cluster.view())[0] == 17 + 100 * later_commands
+
+    play()

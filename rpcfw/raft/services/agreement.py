@@ -11,9 +11,9 @@ import rpcfw
 from rpcfw._core.text.logs import get_logger
 from rpcfw.raft.driver import TICK_S
 from rpcfw.raft.member import Member
-from rpcfw.raft.services.ledger import MAX_RANGE, SIZE, Votes, matching
+from rpcfw.raft.services.ledger import MAX_RANGE, SIZE, Votes, conflict, matching
 from rpcfw.raft.services.roster import CALL_S, Roster
-from rpcfw.raft.services.state_machine import ServiceMachine
+from rpcfw.raft.services.state_machine import Record, ServiceMachine, request_in
 
 logger = get_logger("rpcfw_raft")
 
@@ -83,6 +83,15 @@ class Agreement:
     def is_contradicted(self) -> bool:
         """Whether a voter has another checksum for an entry that no majority has confirmed yet."""
         return self._contradicted_at > self._ledger.confirmed
+
+    def disputes(self, other: Record) -> bool:
+        """Return whether this member's earlier votes, or the records in its log, contradict a snapshot's checksums."""
+        log = self._driver.node.log
+        requests = map(request_in, log.between(log.start_index + 1, log.last_index))
+        return self._votes.conflict(other.start, other.checksums) or any(
+            isinstance(each, Record) and conflict(other.start, other.checksums, each.start, each.checksums)
+            for each in requests
+        )
 
     def request(self) -> None:
         """Start a comparison, although no reply waits for it."""

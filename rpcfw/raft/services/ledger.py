@@ -39,6 +39,12 @@ def matching(ours: bytes, theirs: bytes) -> int:
     return size // SIZE
 
 
+def conflict(start: int, ours: bytes, their_start: int, theirs: bytes) -> bool:
+    """Return whether two ranges of checksums differ where they overlap."""
+    ours, theirs = ours[max(0, their_start - start) * SIZE :], theirs[max(0, start - their_start) * SIZE :]
+    return matching(ours, theirs) * SIZE < min(len(ours), len(theirs))
+
+
 class Ledger:
     """The checksums of recent entries. Entries are numbered as in `ServiceMachine.applied`.
 
@@ -145,6 +151,10 @@ class Votes:
         start, end = self._ledger.confirmed, self._ledger.last
         agreed = start + matching(self._ledger.between(start, end), self.between(start, end))
         return agreed + 1 if agreed < end else 0
+
+    def conflict(self, start: int, checksums: bytes) -> bool:
+        """Return whether the previous process voted against any of the checksums of the entries after `start`."""
+        return conflict(start, checksums, self._start, self._earlier)
 
     async def keep(self, end: int, index: int) -> None:
         """Write the votes up to an entry."""

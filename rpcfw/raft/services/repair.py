@@ -136,9 +136,13 @@ class Repair:
             async with contextlib.aclosing(roster.copy_state(address, index, stored)) as pieces:
                 index = int(await anext(pieces))
                 state = await self._snapshots.read_state(pieces)
-            async with self._snapshots.pause(len(state)), self._machine.prepared(state):
+            async with self._snapshots.pause(len(state)), self._machine.prepared(state) as unrecorded:
                 if index < application.applied:  # a snapshot arrived in the meantime
                     return False
+                if stored and self._agreement.disputes(
+                    unrecorded
+                ):  # a member that stops saves without a vote
+                    raise ValueError("its snapshot has a result that differs from an acknowledged one")
                 if application.obstacle:
                     logger.warning(
                         "copying the state from %s, because %s",

@@ -37,7 +37,7 @@ from rpcfw.raft.services.command_context import call_of
 from rpcfw.raft.services.corrections import CORRECTIONS, corrected_arguments
 from rpcfw.raft.services.declaration import Reads
 from rpcfw.raft.services.layout import description_of
-from rpcfw.raft.services.ledger import DECLARED, NOT_RUN, UNKNOWN, Ledger, pack
+from rpcfw.raft.services.ledger import DECLARED, NOT_RUN, SIZE, UNKNOWN, Ledger, pack
 from rpcfw.raft.services.outcomes import Outcomes, Stored
 from rpcfw.raft.services.values import canonical, joined
 
@@ -186,7 +186,7 @@ class ServiceMachine:
         self._name, self._last_command = rpcfw.spec_of(cls).name, ""
         self._call: Any = None
         self._recent: deque[bytes] = deque(maxlen=_MAX_KEYS)
-        self._prepared: dict[int, Callable[[], None]] = {}
+        self._prepared: dict[int, tuple[Callable[[], None], Record]] = {}
 
     def current_call(self) -> rpcfw.Call:
         """Return the call of the running command."""
@@ -379,21 +379,24 @@ class ServiceMachine:
 
     def load(self, state: bytes) -> None:
         """Restore a snapshot. Attributes that it does not contain get their initial values."""
-        (self._prepared.pop(id(state), None) or self._decode(state))()
+        install, _ = self._prepared.pop(id(state), None) or self._decode(state)
+        install()
         self.on_load()
 
     @contextlib.asynccontextmanager
-    async def prepared(self, state: bytes) -> AsyncIterator[None]:
-        """Decode a snapshot in a thread, so that `load` is fast inside the block."""
+    async def prepared(self, state: bytes) -> AsyncIterator[Record]:
+        """Decode a snapshot in a thread, so that `load` is fast inside the block. Yields its unrecorded checksums."""
+        unrecorded = Record(0, b"")
         with contextlib.suppress(ValueError), outside_call():  # `load` reports the error
             self._prepared[id(state)] = await asyncio.to_thread(self._decode, state)
+            unrecorded = self._prepared[id(state)][1]
         try:
-            yield
+            yield unrecorded
         finally:
             self._prepared.pop(id(state), None)
 
-    def _decode(self, state: bytes) -> Callable[[], None]:
-        """Decode a snapshot, and return a function that makes it the current state."""
+    def _decode(self, state: bytes) -> tuple[Callable[[], None], Record]:
+        """Decode a snapshot. Return a function that makes it the current state, and its unrecorded checksums."""
         if state[1:2] != _FORMAT_BYTE:
             raise ValueError("the snapshot was not written by this version of rpcfw.raft.replicated")
         _, name, values, applied, time, evicted, stored, earlier, failures = msgspec.msgpack.decode(
@@ -427,7 +430,7 @@ class ServiceMachine:
                 history.last_command,
             )
 
-        return install
+        return install, Record(applied - len(history.checksums) // SIZE, history.checksums)
 
     def _run(self, codec: MethodCodec, values: tuple[Any, ...]) -> tuple[Outcome, Any]:
         method, attributes, result = codec.spec, vars(self.instance), None
@@ -526,11 +529,16 @@ def _requires_all(codec: MethodCodec) -> bool:
     return not codec.arguments.type.__struct_defaults__
 
 
-def _begins_pass(entry: Entry) -> bool:
+def request_in(entry: Entry) -> Record | CompareState | None:
+    """Return the request that a log entry has in place of a command, if any."""
     if entry.data is None or not entry.data.startswith(_CONTROL_HEADER):
-        return False
-    request = _decode_control(_decode_command(entry.data[HEADER.size :])[1][1:])
-    return isinstance(request, CompareState) and request.is_first
+        return None
+    request: Record | CompareState = _decode_control(_decode_command(entry.data[HEADER.size :])[1][1:])
+    return request
+
+
+def _begins_pass(entry: Entry) -> bool:
+    return isinstance(request := request_in(entry), CompareState) and request.is_first
 
 
 def _digest_in(defaulted: list[str]) -> str:
