@@ -483,6 +483,51 @@ async def test_the_stored_result_of_an_unflushed_row_has_its_generated_values(tr
     assert undone == [placed] == [Order(id=1, state="new")]
 
 
+class CartRow(Base):
+    __tablename__ = "carts"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    state: orm.Mapped[str]
+    changes: orm.Mapped[int] = orm.mapped_column(default=0, onupdate=sqlalchemy.text("changes + 1"))
+
+
+class Cart(pydantic.BaseModel, from_attributes=True):
+    state: str
+    changes: int
+
+
+async def test_a_returned_row_has_the_values_that_its_update_computed(transactions):
+    async def change(db, state):
+        row = await db.get(CartRow, 1)
+        row.state = state
+        return row
+
+    @rpcfw.service
+    class Carts:
+        @tx.step()
+        async def pay(self, db=rpcfw.Depends(tx.session)) -> Cart:
+            return await change(db, "paid")
+
+        @tx.compensate(pay)
+        async def refund(self) -> None: ...
+
+        @tx.inbox()
+        async def ship(self, db=rpcfw.Depends(tx.session)) -> list[Cart]:
+            self.deleted = await db.get(CartRow, 2)  # it stays in the session, but cannot be loaded again
+            db.expire(self.deleted)
+            await db.execute(sqlalchemy.text("DELETE FROM carts WHERE id = 2"))
+            return [await change(db, "shipped")]
+
+    stub = transactions.stub(Carts)
+    async with transactions.serve(Carts()):
+        async with transactions.begin() as db:
+            await db.run_sync(lambda session: Base.metadata.create_all(session.connection()))
+            db.add_all([CartRow(id=1, state="new"), CartRow(id=2, state="new")])
+        async with transactions.saga():
+            assert await stub.pay() == Cart(state="paid", changes=1)
+        ship = stub.with_options(metadata={"message-id": "1"}).ship
+        assert [await ship(), await ship()] == [[Cart(state="shipped", changes=2)]] * 2
+
+
 @pytest.mark.parametrize(("amount", "status", "runs"), [("1", 201, 1), ("nan", 500, 2)])
 async def test_a_guarded_inbox_over_http(transactions, amount, status, runs):
     seen, checks = [], []
