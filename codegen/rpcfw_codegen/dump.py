@@ -121,9 +121,8 @@ def _implemented(spec: ServiceSpec, classes: list[type], *, is_reference: bool) 
     bases = {base for cls in nominal + similar for base in cls.__mro__[1:]}
     specs = {cls: implemented_class_spec(spec, cls) for cls in nominal if cls not in bases}
     for cls in nominal + similar:
-        with contextlib.suppress(
-            InterfaceError
-        ):  # a base class may be incomplete, and a similar one unrelated
+        # A base class may be incomplete, and a similar one unrelated.
+        with contextlib.suppress(InterfaceError):
             own = implemented_class_spec(spec, cls)
             if cls in nominal or _markers(own) != _markers(spec):  # equal names alone may be a coincidence
                 specs[cls] = own

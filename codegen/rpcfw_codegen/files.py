@@ -91,9 +91,8 @@ def _read(path: Path) -> str | None:
 
 def _check_ours(file: GeneratedFile, present: str) -> None:
     is_from_proto = all(_FROM_PROTO in text[:_HEAD_CHARACTERS] for text in (present, file.text))
-    if (
-        not present.strip() or is_from_proto or is_lock(file.path.name)
-    ):  # a lock was validated when it was read
+    # A lock was validated when it was read.
+    if not present.strip() or is_from_proto or is_lock(file.path.name):
         return
     target = _target_in(present)
     if target is None:

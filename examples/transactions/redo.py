@@ -77,9 +77,8 @@ class _Recorder:
         return rows
 
     def rows(self, query: str, *values: Value) -> list[tuple[Any, ...]]:
-        if (
-            effect(query) == "writes"
-        ):  # when it is applied again, it may return other values, such as new keys
+        # When it is applied again, it may return other values, such as new keys.
+        if effect(query) == "writes":
             raise ValueError(f"{query!r} changes rows, which `rows` cannot defer: use `run`, then a SELECT")
         rows = self._tables.rows(query, *values)
         if effect(query) and self._dialect != "sqlite":

@@ -84,9 +84,8 @@ def read_metadata(pairs: Sequence[str], token_file: Path | None = None) -> Typed
             )
             raise CommandError(message, Exit.USAGE) from None
         content = _content(name, text)
-        earlier = (
-            [] if name == AUTHORIZATION or name[0] == ":" else values.get(name, [])
-        )  # these have one value
+        # These have one value.
+        earlier = [] if name == AUTHORIZATION or name[0] == ":" else values.get(name, [])
         values[name] = [*earlier, text if content is None else content]
         options += ["-m", f"{name}=..." if content is None else shlex.quote(f"{name}={text}")]
     return TypedMetadata(_CurrentValues(values), options)

@@ -230,9 +230,8 @@ class ValueReader:
             members = [member for member in union["members"] if member["kind"] == "decimal"] or members
         if len(members) > 1 and "discriminator" in union:
             members = [m for m in members if self._is_selected(m, value, union["discriminator"])]
-        if isinstance(
-            value, dict
-        ):  # match an object to an array-like class only if no other member accepts it
+        # Match an object to an array-like class only if no other member accepts it.
+        if isinstance(value, dict):
             members.sort(
                 key=lambda m: m["kind"] == "ref" and self._definitions[m["name"]]["layout"] == "array"
             )

@@ -144,9 +144,8 @@ def append_entry(packed: bytes, entry: bytes) -> bytes:
 
 def unpack_metadata(data: bytes | memoryview) -> dict[str, str | bytes]:
     """Decode metadata. Raises RpcError INVALID_ARGUMENT unless it is a flat map from strings to strings or bytes."""
-    if (
-        type(data) is bytes and _BIN8 not in data
-    ):  # the usual case: a few keys, not repeated, with text values
+    # The usual case: a few keys, not repeated, with text values.
+    if type(data) is bytes and _BIN8 not in data:
         try:
             text: dict[str, Any] = _decode_text(data)
             if data[0] == _FIXMAP + len(text) < _FIXMAP + 16:
@@ -162,9 +161,8 @@ def unpack_metadata(data: bytes | memoryview) -> dict[str, str | bytes]:
         for name, value in metadata.items():
             if not isinstance(name, str) or not isinstance(value, str | bytes):
                 raise ValueError(f"expected a str key and a str or bytes value, got {name!r}: {value!r}")
-        if len(metadata) != (
-            data[0] - 0x80 if data[0] < 0x90 else data[1] << 8 | data[2]
-        ):  # the encoded length
+        # The map is shorter than its encoded length if a key is repeated.
+        if len(metadata) != (data[0] - 0x80 if data[0] < 0x90 else data[1] << 8 | data[2]):
             for name, (*parts, value) in grouped(msgpack.unpackb(data, object_pairs_hook=list)).items():
                 if len(parts) > 1:
                     metadata[name] = repeated(parts, value)

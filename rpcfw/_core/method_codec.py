@@ -86,9 +86,8 @@ class MethodCodec:
             self.arguments.encode if self.stream_index is None else self.encode_without_stream
         )
         if (spec.oneway or not self.is_unary) and any(holds_arrays(declared) for _, declared, _ in fields):
-            self.encode_call = in_one_buffer(
-                self.encode_call
-            )  # the caller continues while the request is sent
+            # The caller continues while the request is sent.
+            self.encode_call = in_one_buffer(self.encode_call)
         streamed = spec.stream_parameter
         self.items_in: Plan | None = plan_of_items(streamed.type, reveal=True) if streamed else None
         self.items_out: Plan | None = plan_of_items(spec.result) if spec.kind.streams_out else None

@@ -105,9 +105,8 @@ class Copier(dict[type, Any]):
             if isinstance(custom, ArrayType):
                 return lambda rules, found, value: value.copy("K")
             return _deep_copy if hasattr(cls, "__deepcopy__") else None
-        if (
-            not sort_of(cls) and cls in self._classes and not _is_standard(cls)
-        ):  # only pydantic knows its content
+        # Only pydantic knows its content.
+        if not sort_of(cls) and cls in self._classes and not _is_standard(cls):
             return None
         computed = {name for name in self.attributes if isinstance(getattr(cls, name, None), _PROPERTIES)}
         if issubclass(cls, Iterator):  # it can only be read once
@@ -120,9 +119,10 @@ class Copier(dict[type, Any]):
         if cls is SimpleNamespace:
             return lambda rules, found, value: cls(**rules.visit(rules, found, vars(value)))
         members = (inspect.getattr_static(cls, name, None) for name in self.attributes)
+        # A descriptor may store its values by the identity of the object.
         if cls.__eq__ is object.__eq__ and any(
             inspect.isdatadescriptor(each) and not _is_standard(type(each)) for each in members
-        ):  # a descriptor may store its values by the identity of the object
+        ):
             return functools.partial(_share, ROW)
         is_row = self._reads_attributes and not (_is_standard(cls) or hasattr(cls, "__getattr__"))
         is_plain = (sort or is_row) and cls.__new__ is object.__new__

@@ -174,9 +174,8 @@ class Executors:
     def kill_processes(self) -> None:
         """Discard the process pool, without waiting for its work."""
         if (pool := self._processes) is not None:
-            running: dict[int, Any] = (
-                getattr(pool, "_processes", None) or {}
-            )  # `kill_workers` requires Python 3.14
+            # `kill_workers` requires Python 3.14.
+            running: dict[int, Any] = getattr(pool, "_processes", None) or {}
             for process in list(running.values()):
                 process.kill()
             self.replace(pool)

@@ -44,9 +44,8 @@ class ClientCertificates:
             return None
         claims = _names_in(certificate)
         name = next(iter([*claims["uris"], *claims["dns"]]), claims["common_name"])
-        if not name or (
-            name == claims["common_name"] and "://" in name
-        ):  # do not let a common name impersonate a URI
+        # Do not let a common name impersonate a URI.
+        if not name or (name == claims["common_name"] and "://" in name):
             return None
         ends = certificate.get("notAfter")
         expires_at = math.inf if ends is None else float(ssl.cert_time_to_seconds(ends))

@@ -45,9 +45,8 @@ class StaticTokens:
     def __init__(self, tokens: Mapping[str, Principal]) -> None:
         check_mapping(tokens, "tokens", _EXAMPLE)
         for principal in tokens.values():
-            if not isinstance(
-                principal, Principal
-            ):  # do not show the value: it may be a token, if key and value were swapped
+            # Do not show the value: it may be a token, if key and value were swapped.
+            if not isinstance(principal, Principal):
                 kind = type(principal).__name__
                 raise TypeError(
                     f"each value in tokens must be a Principal, got {kind}; for example, {_EXAMPLE}"

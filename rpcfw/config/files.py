@@ -108,9 +108,8 @@ class DiskSource:
                         else self._accepted[self.name].data
                     )
                     if before and base is old and self.name in self._accepted:
-                        self._wait_s(
-                            self.name, before
-                        )  # an edit must not make readers accept a truncated file
+                        # An edit must not make readers accept a truncated file.
+                        self._wait_s(self.name, before)
                     document = change(parse_document(base, self.name, format))
                     data = dump_document(document, self.name, format, base)
                     if data == old or await asyncio.to_thread(
@@ -208,9 +207,8 @@ class DiskSource:
         for name, content in contents.items():
             try:
                 is_resumed = name in self._accepted and not self._accepted[name].status.st_ctime
-                age_s = (
-                    max(time.time() - content.status.st_ctime, 0) if is_resumed else 0
-                )  # it changed while unwatched
+                # It changed while unwatched.
+                age_s = max(time.time() - content.status.st_ctime, 0) if is_resumed else 0
                 wait_s = max(wait_s, self._wait_s(name, content) - age_s)
             except ConfigError as error:
                 problems.append(error)

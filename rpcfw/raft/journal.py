@@ -76,9 +76,8 @@ class JournalContents:
             self.hard_state = record
         elif isinstance(record, Restored):
             self.snapshot, self.entries = record.snapshot, []
-        elif (
-            record.index >= self.snapshot.index
-        ):  # a newer snapshot from the leader may have been written first
+        elif record.index >= self.snapshot.index:
+            # A newer snapshot from the leader may have been written first.
             self.snapshot = record
 
     def stored(self) -> Stored:

@@ -255,9 +255,8 @@ class CallMetrics(Observer):
         successes = counts.all_successes()
         if successes.count:
             yield Point({**about, "rpc.status_code": OK}, successes)
-        merged: dict[
-            tuple[Code, str], Distribution
-        ] = {}  # on a server, all declared errors have the same labels
+        # On a server, all declared errors have the same labels.
+        merged: dict[tuple[Code, str], Distribution] = {}
         for (code, declared), outcome in list(counts.failures.items()):
             labels = (code, error_type(code, self.side, declared))
             merged.setdefault(labels, Distribution(outcome.bounds)).merge(outcome)

@@ -75,9 +75,8 @@ def _store_of(registry: CollectorRegistry) -> MetricStore:
 def _add_process_metrics(registry: CollectorRegistry) -> None:
     """Register prometheus_client's default collectors, unless the registry already has their metrics."""
     names: set[str] = set()
-    with contextlib.suppress(
-        Exception
-    ):  # a user-defined collector may fail until the application has started
+    # A user-defined collector may fail until the application has started.
+    with contextlib.suppress(Exception):
         names.update(metric.name for metric in registry.collect())
     for collector in (PROCESS_COLLECTOR, PLATFORM_COLLECTOR, GC_COLLECTOR):
         if names.isdisjoint(metric.name for metric in collector.collect()):

@@ -57,9 +57,8 @@ class Branches:
             return ELSEWHERE
         try:
             reply = await self._participant.act(call, id, branch, step, action)
-            if (
-                reply == ABSENT and database and database != own
-            ):  # the original of this copy may have the step
+            # The original of this copy may have the step.
+            if reply == ABSENT and database and database != own:
                 return ABSENT_IN_COPY
             return "" if database is None and reply in (FOUND, ABSENT) else reply
         except Exception as error:

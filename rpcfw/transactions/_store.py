@@ -83,10 +83,11 @@ class Reserved:
         self.dialect, self._shared = store.dialect, store
         self._store: Store = getattr(store, "_reserve", lambda _: store)(max(lease_s / 2, 1.0))
         self._first_timeout_s = min(max(lease_s / 3, 1.0), 3.0)
+        # Recent slow commits extend the timeout.
         self._recent_s, self._max_first_s = (
             0.0,
             min(lease_s / 2, 10.0),
-        )  # recent slow commits extend the timeout
+        )
         self._turn, self._tasks = asyncio.Semaphore(connections), set[asyncio.Task[Any]]()
 
     async def transact(self, work: Callable[[Connection], Awaitable[T]]) -> T:

@@ -87,9 +87,8 @@ class TypeVersion:
         if (kept := joined(plan.encode(message := plan.decode_stored(body)))) == body:
             return []
         shown = kept
-        with contextlib.suppress(
-            Exception
-        ):  # release 0.3.0 stored the output of serializers, which may add keys
+        # Release 0.3.0 stored the output of serializers, which may add keys.
+        with contextlib.suppress(Exception):
             shown = joined(plan_of(self._topic.type, reveal=True).encode(message))
         trees = (
             unpackb(each, strict_map_key=False, object_pairs_hook=_mapping) for each in (body, kept, shown)

@@ -210,9 +210,8 @@ class SqlAlchemyStore:
                     await greenlet_spawn(current.commit)
                 except Exception:
                     if (task := asyncio.current_task()) is not None and task.cancelling():
-                        await (
-                            connection.invalidate()
-                        )  # the driver may have stopped in the middle of a request
+                        # The driver may have stopped in the middle of a request.
+                        await connection.invalidate()
                     raise
                 finally:
                     await _uninterrupted(current.close)

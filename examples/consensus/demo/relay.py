@@ -59,9 +59,8 @@ class Relay:
         task = asyncio.current_task()
         assert task is not None
         self._callers.add(task)
-        with contextlib.suppress(
-            OSError, asyncio.CancelledError
-        ):  # a peer disconnected, or the relay is closing
+        # A peer disconnected, or the relay is closing.
+        with contextlib.suppress(OSError, asyncio.CancelledError):
             try:
                 await self._passes.wait()
                 back, there = await asyncio.open_connection("127.0.0.1", self._target)

@@ -115,9 +115,8 @@ async def _resolved(options: BenchOptions) -> BenchTarget:
         raise CommandError(str(problem), Exit.USAGE) from None
     if options.interface is not None:
         _, spec = interface_of(options.interface)
-        typed_arguments(
-            spec.methods[name], arguments
-        )  # report invalid arguments once instead of in each process
+        # Report invalid arguments once instead of in each process.
+        typed_arguments(spec.methods[name], arguments)
     return BenchTarget(
         options.access.url,
         schema,

@@ -145,9 +145,8 @@ class SignalListener:
             return other == -1
         if sys.platform != "win32":  # which has no other signals to forward
             with contextlib.suppress(OSError):
-                self._others.append(
-                    os.dup(other)
-                )  # the copy stays valid when the loop closes its own descriptor
+                # The copy stays valid when the loop closes its own descriptor.
+                self._others.append(os.dup(other))
         return True
 
     def _before_fork(self) -> None:

@@ -84,9 +84,8 @@ def input_validator(declared: Any, converter: Callable[..., Convert], *, is_json
     inner, notes = unwrapped(declared)
     limits = [note for note in notes if isinstance(note, msgspec.Meta)]
     plain = Annotated[(inner, *limits)] if limits else inner
-    convert = functools.cache(
-        functools.partial(converter, plain)
-    )  # on first use, as the type may be recursive
+    # On first use, as the type may be recursive.
+    convert = functools.cache(functools.partial(converter, plain))
     # `convert` selects the member of a union
     rules = [note for note in filter(_is_rule, notes) if type(note).__name__ != "Discriminator"]
     first = next((place for place, note in enumerate(rules) if is_input_validator(note)), len(rules))

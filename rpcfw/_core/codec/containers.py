@@ -159,9 +159,8 @@ def check_price(
             # If a map repeats a key, only the last value is left. The typed decoder would create all of them.
             containers, values = recount(message)
             yield model.at_most(counts[0] - containers, counts[1] - values)
-            if (
-                model.branches > 1 and counts[0] > containers
-            ):  # each enclosing union retries the hidden values
+            # Each enclosing union retries the hidden values.
+            if model.branches > 1 and counts[0] > containers:
                 yield model.at_most(*counts)
 
         check_prices(prices())

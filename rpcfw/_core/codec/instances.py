@@ -459,9 +459,8 @@ def _from_row(model: Any, row: Any) -> Any:
     except (PlacedError, AttributeError, TypeError):  # a validator may expect a dict
         if not sort_of(type(row)) or not all(hasattr(row, field.name) for field in fields_of(model)):
             raise
-        return instance_maker(model)(
-            given_fields(model, row)
-        )  # its values may need conversion, as a UUID does
+        # Its values may need conversion, as a UUID does.
+        return instance_maker(model)(given_fields(model, row))
     if not created.__pydantic_fields_set__:
         _reject_unrelated(model, row, is_validated=True)
     return created

@@ -332,9 +332,8 @@ def _moved(models: Any, data: list[Any]) -> list[tuple[Any, Any]]:
     """Pair models with their data by their scalar fields, if a validator has reordered or removed some of them."""
     if len(data) < 2 or not all(type(item) is dict for item in data):
         return []
-    with contextlib.suppress(
-        KeyError, AttributeError, TypeError, NotImplementedError
-    ):  # the values have changed too
+    # The values have changed too.
+    with contextlib.suppress(KeyError, AttributeError, TypeError, NotImplementedError):
         names = [key.removeprefix(PREFIX) for key, part in data[0].items() if not isinstance(part, _NESTED)]
         sent = [_encode([item.get(name, item.get(PREFIX + name)) for name in names]) for item in data]
         held = [_encode([getattr(model, name) for name in names]) for model in models]

@@ -266,9 +266,8 @@ def packer_of(
     written = {name: mode for name, mode in written_fields(model).items() if name not in skipped}
     if getattr(model, "__pydantic_root_model__", False):
         return functools.partial(serialize, mode=written["root"]) if written else lambda value: value.root
-    as_they_are = {
-        name: None for name in model.model_fields if name not in written
-    }  # in the order of the fields
+    # A dict keeps the order of the fields.
+    as_they_are = {name: None for name in model.model_fields if name not in written}
     groups = [(mode, {name for name in written if written[name] == mode}) for mode in set(written.values())]
     customized = {name for name in written if custom_mode(model, name) or is_conditional(model, name)}
     removers = {

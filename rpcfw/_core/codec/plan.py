@@ -380,9 +380,8 @@ def _with_unset_fields(
     decode_marked = decoder_of(declared, MARKED)
     types = list(types_at(bare(declared), []))
     has_other_maps = any(map(_has_other_maps, parts))
-    decode_pruned = (
-        decoder_of(declared, BUILT_IN) if sort_of(declared) == "model" else decode
-    )  # the same errors
+    # Both decoders report the same errors.
+    decode_pruned = decoder_of(declared, BUILT_IN) if sort_of(declared) == "model" else decode
     layout = functools.cache(lambda: layout_of(declared))  # on first use, as a model may not be complete yet
 
     def decode_any(data: Buffer) -> Any:

@@ -211,9 +211,8 @@ def explain_encoding(error: Exception, value: Any, references: Container[int] = 
 
     `references` contains the `id` of each object that is passed by reference. These objects are not serialized.
     """
-    is_unsupported = isinstance(
-        error, TypeError | NotImplementedError
-    )  # otherwise, an object may be an ORM row
+    # Otherwise, an object may be an ORM row.
+    is_unsupported = isinstance(error, TypeError | NotImplementedError)
     for path, part in _parts("", value, 0, references, opens_objects=not is_unsupported):
         place = path or "the value"
         try:

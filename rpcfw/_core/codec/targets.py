@@ -128,9 +128,8 @@ def target_of(declared: Any) -> tuple[Any, Convert]:
 @remembered
 def _is_supported(declared: Any) -> bool:
     """Return whether msgspec decodes and validates a type as it is."""
-    if sort_of(declared) == "struct" and is_as_written(
-        declared
-    ):  # the arguments of methods often share types
+    # The arguments of methods often share types.
+    if sort_of(declared) == "struct" and is_as_written(declared):
         return all(_is_wholly_supported(field.type) for field in shape_of(declared).fields)
     return _is_wholly_supported(declared)
 
@@ -354,9 +353,8 @@ def _deferred(declared: Any, reader: Callable[[Dialect], Convert]) -> Any:
 
 def _reader_of(declared: Any) -> Callable[[Dialect], Convert]:
     if sees_input(declared):
-        input_validator(
-            declared, lambda *_, **__: same, is_json=False
-        )  # reports invalid constraints at startup
+        # Reports invalid constraints at startup.
+        input_validator(declared, lambda *_, **__: same, is_json=False)
         return lambda dialect: input_validator(
             declared, functools.partial(converter_of, dialect=dialect), is_json=dialect.is_json
         )

@@ -182,9 +182,8 @@ def tag_names(declared: Any) -> set[str]:
 def _tags(declared: Any) -> list[Any]:
     """Return the values of a Literal or an enum, or an empty list for any other type."""
     members = [*map(bare, members_of(declared))]
-    if any(
-        isinstance(each, type) and issubclass(each, enum.Flag) for each in members
-    ):  # they can be combined
+    # They can be combined.
+    if any(isinstance(each, type) and issubclass(each, enum.Flag) for each in members):
         return []
     values = [*map(choices_of, members)]
     tags = [getattr(value, "value", value) for some in values for value in some]

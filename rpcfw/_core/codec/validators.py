@@ -68,9 +68,8 @@ def _hook(
 
 def read_custom(custom: Conversion, value: Any, dialect: Dialect) -> Any:
     """Validate built-in data and convert it to a custom type. Raises ValueError."""
-    if isinstance(
-        value, custom.cls
-    ):  # from a validator, or in a dict that the sender passed in place of a model
+    # From a validator, or in a dict that the sender passed in place of a model.
+    if isinstance(value, custom.cls):
         return custom.decode(custom.encode(value)) if isinstance(custom, ArrayType) else value
     if dialect is MARKED:
         value, dialect = without_marks(value), BUILT_IN

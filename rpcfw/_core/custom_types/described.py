@@ -62,9 +62,8 @@ def _describe(declared: Any) -> Described | None:
     pydantic = importlib.import_module("pydantic")
     try:
         adapter = pydantic.TypeAdapter(declared)
-    except (
-        pydantic.PydanticUserError
-    ):  # the schema depends on one for the class, which pydantic does not have
+    except pydantic.PydanticUserError:
+        # The schema depends on one for the class, which pydantic does not have.
         return None
     if adapter.core_schema["type"] == "is-instance":  # it cannot create an instance
         return None

@@ -153,9 +153,8 @@ def dependency_of(where: str, parameter: inspect.Parameter) -> Dependency | None
                 f"{where}: FastAPI's {type(marker).__name__}() is not supported; use rpcfw.Depends, which accepts the "
                 "same provider unless that reads the HTTP request"
             )
-    if any(
-        isinstance(marker, Dependency) for marker in inner
-    ):  # the caller could send a `CurrentUser | None`
+    # The caller could send a `CurrentUser | None`.
+    if any(isinstance(marker, Dependency) for marker in inner):
         raise InterfaceError(
             f"{where}: Depends must apply to the whole type, as in Annotated[User | None, rpcfw.Depends(get_user)]"
         )

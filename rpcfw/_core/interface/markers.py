@@ -246,9 +246,8 @@ def check_assigned(implementation: Any, attribute: str, function: Any, markers: 
         found = [
             marker for *_, layer in wrapped_by(each, not_through=implementation) for marker in _own(layer)
         ]
-        if (
-            type(each) is MethodType and each.__self__ is not implementation
-        ):  # the marker may be on the other object's class
+        # The marker may be on the other object's class.
+        if type(each) is MethodType and each.__self__ is not implementation:
             found += markers_of(getattr(each, "__name__", ""), type(each.__self__))
         for marker in found:
             if marker.middleware and marker not in markers:

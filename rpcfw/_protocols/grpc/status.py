@@ -117,9 +117,8 @@ def error_from(trailers: Mapping[str, str], codec: ProtoMethod) -> Exception:
         code = Code.UNKNOWN
     executed = False if trailers.get(EXECUTED) == "false" else None if code is Code.UNAVAILABLE else True
     error = RpcError(code, unquote(trailers.get("grpc-message", "")), origin=Origin.REMOTE, executed=executed)
-    with contextlib.suppress(
-        ValueError, DecodeError, RecursionError
-    ):  # invalid details must not hide the status
+    # Invalid details must not hide the status.
+    with contextlib.suppress(ValueError, DecodeError, RecursionError):
         packed = base64.b64decode(trailers.get("grpc-status-details-bin", "") + "==")
         for detail in status_pb2.Status.FromString(packed).details:
             name = detail.type_url.rpartition("/")[2]

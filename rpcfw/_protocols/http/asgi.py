@@ -88,9 +88,8 @@ class AsgiExchange(Exchange):
                     self._changed.notify()
                 else:
                     await self._changed.next_change()
-            if (
-                self._is_abandoned
-            ):  # Starlette's middleware raises if an application returns without a response
+            # Starlette's middleware raises if an application returns without a response.
+            if self._is_abandoned:
                 await send({"type": "http.response.start", "status": 499, "headers": []})
                 await send({"type": "http.response.body", "body": b""})
         except OSError:  # since ASGI 2.4, `send` raises this if the client has disconnected

@@ -376,9 +376,8 @@ class HttpCall(ExchangeContext, eq=False):
                 if self.length is None or size < self.length:
                     self._start_stream()
                     exchange.write(data)
-                elif (
-                    size == self.length
-                ):  # the response must not look complete before the method has succeeded
+                elif size == self.length:
+                    # The response must not look complete before the method has succeeded.
                     last += data
                 else:
                     raise self._wrong_length(size)

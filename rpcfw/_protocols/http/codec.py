@@ -419,9 +419,8 @@ class OperationCodec:
     def _model_as_text(self, model: Parameter, texts: dict[str, list[str]]) -> dict[str, list[str]]:
         """Return a query that has the model as one JSON parameter, given one that has its fields."""
         readers, named = self._field_readers, self._field_readers.keys() & texts.keys()
-        if (
-            named == {model.name} and not self.operation.is_form
-        ):  # a field has the parameter's name, so the value decides
+        # A field has the parameter's name, so the value decides.
+        if named == {model.name} and not self.operation.is_form:
             keys = object_members(texts[model.name][0], False)
             named = set() if keys is not None and keys.keys() <= readers.keys() else named
         if model.name in texts and model.name not in named:
@@ -527,9 +526,8 @@ def _text_reader(parameter: Parameter, is_field: bool = False, is_raw: bool = Fa
     choices = [value for member in members_of(parameter.type) for value in choices_of(member)]
 
     def read(texts: list[Any]) -> Any:
-        if not isinstance(texts[0], str) and (
-            len(texts) == 1 or item_type(parameter.type)
-        ):  # files of a form
+        # The files of a form are not text.
+        if not isinstance(texts[0], str) and (len(texts) == 1 or item_type(parameter.type)):
             return texts if item_type(parameter.type) else texts[0]
         if items and (len(texts) > 1 or not texts[0].startswith(("[", "{", '"'))) and texts != ["null"]:
             single = convert(texts[0])

@@ -371,9 +371,8 @@ class Http1Connection(asyncio.BufferedProtocol):
 
     def update_reading(self) -> None:
         """Pause or resume reading, depending on how much unprocessed data the connection holds."""
-        current = (
-            self._current
-        )  # once its body is complete, reading continues in order to detect a disconnect
+        # Once its body is complete, reading continues in order to detect a disconnect.
+        current = self._current
         is_full = current is not None and current.paused and not current.received
         pause = is_full or self._early_bytes > _READ_AHEAD_BYTES
         if pause != self._read_paused and not self._lost and not self._link.is_closing():
@@ -503,9 +502,8 @@ class Http1Connection(asyncio.BufferedProtocol):
         )
         self.update_reading()
         link: Any = self._link
-        with contextlib.suppress(
-            OSError, AttributeError, NotImplementedError
-        ):  # optional in a custom transport
+        # Optional in a custom transport.
+        with contextlib.suppress(OSError, AttributeError, NotImplementedError):
             if link.can_write_eof():
                 link.write_eof()
 

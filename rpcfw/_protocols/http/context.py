@@ -129,9 +129,8 @@ def set_response(
     for name, value in given.items() if isinstance(given, Mapping) else given:
         if not (isinstance(value, str) or type(value) is int):
             raise ValueError(f"the header {name!r} must be a str or an int, got {value!r}")
-        pairs.append(
-            (name.lower(), "".join(value) if isinstance(value, str) else str(value))
-        )  # not an enum's name
+        # `join` returns the value of a string enum, where `str` would return its name.
+        pairs.append((name.lower(), "".join(value) if isinstance(value, str) else str(value)))
         if name.lower() != "content-length":
             next(headers_of({name.lower(): ""}))  # checks the name on every protocol
         elif not re.fullmatch("[0-9]{1,19}", str(value)):

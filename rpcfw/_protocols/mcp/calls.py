@@ -124,9 +124,8 @@ class McpCall(HttpCall, eq=False, kw_only=True):
             if headers.get(_SESSION) and not tool.spec.oneway:
                 self.catalog.running[self._key(request.id)] = self
         elif request.method not in ("tools/list", *others):
-            status = (
-                404 if request.is_current else 200
-            )  # to earlier clients, 404 means that their session has ended
+            # To earlier clients, 404 means that their session has ended.
+            status = 404 if request.is_current else 200
             raise ProtocolError(messages.METHOD_NOT_FOUND, f"unknown method {request.method!r:.100}", status)
         self.timeout_s = (
             timeout_of(headers[TIMEOUT]) if TIMEOUT in headers else self.codec.method.spec.timeout_s

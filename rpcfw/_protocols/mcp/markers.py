@@ -37,9 +37,8 @@ class ToolMarker(Marker):
             raise InterfaceError(f"{self!r}: max_items must be a positive integer, got {self.max_items!r}")
 
     def __call__(self, marked: F, /) -> F:
-        if isinstance(
-            marked, type
-        ):  # it would also expose the methods of subclasses and of other base classes
+        # It would also expose the methods of subclasses and of other base classes.
+        if isinstance(marked, type):
             raise InterfaceError(
                 f"{self!r} cannot be applied to the class {marked.__name__}; mark each method"
             )

@@ -210,9 +210,8 @@ class Forms:
             return Form("map", parts=(key, value), needs_validation=key.kind not in ("str", "int", "bool"))
         if is_secret(target):
             inner = arguments[0] if arguments else bytes if "Bytes" in target.__name__ else str
-            return dataclasses.replace(
-                self.of(inner), needs_validation=True, text_encoding=""
-            )  # for the mask
+            # Validation restores the mask.
+            return dataclasses.replace(self.of(inner), needs_validation=True, text_encoding="")
         return self._classes.get(declared) or self._class(declared, target)
 
     def _class(self, declared: Any, cls: Any) -> Form:

@@ -150,10 +150,11 @@ class ProtoMethod:
             if cls in self._errors:
                 name, (encode, _) = self._errors[cls]
                 return name, encode(error)
+        # Only the implementation declares it, so the .proto file lacks it.
         return (
             "google.protobuf.Empty",
             b"",
-        )  # only the implementation declares it, so the .proto file lacks it
+        )
 
     def decode_error(self, name: str, data: bytes) -> Exception | None:
         """Return the declared error in a message, or None if `name` is not one. Raises MessageError."""

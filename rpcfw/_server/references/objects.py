@@ -229,9 +229,8 @@ class ExportedObjects:
         """Wait for the remaining calls and cleanup hooks after all connections have closed, up to a timeout."""
         try:
             async with asyncio.timeout(timeout_s):
-                while len(self._objects) > (
-                    asyncio.current_task() in self._hooks
-                ):  # a hook may be the caller
+                # A hook may be the caller.
+                while len(self._objects) > (asyncio.current_task() in self._hooks):
                     for key in list(self._delayed):
                         self._end_delay(key)
                     await asyncio.sleep(0.005)

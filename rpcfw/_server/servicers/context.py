@@ -266,9 +266,8 @@ class ServicerContext:
         self._is_done, self._is_cancelled = True, is_cancelled
         for future in [*self._waiting]:
             future.cancel()
-        if (
-            self._callbacks and self._is_blocking
-        ):  # not in the server's pool, whose threads may wait for a callback
+        # Not in the server's pool, whose threads may wait for a callback.
+        if self._callbacks and self._is_blocking:
             self._loop.run_in_executor(None, self._variables.copy().run, self._run_callbacks)
         else:
             self._run_callbacks()
@@ -283,9 +282,8 @@ class ServicerContext:
     def _conclude(self) -> RpcError | None:
         """Add the trailers to the response, and return the error for the status that the servicer has set."""
         given, message, trailers = self._code, self._details, self._trailers
-        if self._aborted and not (
-            self._is_blocking and given
-        ):  # grpcio's blocking server accepts later changes
+        # grpcio's blocking server accepts later changes.
+        if self._aborted and not (self._is_blocking and given):
             given, message, trailers = self._aborted
         pairs: list[Any] = _normalized(trailers)
         if own := [pair for pair in pairs if pair[0] not in (_DETAILS, EXECUTED)]:  # from a relayed error

@@ -193,9 +193,8 @@ def _stored_target(targets: dict[str, Any], target: str) -> str:
         return spellings(found[1], found[2]) | spellings(found[1], snake_case(found[2])) if found else set()
 
     same = (stored for stored in targets if stored in others(target) or target in others(stored))
-    return (
-        target if target in targets else next(same, target.removeprefix("/"))
-    )  # older readers reject the slash
+    # Older readers reject the slash.
+    return target if target in targets else next(same, target.removeprefix("/"))
 
 
 def _stored_names(names: Iterable[str], kind: str, key: str | None) -> list[str]:

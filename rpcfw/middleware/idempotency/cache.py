@@ -125,9 +125,8 @@ class IdempotencyCache:
     @property
     def memory(self) -> str:
         """The ID of the `IdempotencyStore`, which the server sends to clients during the handshake."""
-        scopes = (
-            "+scope" * (self._scope is not None) + "+issuer" * self._has_issuers
-        )  # each hides earlier keys
+        # Each hides earlier keys.
+        scopes = "+scope" * (self._scope is not None) + "+issuer" * self._has_issuers
         return self._store.memory + scopes
 
     def server_lifespan(self) -> AbstractAsyncContextManager[Any]:

@@ -97,9 +97,8 @@ class MemoryIdempotencyStore:
             )
         self.memory = f"{(rng or new_rng()).getrandbits(64):016x}"
         self._keep_s = keep_s
-        self._running: dict[
-            bytes, tuple[float, bool]
-        ] = {}  # key -> (start time, whether the call is a retry)
+        # Key -> (start time, whether the call is a retry).
+        self._running: dict[bytes, tuple[float, bool]] = {}
         self._running_repeats = 0
         self._ended = _Outcomes(max_entries - max_entries // 2, max_bytes - max_bytes // 2)
         self._ended_repeats = _Outcomes(max_entries // 2, max_bytes // 2)

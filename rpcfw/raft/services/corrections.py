@@ -263,9 +263,8 @@ def _state(value: Any) -> Any:
 def _moment(value: Any) -> tuple[str, str | None, int]:
     zone = value.tzinfo
     key = zone.key if isinstance(zone, zoneinfo.ZoneInfo) else None
-    if (
-        zone and not key and zone.utcoffset(None) is None and not hasattr(zone, "localize")
-    ):  # pytz fixes the offset
+    # pytz fixes the offset.
+    if zone and not key and zone.utcoffset(None) is None and not hasattr(zone, "localize"):
         raise ValueError(f"a snapshot cannot store the time zone {zone!r}, which is not a ZoneInfo")
     return value.isoformat(), key, value.fold
 

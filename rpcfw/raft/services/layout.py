@@ -58,9 +58,8 @@ class Layout:
         seen = [] if seen is None else seen
         if custom_of(inner) or seen.count(inner) >= _MAX_REPEATS:  # related types have countless paths
             kind = None
-        if kind and (
-            sort_of(kind) or (inner is not declared and typing.get_args(inner))
-        ):  # an alias can recur
+        # An alias can recur.
+        if kind and (sort_of(kind) or (inner is not declared and typing.get_args(inner))):
             seen.append(inner)
         self._parts: list[Layout] = []
         self._by_class: dict[Any, Layout] = {}

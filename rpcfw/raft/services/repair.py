@@ -139,9 +139,8 @@ class Repair:
             async with self._snapshots.pause(len(state)), self._machine.prepared(state) as unrecorded:
                 if index < application.applied:  # a snapshot arrived in the meantime
                     return False
-                if stored and self._agreement.disputes(
-                    unrecorded
-                ):  # a member that stops saves without a vote
+                # A member that stops saves without a vote.
+                if stored and self._agreement.disputes(unrecorded):
                     raise ValueError("its snapshot has a result that differs from an acknowledged one")
                 if application.obstacle:
                     logger.warning(

@@ -75,9 +75,8 @@ class Replica:
     async def propose(self, command: bytes, token: str = "") -> tuple[str, bytes]:
         """Replicate a command that another member received, and return its outcome."""
         if self._member._secret and not (token or self._roster.legacy):
-            await (
-                self._roster.refresh()
-            )  # rpcfw 0.3 sends no token, and a member may just have been rolled back
+            # rpcfw 0.3 sends no token, and a member may just have been rolled back.
+            await self._roster.refresh()
         if token or (self._member._secret and not self._roster.legacy):
             self._member._admission.sender_of(token)
         return await self._propose(self._machine.check(command))
@@ -120,9 +119,8 @@ class Replica:
     def command(self, codec: MethodCodec) -> Callable[..., Awaitable[Any]]:
         """Return the method that handles calls of a command."""
         name, record = codec.spec.name, codec.arguments.type
-        exact = [
-            each.type in EXACT and each.type for each in fields_of(record)
-        ]  # such arguments need no checks
+        # Such arguments need no checks.
+        exact = [each.type in EXACT and each.type for each in fields_of(record)]
         optional = [
             (at, each) for at, each in enumerate(codec.spec.parameters) if each.default is not REQUIRED
         ]
@@ -168,9 +166,8 @@ class Replica:
                     and not outcome[0]
                     and not self._roster.is_uniform(self._member._driver.node.log.configuration)
                 ):
-                    with contextlib.suppress(
-                        rpcfw.RpcError
-                    ):  # the leader's version may have another result type
+                    # The leader's version may have another result type.
+                    with contextlib.suppress(rpcfw.RpcError):
                         await self._catch_up()
                         await self.confirmed()
                         outcome = self._machine.outcomes.stored.get(key, (0.0, *outcome))[1:]

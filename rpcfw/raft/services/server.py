@@ -118,10 +118,11 @@ def _front(service: type, machine: ServiceMachine, replica: Replica) -> object:
         markers = tuple(_Served() if isinstance(each, Replicated) else each for each in method.markers)
         served[name] = dataclasses.replace(method, markers=markers)
     front = service
+    # A server finds a wrapped method much faster in a class of the same name.
     for (
         owner,
         handlers,
-    ) in by_owner.items():  # a server finds a wrapped method much faster in a class of the same name
+    ) in by_owner.items():
         front = type(service.__name__, (front,), {**handlers, "__qualname__": owner})
     attributes: dict[str, Any] = {name: _outside_state(name) for name in machine.attributes.types}
     attributes[SERVICE_ATTRIBUTE] = dataclasses.replace(spec, methods=served)

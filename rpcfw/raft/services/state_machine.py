@@ -170,9 +170,8 @@ class ServiceMachine:
         self._tags, self._normalized = dict[str, int](), set[str]()
         for name, codec in self.commands.items():
             types = [*nested_types(codec.spec.result)]
-            is_untyped = any(
-                each in types for each in (Any, object, dict, list, tuple)
-            )  # it may show the state's fields
+            # An untyped result may show the state's fields.
+            is_untyped = any(each in types for each in (Any, object, dict, list, tuple))
             version = (
                 description_of(codec.spec.result),
                 is_untyped and sorted(self.attributes.origins.items()),
@@ -226,9 +225,8 @@ class ServiceMachine:
         # Only the leader looks up evicted keys. It passes on its decision as an age, which rpcfw 0.3 also obeys.
         if self.is_duplicate(key, age_s):
             age_s = math.inf
-        elif (
-            key
-        ):  # too late only if an entry that is still in flight, which may be a duplicate, is evicted first
+        elif key:
+            # Too late only if an entry that is still in flight, which may be a duplicate, is evicted first.
             age_s = time - self.time - _CLOCK_SKEW_S - _STEP_S / 2
         return HEADER.pack(FORMAT, time, seed) + _encode((name, arguments, key, age_s, defaulted))
 

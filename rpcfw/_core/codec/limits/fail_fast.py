@@ -156,9 +156,8 @@ class _Copy:
         if all("config" in each for each in shared) or all(each == configs[0] for each in configs):
             self.is_possible = self.is_complete = True
             self._schema = self._copied(schema, self._config or {})
-            if any(
-                part["type"] == "definition-ref" for part in nested_schemas(shared)
-            ):  # it may be recursive
+            # It may be recursive.
+            if any(part["type"] == "definition-ref" for part in nested_schemas(shared)):
                 self.most_missing *= _MAX_NESTED_RECORDS
 
     def build(self) -> Any:

@@ -77,9 +77,8 @@ def checking_copies(declared: Any, parse: Callable[[bytes], Any]) -> Callable[[b
 
     def prices(message: Any, data: bytes) -> Iterator[int]:
         yield from model.prices(message, lambda row: _copy_price(json.dumps(row).encode()))
-        if _recount(message) != _counts(
-            _structure(data)
-        ):  # pydantic validates the values that a repeated key hides
+        # pydantic validates the values that a repeated key hides.
+        if _recount(message) != _counts(_structure(data)):
             yield copies * max(0, _copy_price(data) - _copy_price(msgspec.json.encode(message)))
 
     def parse_checked(data: bytes) -> Any:

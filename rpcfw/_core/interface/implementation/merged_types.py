@@ -61,9 +61,8 @@ def merged_type(declared: Any, own: Any, report: Callable[[str], None], depth: i
         if _source(note) and _overlaps(note, known) and _source(note) not in map(_source, known):
             added.append(copy.copy(note))
             added[-1].metadata = []
-    if len(members) == 1 and (
-        inner in (Any, object) or (inner, other) == (int, float)
-    ):  # msgspec would reject it
+    # msgspec would reject it.
+    if len(members) == 1 and (inner in (Any, object) or (inner, other) == (int, float)):
         cls = int if inner is int else _without_items(other)
         added = [_SecondCheck(cls, note) if type(note).__module__ == "msgspec" else note for note in added]
     merged = inner

@@ -148,9 +148,8 @@ class GrpcConnection(PooledConnection):
         spec, session = call.method, self.session
         codec, common = self._methods.get(spec) or self._bind(spec)
         headers = [*common]
-        if (
-            call.deadline != math.inf or spec.timeout_s
-        ):  # without the header, the server uses the method's timeout
+        # Without the header, the server uses the method's timeout.
+        if call.deadline != math.inf or spec.timeout_s:
             if call.deadline <= now:
                 raise deadline_passed(call)
             headers.insert(4, timeout_header(call.deadline - now))  # directly after the pseudo-headers

@@ -159,9 +159,8 @@ class GrpcCall(ExchangeContext, eq=False):
             and dialect.is_framed
         ):
             message = body[5:]  # one uncompressed message
-        elif (
-            self.upload is not None and not body
-        ):  # no other arguments, or the stream ended without a message
+        elif self.upload is not None and not body:
+            # No other arguments, or the stream ended without a message.
             message = b"{}" if dialect.is_json else b""
         else:
             self.rest = None

@@ -128,9 +128,8 @@ class SharedPath:
                     body = decompress(body, self._call.dispatcher.settings.max_message_bytes)
                 members = _members(parameters[0].name, message)
                 wrapped, *fields = msgspec.structs.astuple(members.decode(body))
-                if (
-                    wrapped and parameters[0].name in message.fields_by_name
-                ):  # the route would drop other fields
+                # The route would drop other fields.
+                if wrapped and parameters[0].name in message.fields_by_name:
                     is_message = re.match(rb"{\s*}", wrapped) or (
                         re.match(rb"{", wrapped) and any(msgspec.structs.astuple(members.decode(wrapped)))
                     )

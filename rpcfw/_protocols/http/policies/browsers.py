@@ -130,10 +130,8 @@ def _checked(values: Sequence[str], name: str, pattern: re.Pattern[str], example
 
 def check_untyped_body(exchange: Exchange) -> None:
     """Raise HttpError if a route that ignores Content-Type gets a request that would be forged if it were a form."""
-    is_open = (
-        "access-control-allow-origin",
-        "*",
-    ) in exchange.extra_headers  # otherwise, `allows` has checked it
+    # Otherwise, `allows` has checked it.
+    is_open = ("access-control-allow-origin", "*") in exchange.extra_headers
     if is_open and _is_forged(exchange, exchange.headers.get("origin", "null").lower(), True, as_form=True):
         raise HttpError(
             403, "a cross-site request with credentials requires 'Content-Type: application/json'"

@@ -216,9 +216,8 @@ def _responses(operation: Operation, schemas: Schemas, hook: ErrorFormat | None)
     responses = {str(status): _result(operation, status, schemas, hook) for status in statuses}
     errors = _errors(operation.method, schemas, hook)
     for status, response in responses.items():
-        if error := errors.pop(status, None) or errors.get(
-            f"{status[0]}XX"
-        ):  # an error can have this status too
+        # An error can have this status too.
+        if error := errors.pop(status, None) or errors.get(f"{status[0]}XX"):
             bodies = [
                 each["content"][JSON]["schema"] for each in (response, error) if JSON in each["content"]
             ]
@@ -230,9 +229,8 @@ def _responses(operation: Operation, schemas: Schemas, hook: ErrorFormat | None)
 
 def _result(operation: Operation, status: int, schemas: Schemas, hook: ErrorFormat | None) -> Json:
     method, results = operation.method, members_of(operation.method.result)
-    if status in WITHOUT_BODY or (
-        300 <= status <= 399 and bare(method.result) not in results
-    ):  # it can be None
+    # A redirect has no body if the result can be None.
+    if status in WITHOUT_BODY or (300 <= status <= 399 and bare(method.result) not in results):
         return {"description": "The call succeeded."}
     if media_type := operation.media_type.partition(";")[0].strip():
         if media_type.startswith("text/"):

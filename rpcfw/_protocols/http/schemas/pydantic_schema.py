@@ -32,9 +32,8 @@ def pydantic_schema(
         def is_instance_schema(self, schema: Any) -> JsonSchemaValue:
             if not custom_of(schema["cls"]):
                 return {}
-            classes.append(
-                schema["cls"]
-            )  # described later, because pydantic rejects references that it did not create
+            # Described later, because pydantic rejects references that it did not create.
+            classes.append(schema["cls"])
             return {_CUSTOM: len(classes) - 1}
 
         def ser_schema(self, schema: Any) -> JsonSchemaValue | None:

@@ -112,9 +112,8 @@ def _status_response(hook: Any, default: Response, error: Exception, spec: Metho
         return cast("Response", own)
     status, shown = default[0], msgspec.json.decode(default[2])
     if type(error) is RpcError and error.code is Code.UNKNOWN and not error.message.endswith(UNDECLARED):
-        shown = msgspec.json.decode(
-            error_response(error, dev=True)[2]
-        )  # only undeclared exceptions are hidden
+        # Only undeclared exceptions are hidden.
+        shown = msgspec.json.decode(error_response(error, dev=True)[2])
     code, plain = Code.UNKNOWN if isinstance(error, UnsafeToRetry) else Code[shown["code"]], shown["details"]
     if isinstance(error, HttpError) and status in (404, 405):
         code, status = (Code.NOT_FOUND, 404) if status == 404 else (code, 501)
