@@ -377,7 +377,8 @@ class ServiceMachine:
 
     def load(self, state: bytes) -> None:
         """Restore a snapshot. Attributes that it does not contain get their initial values."""
-        install, _ = self._prepared.pop(id(state), None) or self._decode(state)
+        prepared = self._prepared.pop(id(state), None)
+        install, _ = prepared or self._decode(state)
         install()
         self.on_load()
 
