@@ -28,7 +28,6 @@ from rpcfw._core.metadata import pack_metadata
 from rpcfw._core.method_codec import codec_of
 from rpcfw._core.response_changes import record_change
 from rpcfw._core.results import INSPECTED, context_of, detach, encode_early
-from rpcfw._core.snapshot import Found
 from rpcfw._core.text.logs import get_logger
 from rpcfw._server.dependencies import guard_handler
 from rpcfw._server.executors import Executors
@@ -150,10 +149,7 @@ class Participant:
                 result = await handler(msgspec.structs.replace(call, arguments=decode(arguments)))
                 if flush := getattr(connection, "flush", None):  # a returned row needs its ID and defaults
                     await flush()
-            rows: Found = []
-            result = detach(call, result, rows)
-            if rows and (load_expired := getattr(connection, "load_expired", None)):
-                await load_expired()
+            result = detach(call, result)
             stored = _encode_result(method, result)
             if is_inbox and exchange is not None and exchange.prepared_reply is not INSPECTED:
                 encode_early(call, result)  # nothing would undo a message whose result cannot be sent

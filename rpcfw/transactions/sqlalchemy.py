@@ -411,16 +411,6 @@ class _Connection:
         if self._session is not None:
             await self._session.flush()
 
-    async def load_expired(self) -> None:
-        """Read the columns that the database has computed, such as `onupdate`, because an encoder cannot await."""
-        if (session := self._session) is None:
-            return
-        for row in [*session.identity_map.values()]:
-            state = sqlalchemy.inspect(row)
-            if names := state.expired_attributes.intersection(state.mapper.column_attrs.keys()):
-                with contextlib.suppress(sqlalchemy.exc.InvalidRequestError):  # a statement has deleted it
-                    await session.refresh(row, names)
-
     def committing_session(self) -> AsyncSession | None:
         """Return a session whose `commit` is durable. After a rollback or a failed commit, it commits nothing."""
 

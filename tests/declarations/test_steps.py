@@ -485,6 +485,7 @@ async def test_the_stored_result_of_an_unflushed_row_has_its_generated_values(tr
 
 class CartRow(Base):
     __tablename__ = "carts"
+    __mapper_args__ = {"eager_defaults": True}  # noqa: RUF012
     id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
     state: orm.Mapped[str]
     changes: orm.Mapped[int] = orm.mapped_column(default=0, onupdate=sqlalchemy.text("changes + 1"))
@@ -512,16 +513,13 @@ async def test_a_returned_row_has_the_values_that_its_update_computed(transactio
 
         @tx.inbox()
         async def ship(self, db=rpcfw.Depends(tx.session)) -> list[Cart]:
-            self.deleted = await db.get(CartRow, 2)  # it stays in the session, but cannot be loaded again
-            db.expire(self.deleted)
-            await db.execute(sqlalchemy.text("DELETE FROM carts WHERE id = 2"))
             return [await change(db, "shipped")]
 
     stub = transactions.stub(Carts)
     async with transactions.serve(Carts()):
         async with transactions.begin() as db:
             await db.run_sync(lambda session: Base.metadata.create_all(session.connection()))
-            db.add_all([CartRow(id=1, state="new"), CartRow(id=2, state="new")])
+            db.add(CartRow(id=1, state="new"))
         async with transactions.saga():
             assert await stub.pay() == Cart(state="paid", changes=1)
         ship = stub.with_options(metadata={"message-id": "1"}).ship
