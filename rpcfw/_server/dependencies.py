@@ -139,7 +139,7 @@ class _Dependencies(CallScope):
             value, provider = await self.provide(plan), plan.dependency.provider
             while type(value) is CoroutineType or isinstance(value, asyncio.Future):
                 value = await value
-            if value is False or (plan.tests(value, plan.key in _overrides) and not value):
+            if plan.rejects(value, plan.key in _overrides):
                 raise RpcError(Code.PERMISSION_DENIED, f"{self.call.method.path}: permission denied")
             is_function = inspect.isroutine(value) or isinstance(value, functools.partial)
             if is_function or (isinstance(provider, type) and callable(value)):

@@ -50,7 +50,7 @@ class _CheckedGuard(Guard):
 def guard(provider: Provider, /, *providers: Provider) -> Marker:
     """Run dependencies before a remote method, without passing their values to it.
 
-    To reject the call, a guard raises an error or returns False.
+    To reject the call, a guard raises an error or returns a false value other than None.
 
     To guard all methods of a class, place this decorator below ``@rpcfw.service``. Subclasses and overrides keep the
     guards of their bases. The guards of classes run first, then those of the method, and then its other dependencies.

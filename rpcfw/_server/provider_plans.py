@@ -8,7 +8,6 @@ import dataclasses
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Hashable
-from numbers import Number
 from types import AsyncGeneratorType, FunctionType, GeneratorType, MethodType
 from typing import Any, Final
 
@@ -37,7 +36,6 @@ from rpcfw._core.interface.markers import (
     markers_of,
     unconsumed,
 )
-from rpcfw._core.principal import Principal
 from rpcfw.errors import InterfaceError
 
 DECORATED: Final[Any] = (contextlib.ContextDecorator, contextlib.AsyncContextDecorator)
@@ -46,8 +44,6 @@ _MAX_CLASSES: Final = 64
 _BOOLEANS: Final = (bool, bool | None, "bool", "bool | None", "Optional[bool]")
 _AMBIGUOUS: Final = object()
 """The result of an unannotated guard that has `return True`, whose None could admit or reject."""
-_TESTED: Final = (str, bytes, list, tuple, set, frozenset, dict, Principal)
-"""Apart from numbers, the types whose false values make a guard without a return annotation reject the call."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -77,20 +73,16 @@ class Plan:
     result: Any = None
     start: Callable[[Call], Awaitable[Any]] | None = None
 
-    def tests(self, value: object, is_overridden: bool) -> bool:
-        """Return whether a guard rejects the call if this value is false."""
-        if self.result is _AMBIGUOUS and value is None and not is_overridden:
+    def rejects(self, value: object, is_overridden: bool) -> bool:
+        """Return whether a guard's result rejects the call. Every false value does, but None depends on the guard."""
+        if value is not None:
+            return not value
+        if self.result is _AMBIGUOUS and not is_overridden:
             raise InterfaceError(
                 f"the guard {name_of(self.dependency.provider)} returns True or None; declare it `-> bool` if None "
                 "rejects the call, or `-> None` if it only rejects by raising an error"
             )
-        if self.result is inspect.Signature.empty:  # numpy's booleans are not numbers
-            return (
-                type(value) in _TESTED
-                or isinstance(value, Number)
-                or type(value).__name__ in ("bool", "bool_")
-            )
-        return (self.result is _AMBIGUOUS or self.result in _BOOLEANS) and not is_overridden
+        return self.result in _BOOLEANS and not is_overridden
 
 
 def plan_provider(

@@ -2,8 +2,9 @@
 
 import asyncio
 import contextlib
+import enum
 import socket
-from collections import deque
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Sequence
 from decimal import Decimal
 from typing import Annotated, Any, Literal, NewType, Protocol
@@ -372,6 +373,22 @@ def is_large_or_has_rights(amount):
     return deque(range(amount))
 
 
+class Right(enum.Flag):
+    WRITE = 1
+
+
+def may_write(amount) -> Right:
+    return Right(amount > 0)
+
+
+def has_annotated_right(amount) -> np.bool_:
+    return has_any_right(amount)
+
+
+def has_tickets(amount):
+    return +Counter(day=amount)
+
+
 def only_raises(amount):
     def is_invalid():
         return amount < 0
@@ -389,6 +406,9 @@ def only_raises(amount):
         has_credit,
         has_any_right,
         is_large_or_has_rights,
+        may_write,
+        has_annotated_right,
+        has_tickets,
         only_raises,
         lambda amount: max(amount, 0),
         lambda amount: amount > 0 or None,
