@@ -249,6 +249,10 @@ class Participant:
                 return FOUND if row.state == _FINAL[action] else f"the step is already {row.state}"
             if row.busy_until > now_ms():
                 raise TimeoutError("the step was interrupted, and its timeout_s has not passed yet")
+            if action == COMPLETE and row.state == "running":  # a middleware has hidden its error
+                return (
+                    "the step did not succeed, but its transaction has committed; check its effects manually"
+                )
             if follow_up is not None and not follow_up.uses_session:
                 if action == UNDO:
                     await connection.execute(_FINISH, {"id": branch, "state": "undoing", "delete_at": None})

@@ -315,6 +315,35 @@ async def test_a_reservation_cannot_run_after_its_confirmation(transactions):
     assert ("has no record" in reply, payments.effects) == (True, [])
 
 
+async def test_an_external_reservation_that_has_failed_is_not_confirmed(transactions):
+    spent, branch = [], new_id()
+
+    class Declined(rpcfw.ServiceError): ...
+
+    @rpcfw.service
+    class Points:
+        @tx.reservation(external=True)
+        @rpcfw.method(raises=[Declined])
+        async def hold(self, points: int) -> None:
+            raise Declined
+
+        @tx.confirm(hold)
+        async def spend(self, points: int) -> None:
+            spent.append(points)
+
+        @tx.cancel(hold)
+        async def release(self) -> None: ...
+
+    async with transactions.serve(Points()) as server, rpcfw.connect(server.endpoint) as client:
+        points = client.stub(Points).with_options(
+            metadata={"saga-id": "1", "saga-step": f"reservation {branch}"}
+        )
+        with pytest.raises(Declined):
+            await points.hold(5)
+        reply = await client.stub(branches_of("Points")).act("1", branch, "Points/hold", "complete")
+    assert ("did not succeed" in reply, spent) == (True, [])
+
+
 async def test_the_wait_for_another_saga_ends_with_the_call(transactions):
     stub, bookings = transactions.stub(Bookings), Bookings()
     async with transactions.serve(bookings, middleware=[IdempotencyCache()]), asyncio.timeout(60):
