@@ -363,25 +363,63 @@ async def test_members_that_restart_together_adopt_the_newest_snapshot(cluster):
     assert (await cluster.view())[0] == 20
 
 
-@pytest.mark.parametrize("later_commands", [0, 3])  # they move the evidence from the votes to the log
-@pytest.mark.parametrize("size", [3, pytest.param(5, marks=pytest.mark.slow)])
-def test_a_newer_snapshot_does_not_replace_an_acknowledged_result(size, later_commands):
+async def outvote_the_last_member(cluster, command):
+    """Let the last member run a command with other code, and save the outcome before it learns that it is outvoted."""
+    *upgraded, last = range(len(cluster.urls))
+    await cluster.deploy(old := version())
+    await cluster.call("add", 1)
+    await cluster.deploy(version(price=20), *upgraded)
+    await cluster.deploy(old, last)
+    with mock.patch.object(Agreement, "_judge"):
+        await command()
+        await asyncio.sleep(0.01)
+        await cluster.hosts[last].call(cluster.servers.pop(last).close)
+
+
+QUICK = {(3, None, "state", "later commands"), (3, "attribute", "result", "crash")}
+
+
+@pytest.mark.parametrize(
+    ("size", "change", "differs", "ending"),
+    [
+        pytest.param(*case, marks=[] if case in QUICK else pytest.mark.long)
+        for case in itertools.product(
+            (3, 5), (None, "attribute", "field"), ("result", "state"), ("later commands", "crash", "stop")
+        )
+        if case[2] == "result" or case[3] == "later commands"  # otherwise, no member has evidence
+    ],
+)
+def test_the_snapshot_of_an_outvoted_member_does_not_replace_the_state(size, change, differs, ending):
     @simulated(size)
     async def play(cluster):
-        *upgraded, last = range(size)
-        await cluster.deploy(old := version())
-        await cluster.call("add", 1)
-        await cluster.deploy(new := version(price=20), *upgraded)
-        await cluster.deploy(old, last)
-        with mock.patch.object(Agreement, "_judge"):  # the last member saves its result before it is outvoted
-            assert await cluster.call("add", 8)
-            await cluster.hosts[last].call(cluster.servers[last].close)
-        for _ in range(later_commands):
+        command = functools.partial(cluster.call, "add", 10 if differs == "state" else 8)
+        await outvote_the_last_member(cluster, command)
+        cents = 21 if differs == "state" else 17
+        for _ in range(3 * (ending == "later commands")):  # they move the evidence from the votes to the log
             await asyncio.sleep(0.5)
             await cluster.call("add", 50)
-        await cluster.deploy(new, crash=True)
-        await asyncio.sleep(10)
+            cents += 100
+        fields = [("count", int, 1)] * (change == "field")
+        new = version(*fields, price=20, has_buyers=change == "attribute")
+        if ending == "stop":  # the outvoted member is then the first with the new code
+            await asyncio.gather(
+                *(cluster.hosts[at].call(cluster.servers.pop(at).close) for at in range(size - 1))
+            )
+            await cluster.deploy(new, size - 1)
+            await cluster.deploy(new, *range(size - 1))
+        else:
+            await cluster.deploy(new, crash=True)
+        await asyncio.sleep(7)
         assert not cluster.exits
-        assert (await cluster.view())[0] == 17 + 100 * later_commands
+        assert (await cluster.view())[0] == cents
 
     play()
+
+
+@simulated(3, options=raft.MemberOptions(compare_state_s=None))
+async def test_a_member_that_declines_the_newest_snapshot_adopts_the_next(cluster):
+    await outvote_the_last_member(cluster, functools.partial(cluster.call, "add", 8))
+    await cluster.hosts[1].call(cluster.servers.pop(1).close)
+    await cluster.deploy(version(price=30), crash=True)
+    await asyncio.sleep(7)
+    assert (await cluster.view())[0] == 17

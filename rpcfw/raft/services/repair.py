@@ -39,6 +39,7 @@ class Repair:
         self._due = asyncio.Event()
         self._repaired, roster.started_from = 0, machine.time
         self._unusable: dict[str, float] = {}  # when to ask again after a failed copy
+        self._declined: set[str] = set()  # the members whose state was disputed during the current decision
         self._started_at = machine.attributes.clock()
         self._application.repairs = self._repairs
         self._application.on_pause = self._on_pause
@@ -74,6 +75,7 @@ class Repair:
     async def _settle(self) -> None:
         application, loop = self._application, asyncio.get_running_loop()
         end = loop.time() + _GIVE_UP_S
+        self._declined.clear()
         while True:
             await self._roster.refresh()
             sources = [at for at in self._sources() if loop.time() >= self._unusable.get(at, 0)]
@@ -108,7 +110,7 @@ class Repair:
         ranked = sorted(peers, key=lambda at: (rank(peers[at]), at == self._driver.node.leader))
         if self._application.obstacle:
             return ranked
-        ranked = [at for at in ranked if peers[at].has_snapshot]
+        ranked = [at for at in ranked if peers[at].has_snapshot and at not in self._declined]
         if not (self._agreement.compares_state or own.is_settled or self._machine.applied):
             return ranked  # nothing would detect that the defaults have changed since the log began
         if better := [at for at in ranked if peers[at] in alike and rank(peers[at]) < rank(own)]:
@@ -139,9 +141,9 @@ class Repair:
             async with self._snapshots.pause(len(state)), self._machine.prepared(state) as unrecorded:
                 if index < application.applied:  # a snapshot arrived in the meantime
                     return False
-                # A member that stops saves without a vote.
-                if stored and self._agreement.disputes(unrecorded):
-                    raise ValueError("its snapshot has a result that differs from an acknowledged one")
+                # A member that stops saves without a vote, and may then have been outvoted.
+                if not application.obstacle and self._agreement.disputes(unrecorded):
+                    raise rpcfw.RpcError(rpcfw.Code.ABORTED, "its results differ from acknowledged ones")
                 if application.obstacle:
                     logger.warning(
                         "copying the state from %s, because %s",
@@ -151,7 +153,10 @@ class Repair:
                 self._repaired += isinstance(application.obstacle, Diverged)
                 application.adopt(index, state)
         except (rpcfw.RpcError, ValueError) as error:
-            if getattr(error, "code", None) is not rpcfw.Code.UNAVAILABLE:
+            if (code := getattr(error, "code", None)) is rpcfw.Code.ABORTED:
+                self._declined.add(address)
+                logger.info("declined the state of %s: %s", address, error)
+            elif code is not rpcfw.Code.UNAVAILABLE:
                 self._unusable[address] = asyncio.get_running_loop().time() + _UNUSABLE_S
                 logger.warning("failed to copy the state from %s: %s", address, error)
             return False
@@ -161,6 +166,7 @@ class Repair:
 
     async def send(self, index: int, stored: bool) -> AsyncIterator[bytes]:
         """Yield a log index of at least `index`, and then the pieces of the state after that entry."""
+        await self._check_replay(_REFRESH_S if stored else 0)
         if stored and self._driver.node.log.snapshot.index >= index:
             snapshot, state = await self._snapshots.latest()
             index = snapshot.index
@@ -169,6 +175,16 @@ class Repair:
         yield b"%d" % index
         async for piece in pieces_of(state):
             yield piece
+
+    async def _check_replay(self, wait_s: float) -> None:
+        """Raise `RpcError` if this member has diverged. After a start, its log may soon reveal that."""
+        application, node, loop = self._application, self._driver.node, asyncio.get_running_loop()
+        end = loop.time() + wait_s
+        while not isinstance(application.obstacle, Diverged):
+            if loop.time() >= end or (node.leader and node.log.term_at(application.applied) == node.term):
+                return
+            await asyncio.sleep(TICK_S)
+        raise rpcfw.RpcError(rpcfw.Code.ABORTED, "it has diverged")
 
     async def _current_state(self, index: int) -> tuple[int, bytes]:
         application = self._application
