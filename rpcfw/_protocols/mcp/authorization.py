@@ -113,7 +113,7 @@ class ProtectedResource:
                     missing = error
                 elif error.code is not Code.PERMISSION_DENIED:
                     raise
-            except (LookupError, TypeError, ValueError) as error:  # it may have read the arguments
+            except (LookupError, ValueError) as error:  # it may have read the arguments
                 warn_once(
                     f"MCP hides {tool.spec.path}, because an authenticator raised {type(error).__name__}; "
                     "it must accept a call without arguments"

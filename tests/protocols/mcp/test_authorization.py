@@ -197,21 +197,17 @@ async def test_credentials_for_one_service_only_list_its_tools():
         ]
 
 
-@pytest.mark.parametrize(
-    ("first", "error"),
-    [(lambda *arguments: arguments[0], "IndexError"), (lambda name, *_: name, "TypeError")],
-)
 @pytest.mark.parametrize("is_scoped", [False, True])
-async def test_an_authenticator_that_reads_arguments_does_not_break_the_list(is_scoped, first, error, caplog):
+async def test_an_authenticator_that_reads_arguments_does_not_break_the_list(is_scoped, caplog):
     def authenticate(call):
-        is_admin = call.method.name == "pay" and first(*call.arguments) == "ada"
+        is_admin = call.method.name == "pay" and call.arguments[0] == "ada"
         return Principal("ada", frozenset(["admin"] * is_admin))
 
     warn_once.cache_clear()
     check = only_for(Payroll, Login(authenticate)) if is_scoped else Login(authenticate)
     async with serving(Payroll(), http=Mcp(), middleware=[check]) as site:
         assert await listed(site, {}) == []
-    assert f"MCP hides Payroll/pay, because an authenticator raised {error}" in caplog.text
+    assert "MCP hides Payroll/pay, because an authenticator raised IndexError" in caplog.text
 
 
 async def test_scoped_middleware_reveals_no_tool():
