@@ -84,14 +84,19 @@ class Agreement:
         """Whether a voter has another checksum for an entry that no majority has confirmed yet."""
         return self._contradicted_at > self._ledger.confirmed
 
-    def disputes(self, other: Record) -> bool:
-        """Return whether this member's earlier votes, or the records in its log, contradict a snapshot's checksums."""
-        log = self._driver.node.log
-        requests = map(request_in, log.between(log.start_index + 1, log.last_index))
-        return self._votes.conflict(other.start, other.checksums) or any(
-            isinstance(each, Record) and conflict(other.start, other.checksums, each.start, each.checksums)
-            for each in requests
-        )
+    def disputes(self, index: int, other: Record) -> bool:
+        """Return whether this member's earlier votes or its log contradict the unrecorded checksums of a state.
+
+        The state follows entry `index`, so the records of those checksums come next in the log.
+        """
+        log, end = self._driver.node.log, other.start + len(other.checksums) // SIZE
+        for request in map(request_in, log.between(max(index, log.start_index) + 1, log.last_index)):
+            if isinstance(request, Record):
+                if request.start >= end:
+                    break
+                if conflict(other.start, other.checksums, request.start, request.checksums):
+                    return True
+        return self._votes.conflict(other.start, other.checksums)
 
     def request(self) -> None:
         """Start a comparison, although no reply waits for it."""

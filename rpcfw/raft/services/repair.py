@@ -142,7 +142,7 @@ class Repair:
                 if index < application.applied:  # a snapshot arrived in the meantime
                     return False
                 # A member that stops saves without a vote, and may then have been outvoted.
-                if not application.obstacle and self._agreement.disputes(unrecorded):
+                if not application.obstacle and self._agreement.disputes(index, unrecorded):
                     raise rpcfw.RpcError(rpcfw.Code.ABORTED, "its results differ from acknowledged ones")
                 if application.obstacle:
                     logger.warning(
