@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import functools
 import hashlib
 import re
 from collections.abc import Callable, Iterator, Sequence
@@ -290,13 +289,15 @@ class Participant:
         await self._run_guards(call)  # a recorded step is compensated, even if it was rejected
         if (found := await transact(self._store, record_intent)) is not None:
             return _stored_result(call.method, context, found)
-        end = functools.partial(
-            execute,
-            self._store,
-            "UPDATE rpcfw_steps SET state = :state, result = :result, busy_until = 0 "
-            "WHERE id = :id AND state IN ('running', 'done')",
-            id=context.key,
-        )
+
+        async def end(state: str, result: bytes | None) -> int:
+            """Store an attempt's outcome. A late failure must not replace the success of a retry."""
+            update = (
+                "UPDATE rpcfw_steps SET state = :state, result = :result, busy_until = 0 "
+                f"WHERE id = :id AND state IN ('running', '{state}')"
+            )
+            return await execute(self._store, update, id=context.key, state=state, result=result)
+
         crash_point("external step is to run")
         try:
             async with asyncio.timeout_at(deadline):

@@ -344,6 +344,45 @@ async def test_an_external_reservation_that_has_failed_is_not_confirmed(transact
     assert ("did not succeed" in reply, spent) == (True, [])
 
 
+async def test_a_late_failure_does_not_replace_the_success_of_a_retry(transactions):
+    spent, branch, has_begun, may_fail = [], new_id(), asyncio.Event(), asyncio.Event()
+
+    class Declined(rpcfw.ServiceError): ...
+
+    @rpcfw.service
+    class Points:
+        @tx.reservation(external=True)
+        @rpcfw.method(raises=[Declined])
+        async def hold(self) -> int:
+            if has_begun.is_set():
+                return 7
+            has_begun.set()
+            await may_fail.wait()
+            raise Declined
+
+        @tx.confirm(hold)
+        async def spend(self, result) -> None:
+            spent.append(result)
+
+        @tx.cancel(hold)
+        async def release(self) -> None: ...
+
+    async with transactions.serve(Points()) as server, rpcfw.connect(server.endpoint) as client:
+        points = client.stub(Points).with_options(
+            metadata={"saga-id": "1", "saga-step": f"reservation {branch}"}
+        )
+        first = asyncio.ensure_future(points.hold())
+        await has_begun.wait()
+        async with transactions.begin() as db:  # as if its `timeout_s` had passed
+            await db.execute(sqlalchemy.text("UPDATE rpcfw_steps SET busy_until = 0"))
+        assert await points.hold() == 7
+        may_fail.set()
+        with pytest.raises(Declined):
+            await first
+        await client.stub(branches_of("Points")).act("1", branch, "Points/hold", "complete")
+    assert spent == [7]
+
+
 async def test_the_wait_for_another_saga_ends_with_the_call(transactions):
     stub, bookings = transactions.stub(Bookings), Bookings()
     async with transactions.serve(bookings, middleware=[IdempotencyCache()]), asyncio.timeout(60):
