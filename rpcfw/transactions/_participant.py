@@ -290,13 +290,13 @@ class Participant:
         if (found := await transact(self._store, record_intent)) is not None:
             return _stored_result(call.method, context, found)
 
-        async def end(state: str, result: bytes | None) -> int:
-            """Store an attempt's outcome. A late failure must not replace the success of a retry."""
+        async def end(change: str = "", **values: Any) -> int:
+            """Record that this attempt is over. If it is late, `busy_until` belongs to a retry."""
             update = (
-                "UPDATE rpcfw_steps SET state = :state, result = :result, busy_until = 0 "
-                f"WHERE id = :id AND state IN ('running', '{state}')"
+                f"UPDATE rpcfw_steps SET {change}busy_until = CASE busy_until WHEN :own THEN 0 ELSE busy_until END "
+                "WHERE id = :id AND state IN ('running', 'done')"
             )
-            return await execute(self._store, update, id=context.key, state=state, result=result)
+            return await execute(self._store, update, id=context.key, own=row["busy_until"], **values)
 
         crash_point("external step is to run")
         try:
@@ -305,10 +305,10 @@ class Participant:
                 result = detach(call, await handler(call))
         except Exception as error:  # after an undeclared error, a request may still be on its way
             if self.is_in_memory or isinstance(error, call.method.raises):
-                await end(state="running", result=None)
+                await end()
             raise
         crash_point("external step has run")
-        if not await end(state="done", result=_encode_result(call.method, result)):
+        if not await end("state = 'done', result = :result, ", result=_encode_result(call.method, result)):
             _logger.error(
                 "%r: %s finished after it was undone; check its effects", context.id, call.method.path
             )

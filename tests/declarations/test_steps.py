@@ -344,8 +344,10 @@ async def test_an_external_reservation_that_has_failed_is_not_confirmed(transact
     assert ("did not succeed" in reply, spent) == (True, [])
 
 
-async def test_a_late_failure_does_not_replace_the_success_of_a_retry(transactions):
-    spent, branch, has_begun, may_fail = [], new_id(), asyncio.Event(), asyncio.Event()
+@pytest.mark.parametrize("order", ["first ends first", "retry ends first"])
+@pytest.mark.parametrize("first_succeeds", [False, True])
+async def test_a_late_attempt_does_not_affect_its_retry(transactions, first_succeeds, order):
+    spent, branch, attempts = [], new_id(), asyncio.Queue()
 
     class Declined(rpcfw.ServiceError): ...
 
@@ -354,11 +356,10 @@ async def test_a_late_failure_does_not_replace_the_success_of_a_retry(transactio
         @tx.reservation(external=True)
         @rpcfw.method(raises=[Declined])
         async def hold(self) -> int:
-            if has_begun.is_set():
-                return 7
-            has_begun.set()
-            await may_fail.wait()
-            raise Declined
+            attempts.put_nowait(succeeds := asyncio.get_running_loop().create_future())
+            if not await succeeds:
+                raise Declined
+            return 7
 
         @tx.confirm(hold)
         async def spend(self, result) -> None:
@@ -371,15 +372,19 @@ async def test_a_late_failure_does_not_replace_the_success_of_a_retry(transactio
         points = client.stub(Points).with_options(
             metadata={"saga-id": "1", "saga-step": f"reservation {branch}"}
         )
-        first = asyncio.ensure_future(points.hold())
-        await has_begun.wait()
+        act = client.stub(branches_of("Points")).act
+        first = asyncio.ensure_future(points.hold()), await attempts.get(), first_succeeds
         async with transactions.begin() as db:  # as if its `timeout_s` had passed
             await db.execute(sqlalchemy.text("UPDATE rpcfw_steps SET busy_until = 0"))
-        assert await points.hold() == 7
-        may_fail.set()
-        with pytest.raises(Declined):
-            await first
-        await client.stub(branches_of("Points")).act("1", branch, "Points/hold", "complete")
+        await asyncio.sleep(0.05)  # the attempts need different deadlines, even with the clock of Windows
+        retry = asyncio.ensure_future(points.hold()), await attempts.get(), True
+        for call, outcome, succeeds in (first, retry) if order == "first ends first" else (retry, first):
+            if not retry[0].done():
+                with pytest.raises(rpcfw.RpcError, match="its timeout_s has not passed"):
+                    await act("1", branch, "Points/hold", "undo")
+            outcome.set_result(succeeds)
+            await asyncio.gather(call, return_exceptions=True)
+        await act("1", branch, "Points/hold", "complete")
     assert spent == [7]
 
 
