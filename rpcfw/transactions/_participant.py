@@ -274,16 +274,20 @@ class Participant:
     ) -> Any:
         deadline = asyncio.get_running_loop().time() + step.timeout_s
         row["busy_until"] = now_ms(step.timeout_s)
+        written: int | None = None  # the transaction runs again if the reply to its commit is lost
 
         async def record_intent(connection: Connection) -> _Row | None:
-            found = await self._claim(connection, row)
-            if found is None or found.state != "running":
-                return found
-            if found.busy_until > now_ms() and found.busy_until != row["busy_until"]:
-                raise RpcError(
-                    Code.UNAVAILABLE, f"an earlier attempt of {call.method.path} may still be running"
+            nonlocal written
+            if (found := await self._claim(connection, row)) is not None:
+                if found.state != "running":
+                    return found
+                if found.busy_until > now_ms() and found.busy_until != written:
+                    problem = f"an earlier attempt of {call.method.path} may still be running"
+                    raise RpcError(Code.UNAVAILABLE, problem)
+                await connection.execute(
+                    "UPDATE rpcfw_steps SET busy_until = :busy_until WHERE id = :id", row
                 )
-            await connection.execute("UPDATE rpcfw_steps SET busy_until = :busy_until WHERE id = :id", row)
+            written = row["busy_until"]
             return None
 
         await self._run_guards(call)  # a recorded step is compensated, even if it was rejected

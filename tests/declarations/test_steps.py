@@ -19,7 +19,7 @@ from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore, only_for
 from rpcfw.transactions._branches import branches_of
-from rpcfw.transactions._store import new_id
+from rpcfw.transactions._store import new_id, now_ms
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
 
 
@@ -386,6 +386,32 @@ async def test_a_late_attempt_does_not_affect_its_retry(transactions, first_succ
             await asyncio.gather(call, return_exceptions=True)
         await act("1", branch, "Points/hold", "complete")
     assert spent == [7]
+
+
+async def test_attempts_that_begin_in_the_same_millisecond_do_not_both_run(transactions, monkeypatch):
+    runs, has_begun, may_end, now = [], asyncio.Event(), asyncio.Event(), now_ms()
+    monkeypatch.setattr("rpcfw.transactions._participant.now_ms", lambda s=0: now + int(s * 1000))
+
+    @rpcfw.service
+    class Cards:
+        @tx.step(external=True)
+        async def charge(self) -> None:
+            runs.append("charge")
+            if not has_begun.is_set():
+                has_begun.set()
+                await may_end.wait()
+
+        @tx.compensate(charge)
+        async def refund(self) -> None: ...
+
+    async with transactions.serve(Cards()) as server, rpcfw.connect(server.endpoint) as client:
+        cards = client.stub(Cards).with_options(metadata={"saga-id": "1", "saga-step": f"step {new_id()}"})
+        first = asyncio.ensure_future(cards.charge())
+        await has_begun.wait()
+        (second,) = await asyncio.gather(cards.charge(), return_exceptions=True)
+        may_end.set()
+        await first
+    assert (runs, "may still be running" in str(second)) == (["charge"], True)
 
 
 async def test_the_wait_for_another_saga_ends_with_the_call(transactions):
