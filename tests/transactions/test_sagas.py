@@ -17,6 +17,7 @@ import rpcfw
 from rpcfw import transactions as tx
 from rpcfw.auth import BearerToken, Login, StaticTokens, refused
 from rpcfw.telemetry import PrometheusMetrics
+from rpcfw.transactions._store import execute
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore, metadata
 from tests.transactions.shop import SESSION, App, Declined, Order, Shop, add, eventually, raising
 
@@ -155,15 +156,16 @@ async def test_tables_match_the_metadata_for_alembic(app):
 
 
 async def test_another_instance_takes_over_after_a_lease_expires(url, tmp_path):
-    async with App(url, tmp_path) as app, tx.Transactions("shop", SqlAlchemyStore(url), lease_s=1) as other:
+    store = SqlAlchemyStore(url)
+    async with App(url, tmp_path) as app, tx.Transactions("shop", store, lease_s=1) as other:
         other.stub(Shop, app.address)
         with pytest.raises(tx.Aborted):
             async with app.saga(timeout_s=120) as id:
                 await app.stub.pay(ORDER)
 
                 async def is_undone():  # the first instance appears frozen
-                    async with other.begin() as db:
-                        await db.execute(text("UPDATE rpcfw_instances SET expires_at = 0"))
+                    # The update can deadlock with the takeover, and `execute` then repeats it.
+                    await execute(store, "UPDATE rpcfw_instances SET expires_at = 0")
                     return (await other.status(id)).is_finished
 
                 await eventually(is_undone)
