@@ -70,6 +70,16 @@ NO_RECORD = "the step has no record; it may have been pruned, so check its effec
 _logger = get_logger("rpcfw.transactions")
 _FINAL = {COMPLETE: "completed", UNDO: "undone"}
 _FINISH = "UPDATE rpcfw_steps SET state = :state, delete_at = :delete_at WHERE id = :id"
+_IS_OWN = "transaction_id = :transaction_id AND busy_until = :busy_until"
+"""Whether an external attempt still holds its row. When a release up to 0.3.0 takes over, only `busy_until` changes."""
+_TAKE_OVER = (
+    "UPDATE rpcfw_steps SET transaction_id = :transaction_id, busy_until = :busy_until "
+    f"WHERE id = :id AND (busy_until <= :now OR {_IS_OWN})"
+)
+_RELEASE = f"UPDATE rpcfw_steps SET transaction_id = :plain_id, busy_until = 0 WHERE id = :id AND {_IS_OWN}"
+_SUCCEED = (
+    "UPDATE rpcfw_steps SET state = 'done', result = :result WHERE id = :id AND state IN ('running', 'done')"
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -273,35 +283,30 @@ class Participant:
         self, call: Call, step: Step, handler: Handler, context: Context, row: dict[str, Any]
     ) -> Any:
         deadline = asyncio.get_running_loop().time() + step.timeout_s
+        plain_id = row["transaction_id"]
         row["busy_until"] = now_ms(step.timeout_s)
-        written: int | None = None  # the transaction runs again if the reply to its commit is lost
+        row["transaction_id"] = f"{plain_id[: MAX_NAME_CHARS - 33]} {new_id()}"  # identifies this attempt
 
         async def record_intent(connection: Connection) -> _Row | None:
-            nonlocal written
-            if (found := await self._claim(connection, row)) is not None:
-                if found.state != "running":
-                    return found
-                if found.busy_until > now_ms() and found.busy_until != written:
-                    problem = f"an earlier attempt of {call.method.path} may still be running"
-                    raise RpcError(Code.UNAVAILABLE, problem)
-                await connection.execute(
-                    "UPDATE rpcfw_steps SET busy_until = :busy_until WHERE id = :id", row
-                )
-            written = row["busy_until"]
+            found = await self._claim(connection, row)
+            if found is None or found.state != "running":
+                return found
+            if not await connection.execute(_TAKE_OVER, {**row, "now": now_ms()}):
+                problem = f"an earlier attempt of {call.method.path} may still be running"
+                raise RpcError(Code.UNAVAILABLE, problem)
             return None
+
+        async def release(connection: Connection) -> None:
+            await connection.execute(_RELEASE, {**row, "plain_id": plain_id})
+
+        async def record_result(connection: Connection) -> int:
+            is_open = await connection.execute(_SUCCEED, {"id": context.key, "result": stored})
+            await release(connection)
+            return is_open
 
         await self._run_guards(call)  # a recorded step is compensated, even if it was rejected
         if (found := await transact(self._store, record_intent)) is not None:
             return _stored_result(call.method, context, found)
-
-        async def end(change: str = "", **values: Any) -> int:
-            """Record that this attempt is over. If it is late, `busy_until` belongs to a retry."""
-            update = (
-                f"UPDATE rpcfw_steps SET {change}busy_until = CASE busy_until WHEN :own THEN 0 ELSE busy_until END "
-                "WHERE id = :id AND state IN ('running', 'done')"
-            )
-            return await execute(self._store, update, id=context.key, own=row["busy_until"], **values)
-
         crash_point("external step is to run")
         try:
             async with asyncio.timeout_at(deadline):
@@ -309,10 +314,11 @@ class Participant:
                 result = detach(call, await handler(call))
         except Exception as error:  # after an undeclared error, a request may still be on its way
             if self.is_in_memory or isinstance(error, call.method.raises):
-                await end()
+                await transact(self._store, release)
             raise
         crash_point("external step has run")
-        if not await end("state = 'done', result = :result, ", result=_encode_result(call.method, result)):
+        stored = _encode_result(call.method, result)
+        if not await transact(self._store, record_result):
             _logger.error(
                 "%r: %s finished after it was undone; check its effects", context.id, call.method.path
             )

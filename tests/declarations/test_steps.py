@@ -14,6 +14,7 @@ from sqlalchemy import orm
 
 import rpcfw
 from rpcfw import transactions as tx
+from rpcfw._core.call import serving
 from rpcfw.auth import BearerToken, Login, Principal, StaticTokens, public
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
@@ -376,7 +377,6 @@ async def test_a_late_attempt_does_not_affect_its_retry(transactions, first_succ
         first = asyncio.ensure_future(points.hold()), await attempts.get(), first_succeeds
         async with transactions.begin() as db:  # as if its `timeout_s` had passed
             await db.execute(sqlalchemy.text("UPDATE rpcfw_steps SET busy_until = 0"))
-        await asyncio.sleep(0.05)  # the attempts need different deadlines, even with the clock of Windows
         retry = asyncio.ensure_future(points.hold()), await attempts.get(), True
         for call, outcome, succeeds in (first, retry) if order == "first ends first" else (retry, first):
             if not retry[0].done():
@@ -412,6 +412,76 @@ async def test_attempts_that_begin_in_the_same_millisecond_do_not_both_run(trans
         may_end.set()
         await first
     assert (runs, "may still be running" in str(second)) == (["charge"], True)
+
+
+class Declined(rpcfw.ServiceError): ...
+
+
+@pytest.mark.parametrize("is_committed", [False, True], ids=["commit is lost", "reply is lost"])
+@pytest.mark.parametrize("failing", [1, 2], ids=["intent", "end"])
+async def test_a_repeated_commit_does_not_affect_a_simultaneous_attempt(
+    tmp_path, monkeypatch, failing, is_committed
+):
+    """The second attempt arrives while the first waits to repeat a commit. Both have the same deadline."""
+    has_failed, has_arrived, may_end = asyncio.Event(), asyncio.Event(), asyncio.Event()
+    commits, running, now, branch = itertools.count(1), [], now_ms(), new_id()
+    monkeypatch.setattr("rpcfw.transactions._participant.now_ms", lambda s=0: now + int(s * 1000))
+
+    class Store(SqlAlchemyStore):
+        def is_transient(self, error):
+            return isinstance(error, ConnectionResetError) or super().is_transient(error)
+
+        @contextlib.asynccontextmanager
+        async def transaction(self):
+            fails = attempt() == "first" and next(commits) == failing
+            with contextlib.suppress(ConnectionResetError):
+                async with super().transaction() as connection:
+                    yield connection
+                    if fails and not is_committed:
+                        raise ConnectionResetError
+            if fails:
+                has_failed.set()
+                await has_arrived.wait()
+                raise ConnectionResetError
+
+    def attempt():
+        return (call := serving()) and call.metadata.get("attempt")
+
+    @rpcfw.service
+    class Cards:
+        @tx.step(external=True)
+        @rpcfw.method(raises=[Declined])
+        async def charge(self) -> None:
+            if attempt() == "second":
+                running.append("second")
+                has_arrived.set()
+                await may_end.wait()
+            elif running:
+                running.append("first")
+            raise Declined
+
+        @tx.compensate(charge)
+        async def refund(self) -> None:
+            running.append("refund")
+
+    def charge(name):
+        metadata = {"saga-id": "1", "saga-step": f"step {branch}", "attempt": name}
+        call = client.stub(Cards).with_options(metadata=metadata).charge()
+        return asyncio.gather(call, return_exceptions=True)
+
+    transactions = tx.Transactions("test", Store(f"sqlite:///{tmp_path}/steps.db"))
+    async with transactions.serve(Cards()) as server, rpcfw.connect(server.endpoint) as client:
+        first = charge("first")
+        await has_failed.wait()
+        second = charge("second")
+        second.add_done_callback(lambda _: has_arrived.set())
+        await first
+        with contextlib.suppress(rpcfw.RpcError):
+            await client.stub(branches_of("Cards")).act("1", branch, "Cards/charge", "undo")
+        may_end.set()
+        await second
+    first_held_the_step = is_committed == (failing == 1)
+    assert running == (["refund"] if first_held_the_step else ["second"])
 
 
 async def test_the_wait_for_another_saga_ends_with_the_call(transactions):
