@@ -283,7 +283,8 @@ class Participant:
         self, call: Call, step: Step, handler: Handler, context: Context, row: dict[str, Any]
     ) -> Any:
         deadline = asyncio.get_running_loop().time() + step.timeout_s
-        plain_id = row["transaction_id"]
+        # MySQL cannot compare or update characters that the connection's charset lacks.
+        plain_id = context.id.encode("ascii", "backslashreplace").decode()[:MAX_NAME_CHARS]
         row["busy_until"] = now_ms(step.timeout_s)
         row["transaction_id"] = f"{plain_id[: MAX_NAME_CHARS - 33]} {new_id()}"  # identifies this attempt
 

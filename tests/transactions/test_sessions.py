@@ -360,3 +360,21 @@ async def test_savepoints_without_statements_do_not_end_the_block(url, tmp_path)
                         await add(db, int(line))
                 await db.commit()
         assert await app.value() == 103
+
+
+async def test_an_external_step_accepts_an_id_outside_the_charset_of_its_database(mariadb, tmp_path):
+    @rpcfw.service
+    class Cards:
+        @tx.step(external=True, timeout_s=5)
+        async def charge(self) -> int:
+            return 7
+
+        @tx.compensate(charge)
+        async def refund(self) -> None: ...
+
+    url = mariadb.new_url().replace("?socket=", "?unix_socket=") + "&charset=utf8"
+    shop = tx.Transactions("shop", SqlAlchemyStore(f"sqlite:///{tmp_path}/shop.db"))
+    async with tx.Transactions("cards", SqlAlchemyStore(url)).serve(Cards()) as server:
+        cards = shop.stub(Cards, server.endpoint)
+        async with shop, shop.saga(id="\N{SHOPPING TROLLEY}" * 200):
+            assert await cards.charge() == 7
