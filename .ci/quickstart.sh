@@ -10,7 +10,7 @@
 set -euo pipefail
 [ $# = 1 ] || { echo "usage: $0 WHEEL|SDIST|URL" >&2; exit 2; }
 page=$(cd "$(dirname "$0")/.." && pwd)/docs/quickstart.md
-python=$(python3 -c 'import sys; print(sys.executable)')
+python=$("${PYTHON:-python3}" -c 'import sys; print(sys.executable)')
 unset PYTHONPATH
 HANG_S=120
 
