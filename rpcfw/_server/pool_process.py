@@ -36,6 +36,7 @@ class PoolProcess(SpawnProcess):
     """A worker process that ignores SIGINT and SIGTERM. It exits when its parent exits or when `kill` is called."""
 
     _line_buffering = False
+    _calls: Any = None
 
     def start(self) -> None:
         """Start the process, blocking SIGINT and SIGTERM until it has installed its signal handlers."""
@@ -43,12 +44,14 @@ class PoolProcess(SpawnProcess):
         if sys.platform == "win32":
             super().start()
             return
+        calls = self._args[0]._reader  # type: ignore[attr-defined]
         resource_tracker.ensure_running()  # starting it later would unblock the signals
         before = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         try:
             super().start()
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        self._calls = calls
         # The sentinel is a pipe, which a forked child of the worker would keep open after the worker's death.
         with contextlib.suppress(AttributeError, OSError):  # only Linux has this function
             descriptor = os.pidfd_open(self.pid or 0)
@@ -82,6 +85,8 @@ class PoolProcess(SpawnProcess):
 
     def terminate(self) -> None:
         """Kill the process with SIGKILL, because it ignores SIGTERM and a broken pool waits for it to exit."""
+        if self._calls is not None:  # before Python 3.11.5, the pool would wait forever to write a large call
+            self._calls.close()
         self.kill()
 
 
