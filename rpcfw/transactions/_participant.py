@@ -283,8 +283,7 @@ class Participant:
         self, call: Call, step: Step, handler: Handler, context: Context, row: dict[str, Any]
     ) -> Any:
         deadline = asyncio.get_running_loop().time() + step.timeout_s
-        # MySQL cannot compare or update characters that the connection's charset lacks.
-        plain_id = context.id.encode("ascii", "backslashreplace").decode()[:MAX_NAME_CHARS]
+        plain_id = row["transaction_id"]
         row["busy_until"] = now_ms(step.timeout_s)
         row["transaction_id"] = f"{plain_id[: MAX_NAME_CHARS - 33]} {new_id()}"  # identifies this attempt
 
@@ -358,7 +357,8 @@ class Participant:
         return {
             "id": context.key,
             "format": FORMAT,
-            "transaction_id": context.id[:MAX_NAME_CHARS],
+            # Only ASCII is safe in every charset of a MySQL connection.
+            "transaction_id": context.id.encode("ascii", "backslashreplace").decode()[:MAX_NAME_CHARS],
             "state": state,
             "busy_until": 0,
             "delete_at": now_ms(self._keep_s * 1.05),

@@ -362,7 +362,10 @@ async def test_savepoints_without_statements_do_not_end_the_block(url, tmp_path)
         assert await app.value() == 103
 
 
-async def test_an_external_step_accepts_an_id_outside_the_charset_of_its_database(mariadb, tmp_path):
+@pytest.mark.parametrize("charset", ["utf8", "latin1"])
+async def test_a_saga_id_may_be_outside_the_charset_of_a_participant(mariadb, tmp_path, charset):
+    id, refunds = "\N{SHOPPING TROLLEY}" * 200, []
+
     @rpcfw.service
     class Cards:
         @tx.step(external=True, timeout_s=5)
@@ -370,11 +373,17 @@ async def test_an_external_step_accepts_an_id_outside_the_charset_of_its_databas
             return 7
 
         @tx.compensate(charge)
-        async def refund(self) -> None: ...
+        async def refund(self, result) -> None:
+            refunds.append(result)
 
-    url = mariadb.new_url().replace("?socket=", "?unix_socket=") + "&charset=utf8"
+    url = mariadb.new_url().replace("?socket=", "?unix_socket=") + f"&charset={charset}"
     shop = tx.Transactions("shop", SqlAlchemyStore(f"sqlite:///{tmp_path}/shop.db"))
     async with tx.Transactions("cards", SqlAlchemyStore(url)).serve(Cards()) as server:
         cards = shop.stub(Cards, server.endpoint)
-        async with shop, shop.saga(id="\N{SHOPPING TROLLEY}" * 200):
-            assert await cards.charge() == 7
+        async with shop, asyncio.timeout(30):
+            with pytest.raises(KeyError):
+                async with shop.saga(id=id):
+                    await cards.charge()
+                    raise KeyError
+            await shop.wait(id)
+    assert refunds == [7]
