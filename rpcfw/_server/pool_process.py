@@ -26,10 +26,13 @@ from multiprocessing.synchronize import Barrier
 from types import FrameType
 from typing import Any
 
+from rpcfw.transport.forks import close_on_fork
+
 _SIGNALS = (signal.SIGINT, getattr(signal, "SIGBREAK", signal.SIGTERM))  # Windows has Ctrl-Break instead
 _EXIT_S = 10.0
 """How long threads and exit hooks may delay the exit of a process after its pool has closed."""
 _shared: list[tuple[Barrier, Sequence[float]]] = []  # empty in a simulation
+_joining = threading.local()  # each pool has one thread that waits for its processes
 
 
 class PoolProcess(SpawnProcess):
@@ -83,6 +86,14 @@ class PoolProcess(SpawnProcess):
             after_in_child=_allow_termination,
         )
 
+    def join(self, timeout: float | None = None) -> None:
+        """Wait for the exit. If a process died with the queue's lock, the others never read the request to exit."""
+        if timeout is None:
+            deadline = vars(_joining).setdefault("deadline", time.monotonic() + _EXIT_S + 1)
+            super().join(max(deadline - time.monotonic(), 0))
+            self.kill()  # does nothing after an exit
+        super().join(timeout)
+
     def terminate(self) -> None:
         """Kill the process with SIGKILL, because it ignores SIGTERM and a broken pool waits for it to exit."""
         if self._calls is not None:  # before Python 3.11.5, the pool would wait forever to write a large call
@@ -103,6 +114,7 @@ def create_pool(size: int, deadlines: Sequence[float]) -> ProcessPoolExecutor:
     if sys.platform == "win32":  # its pipes are not file descriptors
         return pool
     internals: Any = pool
+    close_on_fork(internals._call_queue._reader)  # see `_isolate_children`
     reader, processes = internals._result_queue._reader, internals._processes
 
     def read(descriptor: int, count: int) -> bytes:

@@ -204,7 +204,7 @@ async def test_queued_calls_do_not_each_run_the_constructor():
 
 
 BROKEN_PIPES = """
-import asyncio, os, sys
+import asyncio, multiprocessing, os, signal, sys, time
 import rpcfw
 from tests.server.pooled import Work
 
@@ -222,13 +222,45 @@ async def main(folder, kind):
                 await asyncio.sleep(0.01)
             await server.close()
             await calls
+        if kind == "forked server":
+            helper = multiprocessing.get_context("fork").Process(target=time.sleep, args=[60], daemon=True)
+            [worker] = multiprocessing.active_children()
+            helper.start()
+            os.kill(worker.pid, signal.SIGSTOP)
+            calls = asyncio.gather(stub.fork(folder, bytes(1 << 20)), return_exceptions=True)
+            while not server.running:
+                await asyncio.sleep(0.01)
+            await asyncio.sleep(0.2)  # the pool begins to write the call
+            worker.kill()
+            await calls
+            await stub.touch(folder + "/used")
 
 asyncio.run(main(*sys.argv[1:]))
+"""
+STOPPED = """
+import os, signal
+from rpcfw._server import pool_process
+
+pool_process._EXIT_S = 0.5
+pool = pool_process.create_pool(2, ())
+for each in [pool.submit(pool_process.wait_for_pool) for _ in range(2)]:
+    each.result()
+workers = list(pool._processes.values())
+for each in workers:
+    os.kill(each.pid, signal.SIGSTOP)
+pool.shutdown()
+assert not any(each.is_alive() for each in workers)
 """
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["partial result", "forked child"])
+def test_a_closed_pool_kills_processes_that_cannot_read_the_request_to_exit():
+    """That happens if a process dies with the lock of the queue just as the pool closes."""
+    subprocess.run([sys.executable, "-c", STOPPED], cwd=Path(__file__).parents[2], timeout=40, check=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["partial result", "forked child", "forked server"])
 def test_the_pipes_of_a_killed_process_do_not_block_the_pool(kind, folder):
     command = [sys.executable, "-c", BROKEN_PIPES, folder, kind]
     subprocess.run(command, cwd=Path(__file__).parents[2], timeout=40, check=True)
