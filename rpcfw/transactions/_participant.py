@@ -357,8 +357,8 @@ class Participant:
         return {
             "id": context.key,
             "format": FORMAT,
-            # Only ASCII is safe in every charset of a MySQL connection.
-            "transaction_id": context.id.encode("ascii", "backslashreplace").decode()[:MAX_NAME_CHARS],
+            # Only ASCII is safe in every charset of a MySQL connection. A message's ID may be bytes.
+            "transaction_id": str(context.id).encode("ascii", "backslashreplace").decode()[:MAX_NAME_CHARS],
             "state": state,
             "busy_until": 0,
             "delete_at": now_ms(self._keep_s * 1.05),
