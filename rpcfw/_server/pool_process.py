@@ -88,7 +88,8 @@ class PoolProcess(SpawnProcess):
 
     def join(self, timeout: float | None = None) -> None:
         """Wait for the exit. If a process died with the queue's lock, the others never read the request to exit."""
-        if timeout is None:
+        is_pool_waiting = type(threading.current_thread()).__module__ == ProcessPoolExecutor.__module__
+        if timeout is None and is_pool_waiting:
             deadline = vars(_joining).setdefault("deadline", time.monotonic() + _EXIT_S + 1)
             super().join(max(deadline - time.monotonic(), 0))
             self.kill()  # does nothing after an exit
@@ -114,7 +115,8 @@ def create_pool(size: int, deadlines: Sequence[float]) -> ProcessPoolExecutor:
     if sys.platform == "win32":  # its pipes are not file descriptors
         return pool
     internals: Any = pool
-    close_on_fork(internals._call_queue._reader)  # see `_isolate_children`
+    if sys.platform == "linux":  # elsewhere, a later pipe may have the same identity
+        close_on_fork(internals._call_queue._reader)  # see `_isolate_children`
     reader, processes = internals._result_queue._reader, internals._processes
 
     def read(descriptor: int, count: int) -> bytes:

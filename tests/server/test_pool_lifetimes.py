@@ -238,7 +238,7 @@ async def main(folder, kind):
 asyncio.run(main(*sys.argv[1:]))
 """
 STOPPED = """
-import os, signal
+import os, signal, threading
 from rpcfw._server import pool_process
 
 pool_process._EXIT_S = 0.5
@@ -246,10 +246,13 @@ pool = pool_process.create_pool(2, ())
 for each in [pool.submit(pool_process.wait_for_pool) for _ in range(2)]:
     each.result()
 workers = list(pool._processes.values())
+threading.Thread(target=workers[0].join, daemon=True).start()  # only the pool's own wait has a limit
+workers[0].join(2.5)
+assert workers[0].is_alive()
 for each in workers:
     os.kill(each.pid, signal.SIGSTOP)
 pool.shutdown()
-assert not any(each.is_alive() for each in workers)
+assert not workers[1].is_alive()
 """
 
 
