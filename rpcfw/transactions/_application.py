@@ -257,8 +257,17 @@ class Transactions:
         check_function(sink, "sink", "a message", "a method of transactions.stub(...)")
         self._routes.setdefault(topic.name, []).append(Route(topic, sink))
 
-    async def is_new(self, session: Any, message_id: str, *, consumer: str = "") -> bool:
+    async def is_new(self, session: Any, message_id: str | bytes, *, consumer: str = "") -> bool:
         """Record a message from a broker in the session's transaction. Return False if it was already processed."""
+        if not isinstance(message_id, str | bytes | bytearray | memoryview):
+            raise TypeError(
+                f"message_id must be str or bytes, not {message_id!r}; pass the message's unique ID"
+            )
+        if not message_id:
+            raise ValueError(
+                f"message_id must not be empty, but is {message_id!r}; give each message a unique ID"
+            )
+        message_id = message_id if isinstance(message_id, str) else bytes(message_id)
         async with time_limit():
             connection = await getattr(self._store, "_join_tenant", self._store.join)(session)
             return await self._participant.claim_message(connection, f"{self.name}/{consumer}", message_id)

@@ -210,10 +210,18 @@ class Participant:
             *_, run_guards = self.steps[call.method.path]
             await run_guards(call)
 
-    async def claim_message(self, connection: Connection, consumer: str, id: str) -> bool:
+    async def claim_message(self, connection: Connection, consumer: str, id: str | bytes) -> bool:
         """Record that a message is being processed. Return False if that has already happened."""
-        row = self._new_row(_message_context(consumer, id), "done")
-        return bool(await connection.execute(insert(self._store, "rpcfw_steps", row), row))
+        forms = [id]
+        if isinstance(id, bytes):  # another client may return text, and 0.3.0 has only recorded the bytes
+            with contextlib.suppress(UnicodeDecodeError):
+                forms.insert(0, id.decode())
+        for form in forms:
+            context = Context(id if isinstance(id, str) else repr(id), _message_key(consumer, form))
+            row = self._new_row(context, "done")
+            if not await connection.execute(insert(self._store, "rpcfw_steps", row), row):
+                return False
+        return True
 
     async def act(self, call: Call, id: str, branch: str, path: str, action: str) -> str:
         """Complete or undo a step. Return FOUND, ABSENT, or the reason why that is impossible."""
@@ -329,7 +337,7 @@ class Participant:
         metadata, path = call.metadata, call.method.path
         if step.kind == "inbox":
             if isinstance(id := metadata.get(MESSAGE_KEY), str) and id:
-                return _message_context(path, id)
+                return Context(id, _message_key(path, id))
             problem = f"receives outbox messages; route a topic to it, or send the metadata {MESSAGE_KEY!r}"
         else:
             id, sent = metadata.get(TRANSACTION_KEY), metadata.get(STEP_KEY)
@@ -357,8 +365,8 @@ class Participant:
         return {
             "id": context.key,
             "format": FORMAT,
-            # Only ASCII is safe in every charset of a MySQL connection. A message's ID may be bytes.
-            "transaction_id": str(context.id).encode("ascii", "backslashreplace").decode()[:MAX_NAME_CHARS],
+            # Only ASCII is safe in every charset of a MySQL connection.
+            "transaction_id": context.id.encode("ascii", "backslashreplace").decode()[:MAX_NAME_CHARS],
             "state": state,
             "busy_until": 0,
             "delete_at": now_ms(self._keep_s * 1.05),
@@ -404,8 +412,8 @@ async def _seal(connection: Connection, change: str, id: str, state: str, **valu
         raise RuntimeError("the database rolled back, but the method did not raise; let the error propagate")
 
 
-def _message_context(consumer: str, id: str) -> Context:
-    return Context(id, hashlib.sha256(msgspec.msgpack.encode((consumer, id))).hexdigest())
+def _message_key(consumer: str, id: str | bytes) -> str:
+    return hashlib.sha256(msgspec.msgpack.encode((consumer, id))).hexdigest()
 
 
 def joined(encoded: Encoded) -> bytes:

@@ -484,12 +484,6 @@ async def test_a_repeated_commit_does_not_affect_a_simultaneous_attempt(
     assert running == (["refund"] if first_held_the_step else ["second"])
 
 
-async def test_a_message_id_may_be_bytes_as_from_redis(transactions):
-    async with transactions, transactions.begin() as db:
-        results = [await transactions.is_new(db, b"17-0", consumer="reports") for _ in range(2)]
-    assert results == [True, False]
-
-
 async def test_the_wait_for_another_saga_ends_with_the_call(transactions):
     stub, bookings = transactions.stub(Bookings), Bookings()
     async with transactions.serve(bookings, middleware=[IdempotencyCache()]), asyncio.timeout(60):

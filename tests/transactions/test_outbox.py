@@ -2,9 +2,13 @@
 
 import asyncio
 import contextlib
+import hashlib
+import itertools
 
+import msgspec
 import pytest
 from redis.asyncio import Redis
+from sqlalchemy import text
 
 import rpcfw
 from rpcfw import transactions as tx
@@ -94,6 +98,36 @@ async def test_is_new_commits_with_the_session(url, tmp_path):
         assert found == [True, True, False]
         with pytest.raises(ValueError, match="does not match the topic 'numbers'"):
             await send(app, "five")
+
+
+async def is_new(app, id):
+    async with app.transactions.begin() as db:
+        return await app.transactions.is_new(db, id, consumer="reports")
+
+
+async def test_a_message_id_is_the_same_as_text_and_as_bytes(url, tmp_path):
+    forms = [bytes.decode, bytes, bytearray, memoryview]
+    async with App(url, tmp_path) as app:
+        for number, pair in enumerate(itertools.product(forms, forms)):
+            assert [await is_new(app, form(f"é-{number}".encode())) for form in pair] == [True, False], pair
+        for binary in (b"\xff", b"\xfe", b"\0", b"\0\0"):
+            assert [await is_new(app, binary), await is_new(app, binary)] == [True, False], binary
+
+
+async def test_a_message_id_in_bytes_has_the_key_of_release_0_3(file, tmp_path):
+    async with App(file, tmp_path) as app:
+        key = hashlib.sha256(msgspec.msgpack.encode((f"{app.transactions.name}/reports", b"1-0"))).hexdigest()
+        assert await is_new(app, b"1-0")
+        async with app.transactions.begin() as db:
+            await db.execute(text("DELETE FROM rpcfw_steps WHERE id <> :key"), {"key": key})
+        assert not await is_new(app, b"1-0")
+
+
+async def test_a_missing_message_id_is_rejected(file, tmp_path):
+    async with App(file, tmp_path) as app:
+        for id, error in [(None, TypeError), (7, TypeError), ("", ValueError), (b"", ValueError)]:
+            with pytest.raises(error, match=f"message_id .*{id!r}"):
+                await is_new(app, id)
 
 
 @pytest.mark.integration
