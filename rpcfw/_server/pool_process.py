@@ -20,7 +20,7 @@ import time
 import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from multiprocessing import connection, resource_tracker
+from multiprocessing import connection, resource_tracker, util
 from multiprocessing.context import SpawnContext, SpawnProcess
 from multiprocessing.synchronize import Barrier
 from types import FrameType
@@ -89,7 +89,8 @@ class PoolProcess(SpawnProcess):
     def join(self, timeout: float | None = None) -> None:
         """Wait for the exit. If a process died with the queue's lock, the others never read the request to exit."""
         is_pool_waiting = type(threading.current_thread()).__module__ == ProcessPoolExecutor.__module__
-        if timeout is None and is_pool_waiting:
+        # Before Python 3.13, a child process waits for its children before it closes its pools.
+        if timeout is None and (is_pool_waiting or util.is_exiting()):
             deadline = vars(_joining).setdefault("deadline", time.monotonic() + _EXIT_S + 1)
             super().join(max(deadline - time.monotonic(), 0))
             self.kill()  # does nothing after an exit

@@ -228,9 +228,8 @@ async def main(folder, kind):
             helper.start()
             os.kill(worker.pid, signal.SIGSTOP)
             calls = asyncio.gather(stub.fork(folder, bytes(1 << 20)), return_exceptions=True)
-            while not server.running:
+            while not worker._calls.poll():  # until the pool has begun to write the call
                 await asyncio.sleep(0.01)
-            await asyncio.sleep(0.2)  # the pool begins to write the call
             worker.kill()
             await calls
             await stub.touch(folder + "/used")
@@ -254,6 +253,34 @@ for each in workers:
 pool.shutdown()
 assert not workers[1].is_alive()
 """
+IN_A_CHILD = """
+import asyncio, multiprocessing, sys
+import rpcfw
+from rpcfw._server import pool_process
+from tests.server.pooled import Work
+
+async def main():
+    server = await rpcfw.serve(Work(), limits=rpcfw.Limits(processes=1)).start()
+    async with rpcfw.connect(server.endpoint, timeout_s=60) as client:
+        await client.stub(Work).touch(sys.argv[1] + "/used")
+
+pool_process._EXIT_S = 0.5
+child = multiprocessing.get_context("fork").Process(target=lambda: asyncio.run(main()))
+child.start()
+child.join(30)
+code = child.exitcode
+child.kill()
+assert code == 0, code
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.posix("fork")
+def test_a_child_process_exits_without_closing_its_server(folder):
+    """Before Python 3.13, it waits for the pool's processes before it asks them to exit."""
+    subprocess.run(
+        [sys.executable, "-c", IN_A_CHILD, folder], cwd=Path(__file__).parents[2], timeout=60, check=True
+    )
 
 
 @pytest.mark.slow
