@@ -228,6 +228,7 @@ async def test_only_a_complete_form_is_accepted(path):
         assert (await trickle(site, path, body)).json() == "t a  6"
 
 
+@pytest.mark.slow
 async def test_a_field_after_a_streamed_file_is_an_error():
     async with serving(service := Forms()) as site:
         for path in ("/large", "/unread"):
