@@ -67,7 +67,9 @@ async def attempt(writer, number, typical_s):
 
 
 @pytest.mark.integration
-async def test_no_connection_leaks_and_no_call_is_partly_committed():
+@pytest.mark.long_cases
+@pytest.mark.parametrize("calls", [500, 2_500])
+async def test_no_connection_leaks_and_no_call_is_partly_committed(calls):
     async with contextlib.AsyncExitStack() as stack:
         database = stack.enter_context(owned(Postgresql()))
         await database.start()
@@ -77,7 +79,7 @@ async def test_no_connection_leaks_and_no_call_is_partly_committed():
             await connection.execute(text("CREATE TABLE steps (number integer)"))
         server = await stack.enter_async_context(rpcfw.serve(Writer(engine)))
         writer = (await stack.enter_async_context(rpcfw.connect(server.endpoint))).stub(Writer)
-        numbers, outcomes = iter(range(2_500)), {}
+        numbers, outcomes = iter(range(calls)), {}
 
         async def work():
             for number in numbers:

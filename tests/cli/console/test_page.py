@@ -128,23 +128,25 @@ async def test_a_token_with_punctuation_unlocks_the_page_from_its_url(page, tmp_
         assert await page.value("sessionStorage.token") == token
 
 
-async def test_1000_instances_can_be_paged_and_filtered_while_the_page_updates(page, tmp_path, sockets):
-    paths = [f"unix://{sockets}/{number}" for number in range(1000)]
+@pytest.mark.long_cases
+@pytest.mark.parametrize("count", [120, 1000])
+async def test_instances_can_be_paged_and_filtered_while_the_page_updates(page, tmp_path, sockets, count):
+    paths = [f"unix://{sockets}/{number}" for number in range(count)]
     served, missing = paths[::10], sorted(set(paths) - set(paths[::10]))
     async with (
         rpcfw.serve(Stock(), listen=served, observers=[Statistics(STATISTICS)]),
         console_at(listing(tmp_path, {"shop.Stock": served + missing}), tmp_path) as web,
     ):
         await page.open(f"{web.base_url}#/service/shop.Stock/")
-        await page.shows("100 of 1,000")
+        await page.shows(f"{len(served)} of {count:,}")
         await page.press("Enter", "main .row button:nth-child(2)")
-        await page.shows("51–100 of 1,000")  # noqa: RUF001  # a range
-        await page.type("[aria-label='Filter instances']", paths[999])
+        await page.shows(f"51–100 of {count:,}")  # noqa: RUF001  # a range
+        await page.type("[aria-label='Filter instances']", paths[-1])
         await page.until("$$('[aria-label=Instances] tbody tr').length === 1")
         await page.value("getSelection().selectAllChildren($('td code'))")
         listing(tmp_path, {"shop.Stock": served[1:] + missing})
-        await page.shows("99 of 999")
+        await page.shows(f"{len(served) - 1} of {count - 1}")
         assert (
             await page.value("[String(getSelection()), $('[aria-label$=instances]').value]")
-            == [paths[999]] * 2
+            == [paths[-1]] * 2
         )
