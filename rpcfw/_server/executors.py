@@ -61,6 +61,7 @@ class Executors:
         self._free_slots = list(range(len(self._deadlines)))
         self._slots = asyncio.Semaphore(len(self._free_slots))
         self._submitted: set[asyncio.Future[Any]] = set()
+        self._exiting: list[Any] = []
 
     def add_object(self, served: object) -> int:
         """Register a service instance whose methods run in worker processes, and return the key that identifies it."""
@@ -107,7 +108,7 @@ class Executors:
 
             if isinstance(self._deadlines, list):
                 self._deadlines = PoolContext().RawArray("d", self._deadlines)
-                at_exit(self.kill_if_busy)  # a script may end without closing its server
+                at_exit(self._end_processes)  # a script may end without closing its server
             self._processes = create_pool(self._sizes[1], self._deadlines)
         return self._processes
 
@@ -174,9 +175,7 @@ class Executors:
     def kill_processes(self) -> None:
         """Discard the process pool, without waiting for its work."""
         if (pool := self._processes) is not None:
-            # `kill_workers` requires Python 3.14.
-            running: dict[int, Any] = getattr(pool, "_processes", None) or {}
-            for process in list(running.values()):
+            for process in self._workers():  # `kill_workers` requires Python 3.14
                 process.kill()
             self.replace(pool)
 
@@ -190,9 +189,28 @@ class Executors:
         """Stop accepting work, and kill a busy process pool. Do not wait for running threads."""
         self._closed = True
         self.kill_if_busy()
+        self._exiting += self._workers()
         for executor in (self._threads, self._processes, *self._unreserved):
             if executor is not None:
                 executor.shutdown(wait=False, cancel_futures=True)
+
+    def are_processes_exiting(self) -> bool:
+        """Return whether a process of the closed pool is still running, for example in an exit hook."""
+        if not self._exiting:
+            return False
+        from rpcfw._server.pool_process import has_exited  # imported here, as few servers need it
+
+        self._exiting = [process for process in self._exiting if not has_exited(process)]
+        return bool(self._exiting)
+
+    def _workers(self) -> list[Any]:
+        running: dict[int, Any] = getattr(self._processes, "_processes", None) or {}
+        return list(running.values())
+
+    def _end_processes(self) -> None:
+        self.kill_if_busy()
+        if (pool := self._processes) is not None:
+            pool.shutdown()
 
     def _check_open(self) -> None:
         if self._closed:

@@ -89,8 +89,7 @@ class PoolProcess(SpawnProcess):
     def join(self, timeout: float | None = None) -> None:
         """Wait for the exit. If a process died with the queue's lock, the others never read the request to exit."""
         is_pool_waiting = type(threading.current_thread()).__module__ == ProcessPoolExecutor.__module__
-        # Before Python 3.13, a child process waits for its children before it closes its pools.
-        if timeout is None and (is_pool_waiting or util.is_exiting()):
+        if timeout is None and is_pool_waiting:
             deadline = vars(_joining).setdefault("deadline", time.monotonic() + _EXIT_S + 1)
             super().join(max(deadline - time.monotonic(), 0))
             self.kill()  # does nothing after an exit
@@ -160,6 +159,11 @@ def is_abandoned(slot: int) -> bool:
     return any(deadlines[slot] <= time.monotonic() for _, deadlines in _shared)
 
 
+def has_exited(process: SpawnProcess) -> bool:
+    """Return whether a process has exited. Unlike `is_alive`, this leaves its exit status to the pool's thread."""
+    return bool(connection.wait([process.sentinel], 0))
+
+
 def at_exit(method: Callable[[], None]) -> None:
     """Call a method, if its object still exists, before the interpreter waits for executors. `atexit` is too late."""
     reference, pid = weakref.WeakMethod(method), os.getpid()
@@ -169,6 +173,8 @@ def at_exit(method: Callable[[], None]) -> None:
             alive()
 
     threading._register_atexit(call)  # type: ignore[attr-defined]  # the hook that concurrent.futures uses
+    # Before Python 3.13, a child process first closes its queues, at priority 10, and waits for its own children.
+    util.Finalize(None, call, exitpriority=20)
 
 
 def _ignore(number: int, frame: FrameType | None) -> None:

@@ -1,6 +1,7 @@
 """Services that record when their work starts and ends. Pool processes import them from here."""
 
 import asyncio
+import atexit
 import os
 import signal
 import threading
@@ -105,6 +106,11 @@ class Work:
     @rpcfw.in_process
     def leave_thread(self, folder: str) -> None:
         threading.Thread(target=work, args=[folder]).start()
+
+    @rpcfw.in_process
+    def touch_at_exit(self, path: str) -> None:
+        atexit.register(Path(path).touch)
+        atexit.register(time.sleep, 0.3)  # noqa: TID251  # a slow hook, which runs first
 
 
 @rpcfw.service

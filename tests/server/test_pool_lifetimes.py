@@ -254,18 +254,24 @@ pool.shutdown()
 assert not workers[1].is_alive()
 """
 IN_A_CHILD = """
-import asyncio, multiprocessing, sys
+import asyncio, multiprocessing, os, sys
 import rpcfw
-from rpcfw._server import pool_process
 from tests.server.pooled import Work
 
-async def main():
-    server = await rpcfw.serve(Work(), limits=rpcfw.Limits(processes=1)).start()
+async def main(folder, ending):
+    server = await rpcfw.serve(Work(), limits=rpcfw.Limits(processes=1), grace_s=60).start()
     async with rpcfw.connect(server.endpoint, timeout_s=60) as client:
-        await client.stub(Work).touch(sys.argv[1] + "/used")
+        await client.stub(Work).touch_at_exit(folder + "/hook")
+        if ending == "busy":
+            call = asyncio.ensure_future(client.stub(Work).process(folder))
+            while not os.path.exists(folder + "/started"):
+                await asyncio.sleep(0.01)
+            call.cancel()
+    if ending == "drained":
+        await server.drain()
+        os._exit(0)  # like uvicorn, which raises SIGTERM again after the lifespan
 
-pool_process._EXIT_S = 0.5
-child = multiprocessing.get_context("fork").Process(target=lambda: asyncio.run(main()))
+child = multiprocessing.get_context("fork").Process(target=lambda: asyncio.run(main(*sys.argv[1:])))
 child.start()
 child.join(30)
 code = child.exitcode
@@ -276,11 +282,12 @@ assert code == 0, code
 
 @pytest.mark.slow
 @pytest.mark.posix("fork")
-def test_a_child_process_exits_without_closing_its_server(folder):
-    """Before Python 3.13, it waits for the pool's processes before it asks them to exit."""
-    subprocess.run(
-        [sys.executable, "-c", IN_A_CHILD, folder], cwd=Path(__file__).parents[2], timeout=60, check=True
-    )
+@pytest.mark.parametrize("ending", ["idle", "busy", "drained"])
+def test_a_child_process_exits_after_the_exit_hooks_of_its_idle_pool(ending, folder):
+    """Before Python 3.13, a child process waits for its own children before it closes its executors."""
+    command = [sys.executable, "-c", IN_A_CHILD, folder, ending]
+    subprocess.run(command, cwd=Path(__file__).parents[2], timeout=60, check=True)
+    assert (folder / "hook").exists() == (ending != "busy")
 
 
 @pytest.mark.slow
