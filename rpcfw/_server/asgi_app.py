@@ -48,6 +48,8 @@ class AsgiApp:
             raise
         finally:
             del self._running[loop]
+            if not server._drain.cut.is_set():  # uvicorn raises SIGTERM again, which would also end the pool
+                await server._executors.wait_for_exit()
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         """Handle an ASGI connection."""

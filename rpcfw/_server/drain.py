@@ -118,15 +118,6 @@ class Drain:
                 await self._executors.idle()
         await self._connections.wait_closed()
 
-    async def wait_for_processes(self, ends_at: float) -> None:
-        """Wait for the closed pool's processes to run their exit hooks. They would die with this process."""
-        if not self._executors.are_processes_exiting():
-            return
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(max(ends_at - asyncio.get_running_loop().time(), ENDING_S)):
-                while self._executors.are_processes_exiting() and not self.cut.is_set():  # noqa: ASYNC110  # there is no event
-                    await asyncio.sleep(0.01)
-
     async def _all_ended(self) -> None:
         await self._end_protocols("drain")
         while self._connections or self._dispatcher.is_busy:

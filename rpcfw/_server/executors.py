@@ -8,6 +8,7 @@ import itertools
 import os
 import sys
 import time
+import weakref
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import BrokenExecutor, Executor, ThreadPoolExecutor
 from typing import Any
@@ -61,7 +62,7 @@ class Executors:
         self._free_slots = list(range(len(self._deadlines)))
         self._slots = asyncio.Semaphore(len(self._free_slots))
         self._submitted: set[asyncio.Future[Any]] = set()
-        self._exiting: list[Any] = []
+        self._exiting: weakref.WeakSet[Any] = weakref.WeakSet()  # a process object keeps its pipes open
 
     def add_object(self, served: object) -> int:
         """Register a service instance whose methods run in worker processes, and return the key that identifies it."""
@@ -104,11 +105,12 @@ class Executors:
         if self._processes is None:
             self._check_open()
             # Imported here, as few servers need it.
-            from rpcfw._server.pool_process import PoolContext, at_exit, create_pool
+            from rpcfw._server.pool_process import PoolContext, at_child_exit, at_exit, create_pool
 
             if isinstance(self._deadlines, list):
                 self._deadlines = PoolContext().RawArray("d", self._deadlines)
-                at_exit(self._end_processes)  # a script may end without closing its server
+                at_exit(self.kill_if_busy)  # a script may end without closing its server
+                at_child_exit(self._end_processes)
             self._processes = create_pool(self._sizes[1], self._deadlines)
         return self._processes
 
@@ -189,19 +191,17 @@ class Executors:
         """Stop accepting work, and kill a busy process pool. Do not wait for running threads."""
         self._closed = True
         self.kill_if_busy()
-        self._exiting += self._workers()
+        self._exiting.update(self._workers())
         for executor in (self._threads, self._processes, *self._unreserved):
             if executor is not None:
                 executor.shutdown(wait=False, cancel_futures=True)
 
-    def are_processes_exiting(self) -> bool:
-        """Return whether a process of the closed pool is still running, for example in an exit hook."""
-        if not self._exiting:
-            return False
-        from rpcfw._server.pool_process import has_exited  # imported here, as few servers need it
+    async def wait_for_exit(self) -> None:
+        """Wait for the processes of the closed pool to run their exit hooks. The pool kills those that are late."""
+        if self._exiting:
+            from rpcfw._server.pool_process import wait_for_exit  # imported here, as few servers need it
 
-        self._exiting = [process for process in self._exiting if not has_exited(process)]
-        return bool(self._exiting)
+            await wait_for_exit([*self._exiting])
 
     def _workers(self) -> list[Any]:
         running: dict[int, Any] = getattr(self._processes, "_processes", None) or {}

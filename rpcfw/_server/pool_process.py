@@ -6,6 +6,7 @@ server then drains, and needs its workers until the last call has ended.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import faulthandler
 import functools
@@ -159,22 +160,36 @@ def is_abandoned(slot: int) -> bool:
     return any(deadlines[slot] <= time.monotonic() for _, deadlines in _shared)
 
 
-def has_exited(process: SpawnProcess) -> bool:
-    """Return whether a process has exited. Unlike `is_alive`, this leaves its exit status to the pool's thread."""
-    return bool(connection.wait([process.sentinel], 0))
+async def wait_for_exit(processes: Sequence[SpawnProcess]) -> None:
+    """Wait for the processes of a closed pool. Unlike `is_alive`, this leaves their status to the pool's thread."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_EXIT_S + 1):
+            for process in processes:
+                while not connection.wait([process.sentinel], 0):  # noqa: ASYNC110  # Windows has no `add_reader`
+                    await asyncio.sleep(0.01)
 
 
 def at_exit(method: Callable[[], None]) -> None:
     """Call a method, if its object still exists, before the interpreter waits for executors. `atexit` is too late."""
+    threading._register_atexit(_exit_hook(method))  # type: ignore[attr-defined]  # as in concurrent.futures
+
+
+def at_child_exit(method: Callable[[], None]) -> None:
+    """Call a method, if its object still exists, before multiprocessing closes its queues and waits for its children.
+
+    In a child process before Python 3.13, that happens before `at_exit`, and before executors are shut down.
+    """
+    util.Finalize(None, _exit_hook(method), exitpriority=20)  # queues have priority 10
+
+
+def _exit_hook(method: Callable[[], None]) -> Callable[[], None]:
     reference, pid = weakref.WeakMethod(method), os.getpid()
 
     def call() -> None:
         if (alive := reference()) is not None and os.getpid() == pid:  # a forked child inherits the hook
             alive()
 
-    threading._register_atexit(call)  # type: ignore[attr-defined]  # the hook that concurrent.futures uses
-    # Before Python 3.13, a child process first closes its queues, at priority 10, and waits for its own children.
-    util.Finalize(None, call, exitpriority=20)
+    return call
 
 
 def _ignore(number: int, frame: FrameType | None) -> None:

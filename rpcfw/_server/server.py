@@ -534,7 +534,6 @@ class Server:
             if self._lifespan is not None:
                 rest_s = 0.0 if self._drain.cut.is_set() else ends_at - asyncio.get_running_loop().time()
                 await self._lifespan.leave(max(rest_s, PATIENCE_S))
-            await self._drain.wait_for_processes(ends_at)
         finally:
             self._closed.set()
 

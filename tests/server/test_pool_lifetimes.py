@@ -254,12 +254,26 @@ pool.shutdown()
 assert not workers[1].is_alive()
 """
 IN_A_CHILD = """
-import asyncio, multiprocessing, os, sys
-import rpcfw
+import asyncio, contextlib, multiprocessing, os, sys
+import httpx, rpcfw, rpcfw.http
 from tests.server.pooled import Work
 
+@contextlib.asynccontextmanager
+async def failing():
+    yield
+    raise KeyError
+
+async def under_asgi(folder, lifespan):
+    app = rpcfw.http.asgi(Work(), limits=rpcfw.Limits(processes=1), grace_s=0.1, lifespan=lifespan)
+    with contextlib.suppress(KeyError):
+        async with app.lifespan(), httpx.AsyncClient(transport=httpx.ASGITransport(app)) as web:
+            await web.post("http://localhost/Work/touch_at_exit", json={"path": folder + "/hook"})
+    os._exit(0)  # like uvicorn, which raises SIGTERM again after the lifespan
+
 async def main(folder, ending):
-    server = await rpcfw.serve(Work(), limits=rpcfw.Limits(processes=1), grace_s=60).start()
+    if ending.startswith("ASGI"):
+        await under_asgi(folder, None if ending == "ASGI" else failing)
+    server = await rpcfw.serve(Work(), limits=rpcfw.Limits(processes=1)).start()
     async with rpcfw.connect(server.endpoint, timeout_s=60) as client:
         await client.stub(Work).touch_at_exit(folder + "/hook")
         if ending == "busy":
@@ -267,9 +281,6 @@ async def main(folder, ending):
             while not os.path.exists(folder + "/started"):
                 await asyncio.sleep(0.01)
             call.cancel()
-    if ending == "drained":
-        await server.drain()
-        os._exit(0)  # like uvicorn, which raises SIGTERM again after the lifespan
 
 child = multiprocessing.get_context("fork").Process(target=lambda: asyncio.run(main(*sys.argv[1:])))
 child.start()
@@ -282,7 +293,7 @@ assert code == 0, code
 
 @pytest.mark.slow
 @pytest.mark.posix("fork")
-@pytest.mark.parametrize("ending", ["idle", "busy", "drained"])
+@pytest.mark.parametrize("ending", ["idle", "busy", "ASGI", "ASGI with a failing lifespan"])
 def test_a_child_process_exits_after_the_exit_hooks_of_its_idle_pool(ending, folder):
     """Before Python 3.13, a child process waits for its own children before it closes its executors."""
     command = [sys.executable, "-c", IN_A_CHILD, folder, ending]
