@@ -105,12 +105,11 @@ class Executors:
         if self._processes is None:
             self._check_open()
             # Imported here, as few servers need it.
-            from rpcfw._server.pool_process import PoolContext, at_child_exit, at_exit, create_pool
+            from rpcfw._server.pool_process import PoolContext, at_exit, create_pool
 
             if isinstance(self._deadlines, list):
                 self._deadlines = PoolContext().RawArray("d", self._deadlines)
                 at_exit(self.kill_if_busy)  # a script may end without closing its server
-                at_child_exit(self._end_processes)
             self._processes = create_pool(self._sizes[1], self._deadlines)
         return self._processes
 
@@ -206,11 +205,6 @@ class Executors:
     def _workers(self) -> list[Any]:
         running: dict[int, Any] = getattr(self._processes, "_processes", None) or {}
         return list(running.values())
-
-    def _end_processes(self) -> None:
-        self.kill_if_busy()
-        if (pool := self._processes) is not None:
-            pool.shutdown()
 
     def _check_open(self) -> None:
         if self._closed:

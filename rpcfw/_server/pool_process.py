@@ -32,6 +32,9 @@ from rpcfw.transport.forks import close_on_fork
 _SIGNALS = (signal.SIGINT, getattr(signal, "SIGBREAK", signal.SIGTERM))  # Windows has Ctrl-Break instead
 _EXIT_S = 10.0
 """How long threads and exit hooks may delay the exit of a process after its pool has closed."""
+_EXIT_PRIORITY = 20
+"""Before Python 3.13, a multiprocessing child closes its queues, at priority 10, before it shuts down executors."""
+_managers: weakref.WeakKeyDictionary[Any, weakref.ref[_Pool]] = weakref.WeakKeyDictionary()
 _shared: list[tuple[Barrier, Sequence[float]]] = []  # empty in a simulation
 _joining = threading.local()  # each pool has one thread that waits for its processes
 
@@ -109,10 +112,19 @@ class PoolContext(SpawnContext):
     Process = PoolProcess
 
 
+class _Pool(ProcessPoolExecutor):
+    """Records its thread, which `shutdown(wait=False)` forgets and which may outlive the pool."""
+
+    def _start_executor_manager_thread(self) -> None:
+        super()._start_executor_manager_thread()
+        _managers[self._executor_manager_thread] = weakref.ref(self)
+
+
 def create_pool(size: int, deadlines: Sequence[float]) -> ProcessPoolExecutor:
     """Return a pool that also detects the death of a process that has sent only a part of its result."""
     context = PoolContext()
-    pool = ProcessPoolExecutor(size, context, join_pool, (context.Barrier(size), deadlines))
+    pool = _Pool(size, context, join_pool, (context.Barrier(size), deadlines))
+    util.Finalize(None, _end_pools, exitpriority=_EXIT_PRIORITY)
     if sys.platform == "win32":  # its pipes are not file descriptors
         return pool
     internals: Any = pool
@@ -171,25 +183,29 @@ async def wait_for_exit(processes: Sequence[SpawnProcess]) -> None:
 
 def at_exit(method: Callable[[], None]) -> None:
     """Call a method, if its object still exists, before the interpreter waits for executors. `atexit` is too late."""
-    threading._register_atexit(_exit_hook(method))  # type: ignore[attr-defined]  # as in concurrent.futures
-
-
-def at_child_exit(method: Callable[[], None]) -> None:
-    """Call a method, if its object still exists, before multiprocessing closes its queues and waits for its children.
-
-    In a child process before Python 3.13, that happens before `at_exit`, and before executors are shut down.
-    """
-    util.Finalize(None, _exit_hook(method), exitpriority=20)  # queues have priority 10
-
-
-def _exit_hook(method: Callable[[], None]) -> Callable[[], None]:
     reference, pid = weakref.WeakMethod(method), os.getpid()
 
     def call() -> None:
         if (alive := reference()) is not None and os.getpid() == pid:  # a forked child inherits the hook
             alive()
 
-    return call
+    threading._register_atexit(call)  # type: ignore[attr-defined]  # the hook that concurrent.futures uses
+    util.Finalize(None, call, exitpriority=_EXIT_PRIORITY + 1)
+
+
+def _end_pools() -> None:
+    """Shut down all pools and wait for them. Python's own hook can fail if a pool is closing at the same time."""
+    managers = list(_managers.items())
+    for _, reference in managers:
+        if (pool := reference()) is not None:
+            pool.shutdown(wait=False)
+    for thread, _ in managers:
+        thread.join()
+
+
+threading._register_atexit(_end_pools)  # type: ignore[attr-defined]  # runs after the hooks of `at_exit`
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_managers.clear)
 
 
 def _ignore(number: int, frame: FrameType | None) -> None:

@@ -254,9 +254,13 @@ pool.shutdown()
 assert not workers[1].is_alive()
 """
 IN_A_CHILD = """
-import asyncio, contextlib, multiprocessing, os, sys
+import asyncio, contextlib, gc, multiprocessing, os, sys, time
+from concurrent.futures.process import _ExecutorManagerThread as Manager
 import httpx, rpcfw, rpcfw.http
 from tests.server.pooled import Work
+
+ask_to_exit = Manager.shutdown_workers
+Manager.shutdown_workers = lambda self: (time.sleep(0.3), ask_to_exit(self))  # as on a busy machine
 
 @contextlib.asynccontextmanager
 async def failing():
@@ -281,8 +285,15 @@ async def main(folder, ending):
             while not os.path.exists(folder + "/started"):
                 await asyncio.sleep(0.01)
             call.cancel()
+    if ending == "closed":
+        await server.close()
 
-child = multiprocessing.get_context("fork").Process(target=lambda: asyncio.run(main(*sys.argv[1:])))
+def run(folder, ending):
+    asyncio.run(main(folder, ending))
+    if ending == "collected":
+        gc.collect()
+
+child = multiprocessing.get_context("fork").Process(target=run, args=sys.argv[1:])
 child.start()
 child.join(30)
 code = child.exitcode
@@ -293,12 +304,31 @@ assert code == 0, code
 
 @pytest.mark.slow
 @pytest.mark.posix("fork")
-@pytest.mark.parametrize("ending", ["idle", "busy", "ASGI", "ASGI with a failing lifespan"])
+@pytest.mark.parametrize(
+    "ending", ["idle", "busy", "closed", "collected", "ASGI", "ASGI with a failing lifespan"]
+)
 def test_a_child_process_exits_after_the_exit_hooks_of_its_idle_pool(ending, folder):
     """Before Python 3.13, a child process waits for its own children before it closes its executors."""
     command = [sys.executable, "-c", IN_A_CHILD, folder, ending]
     subprocess.run(command, cwd=Path(__file__).parents[2], timeout=60, check=True)
     assert (folder / "hook").exists() == (ending != "busy")
+
+
+BEFORE_PYTHONS_HOOK = """
+import concurrent.futures.process, threading
+threading._register_atexit(lambda: print(threading.active_count()))  # runs between rpcfw's hook and Python's
+from rpcfw._server import pool_process
+
+pool = pool_process.create_pool(1, ())
+pool.submit(int).result()
+"""
+
+
+@pytest.mark.slow
+def test_a_pool_has_ended_before_the_exit_hook_of_python():
+    """On Python 3.11, that hook fails if a pool closes its pipes at the same time, and then no thread is awaited."""
+    command = [sys.executable, "-c", BEFORE_PYTHONS_HOOK]
+    assert subprocess.check_output(command, cwd=Path(__file__).parents[2], timeout=60).split() == [b"1"]
 
 
 @pytest.mark.slow
