@@ -54,7 +54,7 @@ class Executors:
         self._processes: Executor | None = None
         self._reservations = asyncio.Semaphore(threads or 32)  # None means the executor's default, at most 32
         self._unreserved: list[Executor] = []
-        self._closed = self._has_warned = False
+        self._closed = self._has_warned = self._is_interpreter_exiting = False
         self.snapshots: dict[int, Snapshot] = {}
         # Each submitted pool call has a slot in `_deadlines`, which is shared with the processes. Two slots per
         # process let it start its next call without waiting for the event loop.
@@ -102,6 +102,8 @@ class Executors:
 
     def processes(self) -> Executor:
         """Return the process pool."""
+        if self._is_interpreter_exiting:  # the event loop may still be running in another thread
+            raise RpcError(Code.UNAVAILABLE, "the server's process is exiting")
         if self._processes is None:
             self._check_open()
             # Imported here, as few servers need it.
@@ -109,7 +111,7 @@ class Executors:
 
             if isinstance(self._deadlines, list):
                 self._deadlines = PoolContext().RawArray("d", self._deadlines)
-                at_exit(self.kill_if_busy)  # a script may end without closing its server
+                at_exit(self._on_exit)  # a script may end without closing its server
             self._processes = create_pool(self._sizes[1], self._deadlines)
         return self._processes
 
@@ -205,6 +207,10 @@ class Executors:
     def _workers(self) -> list[Any]:
         running: dict[int, Any] = getattr(self._processes, "_processes", None) or {}
         return list(running.values())
+
+    def _on_exit(self) -> None:
+        self._is_interpreter_exiting = True
+        self.kill_if_busy()
 
     def _check_open(self) -> None:
         if self._closed:

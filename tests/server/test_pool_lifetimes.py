@@ -314,6 +314,34 @@ def test_a_child_process_exits_after_the_exit_hooks_of_its_idle_pool(ending, fol
     assert (folder / "hook").exists() == (ending != "busy")
 
 
+IN_A_DAEMON = """
+import asyncio, os, sys, threading, time
+import rpcfw
+from tests.server.pooled import Work
+
+async def main(folder):
+    limits = rpcfw.Limits(processes=1)
+    async with rpcfw.serve(Work(), limits=limits) as idle, rpcfw.serve(Work(), limits=limits) as busy:
+        async with rpcfw.connect(idle.endpoint, timeout_s=60) as client:
+            await client.stub(Work).touch_at_exit(folder + "/hook")
+        async with rpcfw.connect(busy.endpoint, timeout_s=60) as client:
+            await asyncio.gather(*(client.stub(Work).process(folder) for _ in range(3)), return_exceptions=True)
+        await asyncio.Event().wait()
+
+threading.Thread(target=lambda: asyncio.run(main(sys.argv[1])), daemon=True).start()
+while not os.path.exists(sys.argv[1] + "/started"):
+    time.sleep(0.01)
+"""
+
+
+@pytest.mark.slow
+def test_a_waiting_call_is_not_submitted_while_a_script_exits(folder):
+    command = [sys.executable, "-c", IN_A_DAEMON, folder]
+    done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, timeout=40, check=True)
+    assert (folder / "hook").exists()
+    assert b"cannot schedule new futures" not in done.stderr
+
+
 BEFORE_PYTHONS_HOOK = """
 import concurrent.futures.process, threading
 threading._register_atexit(lambda: print(threading.active_count()))  # runs between rpcfw's hook and Python's
