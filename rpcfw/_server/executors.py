@@ -107,8 +107,10 @@ class Executors:
         if self._processes is None:
             self._check_open()
             # Imported here, as few servers need it.
-            from rpcfw._server.pool_process import PoolContext, at_exit, create_pool
+            from rpcfw._server.pool_process import PoolContext, at_exit, create_pool, is_exiting
 
+            if is_exiting():  # a server without a pool has no hook
+                raise RpcError(Code.UNAVAILABLE, "the server's process is exiting")
             if isinstance(self._deadlines, list):
                 self._deadlines = PoolContext().RawArray("d", self._deadlines)
                 at_exit(self._on_exit)  # a script may end without closing its server

@@ -35,6 +35,7 @@ _EXIT_S = 10.0
 _EXIT_PRIORITY = 20
 """Before Python 3.13, a multiprocessing child closes its queues, at priority 10, before it shuts down executors."""
 _managers: weakref.WeakKeyDictionary[Any, weakref.ref[_Pool]] = weakref.WeakKeyDictionary()
+_exiting: set[int] = set()  # holds the pid, because a forked child inherits it
 _shared: list[tuple[Barrier, Sequence[float]]] = []  # empty in a simulation
 _joining = threading.local()  # each pool has one thread that waits for its processes
 
@@ -193,8 +194,14 @@ def at_exit(method: Callable[[], None]) -> None:
     util.Finalize(None, call, exitpriority=_EXIT_PRIORITY + 1)
 
 
+def is_exiting() -> bool:
+    """Return whether this process has begun to end its pools."""
+    return os.getpid() in _exiting
+
+
 def _end_pools() -> None:
     """Shut down all pools and wait for them. Python's own hook can fail if a pool is closing at the same time."""
+    _exiting.add(os.getpid())
     managers = list(_managers.items())
     for _, reference in managers:
         if (pool := reference()) is not None:

@@ -325,6 +325,11 @@ async def main(folder):
         async with rpcfw.connect(idle.endpoint, timeout_s=60) as client:
             await client.stub(Work).touch_at_exit(folder + "/hook")
         async with rpcfw.connect(busy.endpoint, timeout_s=60) as client:
+            if sys.argv[2] == "first calls":
+                open(folder + "/started", "w").close()
+                while not threading._SHUTTING_DOWN:
+                    await asyncio.sleep(0.01)
+                await asyncio.sleep(0.05)
             await asyncio.gather(*(client.stub(Work).process(folder) for _ in range(3)), return_exceptions=True)
         await asyncio.Event().wait()
 
@@ -335,11 +340,12 @@ while not os.path.exists(sys.argv[1] + "/started"):
 
 
 @pytest.mark.slow
-def test_a_waiting_call_is_not_submitted_while_a_script_exits(folder):
-    command = [sys.executable, "-c", IN_A_DAEMON, folder]
+@pytest.mark.parametrize("kind", ["waiting calls", "first calls"])
+def test_no_pool_starts_while_a_script_exits(kind, folder):
+    command = [sys.executable, "-c", IN_A_DAEMON, folder, kind]
     done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, timeout=40, check=True)
     assert (folder / "hook").exists()
-    assert b"cannot schedule new futures" not in done.stderr
+    assert b"after shutdown" not in done.stderr
 
 
 BEFORE_PYTHONS_HOOK = """
