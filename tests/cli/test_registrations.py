@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import signal
 import socket
+import threading
 import urllib.error
 import urllib.request
 from pathlib import Path
@@ -13,6 +15,8 @@ from typing import Any
 
 import pytest
 
+from rpcfw._cli.output import CommandError
+from rpcfw._cli.serve.probe_thread import ProbeThread
 from rpcfw._cli.serve.worker_group import WorkerGroup, WorkerStatus
 from rpcfw._core.endpoint import without_password
 from rpcfw.health import Status
@@ -222,6 +226,27 @@ def test_a_taken_port_of_probes_is_told(start: Start) -> None:
         assert running.code() == 1
     said = f"--probes 127.0.0.1:{port}: probes cannot listen on 127.0.0.1:{port}: address already in use"
     assert said in running.text
+
+
+@pytest.mark.parametrize("listen", ["127.0.0.1:{taken}", "8080"])
+def test_probes_that_cannot_listen_leave_no_thread(listen, monkeypatch):
+    """Such a thread could start another while the interpreter exits, which crashes Python 3.11.2."""
+    run, join, joining = asyncio.run, threading.Thread.join, threading.Event()
+
+    def slow_run(main):
+        run(main)
+        joining.wait(TIMEOUT_S)
+
+    def noticed_join(thread, timeout=None):
+        if thread.name == "rpcfw-probes":
+            joining.set()
+        join(thread, timeout)
+
+    monkeypatch.setattr(asyncio, "run", slow_run)
+    monkeypatch.setattr(threading.Thread, "join", noticed_join)
+    with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(CommandError, match="--probes"):
+        ProbeThread(listen.format(taken=taken.getsockname()[1])).__enter__()
+    assert "rpcfw-probes" not in [thread.name for thread in threading.enumerate()]
 
 
 SICK = """

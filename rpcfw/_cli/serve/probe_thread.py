@@ -40,8 +40,12 @@ class ProbeThread:
 
     def __enter__(self) -> ProbeThread:
         self._thread.start()
-        with probe_errors(self._listen):
-            say(f"probes: http://{self._address.result()}/livez and /readyz")
+        try:
+            with probe_errors(self._listen):
+                say(f"probes: http://{self._address.result()}/livez and /readyz")
+        except BaseException:
+            self.__exit__()  # closing the loop starts a thread, which can crash an exiting interpreter
+            raise
         return self
 
     def __exit__(self, *exception: object) -> None:
