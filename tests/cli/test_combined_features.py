@@ -6,7 +6,6 @@ import os
 import runpy
 import shutil
 import signal
-import socket
 import sqlite3
 from pathlib import Path
 
@@ -14,6 +13,7 @@ import httpx
 import pytest
 
 import rpcfw
+from examples.ports import free_port
 from rpcfw.auth import BearerToken
 from tests.cli.conftest import TIMEOUT_S
 from tests.cli.test_workers import serving
@@ -41,9 +41,7 @@ async def test_sagas_work_over_all_protocols_and_survive_a_reload_and_a_killed_w
     (folder / "shop.toml").write_text("price = 3\n")
     with contextlib.closing(sqlite3.connect("shop.db")) as database:
         database.executescript("CREATE TABLE stock (units INTEGER); INSERT INTO stock VALUES (10)")
-    with socket.socket() as reserved:  # the service calls itself, so it needs its port before it starts
-        reserved.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{reserved.getsockname()[1]}"
+    address = f"127.0.0.1:{free_port()}"  # the service calls itself, so it needs its port before it starts
     monkeypatch.setenv("SHOP_URL", url := f"tcp://{address}")
     running = start(*f"run shop.py --listen {url} --workers 2 --http --grpc --config shop.toml".split())
     shop = runpy.run_path("shop.py")

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import enum
-import socket
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Sequence
 from decimal import Decimal
@@ -17,6 +16,7 @@ import pytest
 
 import rpcfw
 import rpcfw.raft
+from examples.ports import free_url
 from rpcfw import Depends, InterfaceError, guard
 from rpcfw import transactions as tx
 from rpcfw._core.idempotency_keys import KEY
@@ -285,8 +285,7 @@ async def test_guards_run_before_a_command_is_replicated(tmp_path):
 
         return Counter
 
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address, service = f"tcp://127.0.0.1:{free.getsockname()[1]}", counter(positive)
+    address, service = free_url(), counter(positive)
     async with rpcfw.raft.serve(service, address, data=tmp_path), rpcfw.connect(address) as client:
         with denied():
             await client.stub(service).add(-1)

@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-import socket
 import urllib.request
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -10,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import rpcfw
+from examples.ports import free_url
 from tests.platforms import WINDOWS
 from tests.portability import peer
 from tests.portability.commands import Running, command, python
@@ -159,9 +159,7 @@ def test_one_port_serves_every_protocol_and_command():
 
 
 def test_a_refused_connection_is_reported_as_refused(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as unused:
-        url = f"tcp://127.0.0.1:{unused.getsockname()[1]}"
-    assert "connection refused" in command(tmp_path, "list", "-e", url, code=3)
+    assert "connection refused" in command(tmp_path, "list", "-e", free_url(), code=3)
 
 
 def test_a_new_project_passes_its_own_tests(tmp_path):

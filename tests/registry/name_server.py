@@ -108,8 +108,8 @@ class _Datagrams(asyncio.DatagramProtocol):
 async def own_name_server() -> AsyncIterator[OwnNameServer]:
     server = OwnNameServer()
     loop = asyncio.get_running_loop()
-    streams = await asyncio.start_server(server.over_stream, "127.0.0.1", 0)
-    server.port = streams.sockets[0].getsockname()[1]
+    server.port = free_port()
+    streams = await asyncio.start_server(server.over_stream, "127.0.0.1", server.port)
     datagrams, _ = await loop.create_datagram_endpoint(
         lambda: _Datagrams(server), local_addr=("127.0.0.1", server.port)
     )

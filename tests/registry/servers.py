@@ -204,7 +204,7 @@ class Relay:
     """Passes bytes between who connects and a server, while it `passes` any, until it is cut."""
 
     def __init__(self, target_port: int) -> None:
-        self.port = 0
+        self.port = free_port()
         self.passes = asyncio.Event()
         self.passes.set()
         self._target_port = target_port
@@ -214,7 +214,6 @@ class Relay:
     async def open(self) -> None:
         """Listen."""
         self._server = await asyncio.start_server(self._accept, "127.0.0.1", self.port)
-        self.port = self._server.sockets[0].getsockname()[1]
 
     def lead_to(self, target_port: int) -> None:
         """Let new connections go to another server."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import socket
 import sqlite3
 import sys
 import tempfile
@@ -19,6 +18,7 @@ from typing import Any
 import rpcfw
 from examples.consensus.store import commands
 from examples.consensus.store.machine import StoreMachine
+from examples.ports import free_url
 from examples.transactions.context import Transactions
 from examples.transactions.contract import Coordinator
 from examples.transactions.replicated_log import LogMachine
@@ -50,9 +50,7 @@ TRANSACTIONS = {
 
 def free_urls(names: Iterable[str]) -> dict[str, str]:
     """Return a free loopback address for each name."""
-    with contextlib.ExitStack() as stack:
-        sockets = {name: stack.enter_context(socket.create_server(("127.0.0.1", 0))) for name in names}
-        return {name: f"tcp://127.0.0.1:{one.getsockname()[1]}" for name, one in sockets.items()}
+    return {name: free_url() for name in names}
 
 
 async def until(condition: Callable[[], object]) -> None:

@@ -7,6 +7,7 @@ import httpx
 import pytest
 
 import rpcfw
+from examples.ports import free_port
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from rpcfw.mcp import Mcp, tool
@@ -69,7 +70,7 @@ async def test_a_server_starts_after_a_failed_start(kind, taken):
         yield
         entered.pop()
 
-    with socket.create_server(("127.0.0.1", 0)) as other:
+    with socket.create_server(("127.0.0.1", free_port())) as other:
         busy, free = f"tcp://127.0.0.1:{other.getsockname()[1]}", "tcp://127.0.0.1:0"
         server = rpcfw.serve(
             Names("Ann"),

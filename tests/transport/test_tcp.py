@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from examples.ports import free_port
 from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, RpcError
 from rpcfw.transport import TcpTransport, acceptor, racing, without_overlap
@@ -27,7 +28,8 @@ ANY_PORT = Endpoint.parse("tcp://127.0.0.1:0")
 def full() -> Iterator[Endpoint]:
     """A port whose backlog is full: the system answers no further connect."""
     with socket.socket() as listening, socket.socket() as waiting:
-        listening.bind(("127.0.0.1", 0))
+        listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listening.bind(("127.0.0.1", free_port()))
         listening.listen(0)
         waiting.connect(listening.getsockname())
         yield Endpoint("tcp", "127.0.0.1", listening.getsockname()[1])
@@ -117,7 +119,7 @@ async def test_an_address_of_a_family_the_host_lacks_is_left_out(
 async def test_a_name_of_which_one_address_is_used_is_not_listened_on_at_all(
     meet: Meet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    endpoint = await meet(TcpTransport(), "tcp://[::1]:0").listen()
+    endpoint = await meet(TcpTransport(), f"tcp://[::1]:{free_port()}").listen()
 
     def both(*args: Any, **kwargs: Any) -> list[Any]:
         return [(socket.AF_INET, 1, 6, "", ("127.0.0.1", 0)), (socket.AF_INET6, 1, 6, "", ("::1", 0, 0, 0))]
@@ -138,12 +140,12 @@ class OnLoopback(socket.socket):
 
 
 @pytest.mark.parametrize(
-    ("url", "taken"), [("tcp://[::]:0", {"::1", "127.0.0.1"}), ("tcp://[::]:0?ipv6only=1", {"::1"})]
+    ("url", "taken"), [("tcp://[::]:0", {"::1", "127.0.0.1"}), ("tcp://[::]:{}?ipv6only=1", {"::1"})]
 )
 async def test_the_ipv6_address_for_every_address_takes_ipv4_as_well(
     meet: Meet, monkeypatch: pytest.MonkeyPatch, url: str, taken: set[str]
 ) -> None:
-    meeting = meet(TcpTransport(), url)
+    meeting = meet(TcpTransport(), url.format(free_port()))
     with monkeypatch.context() as patched:
         patched.setattr(socket, "socket", OnLoopback)
         endpoint = await meeting.listen()

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 import rpcfw
+from examples.ports import free_url
 from rpcfw import Code, ConnectionOptions, Origin, RpcError
 from tests.protocols.calls.contract import Contract, Service
 from tests.protocols.calls.place import Place, in_flight
@@ -111,7 +112,7 @@ async def test_when_the_server_is_killed_every_pending_call_fails_at_once() -> N
 @pytest.mark.slow
 async def test_a_client_finds_its_server_again_after_a_restart() -> None:
     options = ConnectionOptions(first_backoff_s=0.001, max_backoff_s=0.01)
-    async with server_process() as (process, url), rpcfw.connect(url, options=options) as client:
+    async with server_process(free_url()) as (process, url), rpcfw.connect(url, options=options) as client:
         stub = client.stub(Parting)
         assert await stub.ready(0) == 0
         process.kill()

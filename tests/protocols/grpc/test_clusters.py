@@ -10,6 +10,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 import rpcfw
+from examples.ports import free_url
 from rpcfw import Code, RpcError
 from rpcfw.balancer import RoundRobin
 from rpcfw.breaker import ConsecutiveFailures
@@ -25,7 +26,7 @@ from tests.protocols.grpc.service import Lab, error_of, grpc_url, listed, served
 @contextlib.asynccontextmanager
 async def fleet(*labs):
     """Yield a list with a server for each service object."""
-    servers = [rpcfw.serve(lab, protocols=[Grpc()], limits=QUIET) for lab in labs]
+    servers = [rpcfw.serve(lab, listen=free_url(), protocols=[Grpc()], limits=QUIET) for lab in labs]
     try:
         for server in servers:
             await server.start()

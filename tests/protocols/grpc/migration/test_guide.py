@@ -9,6 +9,8 @@ import pytest
 from google.rpc.error_details_pb2 import ResourceInfo
 from grpc_status import rpc_status
 
+from examples.ports import free_port
+
 HERE = Path(__file__).parent
 TOKEN = [("authorization", "Bearer secret")]
 
@@ -23,9 +25,9 @@ def migrated(source):
 
 
 @pytest.fixture(params=[str, migrated], ids=["grpcio", "rpcfw"])
-async def stub(request, notes, tmp_path, unused_tcp_port):
+async def stub(request, notes, tmp_path):
     (path := tmp_path / "server.py").write_text(request.param((HERE / "notes_server.py").read_text()))
-    address = f"127.0.0.1:{unused_tcp_port}"
+    address = f"127.0.0.1:{free_port()}"
     async with runpy.run_path(path)["running"](address), grpc.aio.insecure_channel(address) as channel:
         yield notes.stubs.NotesStub(channel)
 
