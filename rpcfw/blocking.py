@@ -11,6 +11,7 @@ import contextlib
 import copy
 import functools
 import os
+import sys
 import threading
 import warnings
 import weakref
@@ -25,7 +26,7 @@ from rpcfw._client.client import DEFAULT_TIMEOUT_S, Client
 from rpcfw._client.client import connect as connect_async
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.rules import RuleProvider
-from rpcfw._client.thread_streams import Feed, Pipe
+from rpcfw._client.thread_streams import Feed, Pipe, check_not_finalizing
 from rpcfw._core.call import Call, Middleware
 from rpcfw._core.call_route import CallRoute
 from rpcfw._core.checks.arguments import explains_names
@@ -143,10 +144,11 @@ class BlockingClient:
             return self._running_loop()
 
     def _check_process(self) -> None:
-        """Raise `RpcError` if the client was inherited through a fork.
+        """Raise `RpcError` if the client was inherited through a fork, or the interpreter is finalizing.
 
-        Call this before acquiring the lock, which another thread may have held at the time of the fork.
+        Call this before acquiring the lock, which may be held by a thread that no longer runs.
         """
+        check_not_finalizing()
         if self._pid is None:
             self._pid = os.getpid()
         elif self._pid != os.getpid():
@@ -159,11 +161,14 @@ class BlockingClient:
         if self._closed:
             raise _misused("this client is closed; create a new one")
         if self._loop is None:
-            self._loop = asyncio.new_event_loop()
-            self._thread = threading.Thread(
-                target=self._run_loop, args=(self._loop,), name="rpcfw-client", daemon=True
-            )
-            self._thread.start()
+            loop = asyncio.new_event_loop()
+            thread = threading.Thread(target=self._run_loop, args=(loop,), name="rpcfw-client", daemon=True)
+            try:
+                thread.start()
+            except RuntimeError:
+                loop.close()
+                raise
+            self._loop, self._thread = loop, thread
         if threading.current_thread() is self._thread:
             raise _misused(
                 "a blocking call from the client's event loop thread would deadlock; call from another thread"
@@ -178,6 +183,9 @@ class BlockingClient:
         """
         if self._pid not in (None, os.getpid()):
             return  # the client belongs to the parent process
+        if sys.is_finalizing():  # the thread has already stopped
+            self._loop, self._closed = None, True
+            return
         if threading.current_thread() is self._thread:
             raise _misused(
                 "closing the client from its event loop thread would deadlock; close it from another thread"

@@ -398,3 +398,90 @@ def test_a_stream_both_ways_may_answer_itself(client: rpcfw.BlockingClient) -> N
 def test_unknown_arguments_are_told_by_name(client: rpcfw.BlockingClient) -> None:
     with pytest.raises(TypeError, match="has no parameter 'rihgt'"):
         client.stub(Shelf).add(1, rihgt=2)
+
+
+# ---------------------------------------------------------------------------------------------- interpreter exit
+
+EXITING = """
+import sys, threading
+import rpcfw.blocking
+from tests.test_blocking import Shelf
+
+client = rpcfw.blocking.connect(sys.argv[1])
+shelf = client.stub(Shelf)
+assert shelf.add(1) == 2
+
+def report(action):
+    try:
+        action()
+    except rpcfw.RpcError as error:
+        print(error.code.name, "atexit" in error.message, flush=True)
+
+def finish_with(action):
+    try:
+        yield
+    finally:
+        report(action)
+
+def read_stdin():
+    def numbers():
+        yield 1
+        reading.set()
+        yield from map(int, sys.stdin.buffer)
+
+    reading, items = threading.Event(), shelf.double(numbers())
+    print(next(items))
+    reading.wait()
+    shelf.add(1)  # lets the other thread run
+
+def keep(value):  # the interpreter does not finalize what a daemon thread refers to
+    timer = threading.Timer(3600, id, [value])
+    timer.daemon = True
+    timer.start()
+    return value
+
+def keep_locked(items):  # as when the client's thread stops while it adds an item
+    next(items)
+    thread = threading.Thread(target=keep(items.gi_frame.f_locals["pipe"])._changed.acquire)
+    thread.start()
+    thread.join()
+"""
+REJECTED = "FAILED_PRECONDITION True\n"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("ending", "output"),
+    [
+        pytest.param("next(left := finish_with(client.close))", "", id="close"),
+        pytest.param("next(left := finish_with(lambda: shelf.add(1)))", REJECTED, id="call"),
+        pytest.param("next(left := finish_with(lambda: shelf.total([1])))", REJECTED, id="upload"),
+        pytest.param("next(left := finish_with(lambda: next(shelf.count(1))))", REJECTED, id="new stream"),
+        pytest.param(
+            "next(items := keep(shelf.count(10**9))); next(left := finish_with(lambda: list(items)))",
+            REJECTED,
+            id="open stream",
+        ),
+        pytest.param("keep_locked(items := shelf.count(10**9))", "", id="dropped stream"),
+        pytest.param("read_stdin(); client.close()", "2\n", id="reading stdin"),
+    ],
+)
+def test_a_script_exits_while_its_client_is_in_use(endpoint, ending, output):
+    command = [sys.executable, "-c", f"{EXITING}\n{ending}\nsys.exit(4)", endpoint]
+    silent, writer = os.pipe()
+    with open(silent) as stdin, open(writer, "w"):
+        done = subprocess.run(
+            command, stdin=stdin, capture_output=True, text=True, timeout=50, cwd=ROOT, check=False
+        )
+    assert (done.returncode, done.stdout, done.stderr) == (4, output, "")
+
+
+def test_a_client_recovers_if_its_thread_fails_to_start(endpoint, monkeypatch):
+    def fail(thread):
+        raise RuntimeError("can't start new thread")
+
+    with rpcfw.blocking.connect(endpoint) as client:
+        with monkeypatch.context() as patched, pytest.raises(RuntimeError, match="new thread"):
+            patched.setattr(threading.Thread, "start", fail)
+            client.stub(Shelf).add(1)
+        assert client.stub(Shelf).add(1) == 2

@@ -9,13 +9,23 @@ import asyncio
 import contextlib
 import inspect
 import queue
+import sys
 import threading
 from collections import deque
 from collections.abc import AsyncIterator, Iterable, Iterator
 from typing import Any
 
+from rpcfw.errors import Code, RpcError
+
 _PREFETCHED_ITEMS = 256
 _END = object()
+
+
+def check_not_finalizing(*, executed: bool | None = False) -> None:
+    """Raise `RpcError` if the interpreter has stopped its daemon threads, because a wait for one would never end."""
+    if sys.is_finalizing():
+        message = "cannot use a blocking client while the interpreter finalizes; use it earlier, or in an atexit hook"
+        raise RpcError(Code.FAILED_PRECONDITION, message, executed=executed)
 
 
 class Pipe:
@@ -41,6 +51,8 @@ class Pipe:
 
     def end(self) -> None:
         """Signal that no more items will be queued, so that `drain()` can finish. Can be called from any thread."""
+        if sys.is_finalizing():  # a stopped thread may hold the lock
+            return
         with self._changed:
             self._ended = True
             self._changed.notify()
@@ -48,6 +60,7 @@ class Pipe:
     def drain(self) -> Iterator[Any]:
         """Yield queued items in the consuming thread, blocking while the queue is empty, until `end()` is called."""
         while True:
+            check_not_finalizing(executed=None)
             with self._changed:
                 while not self._items and not self._ended:
                     self._changed.wait()
@@ -76,6 +89,7 @@ class Feed:
 
     def __init__(self, items: Iterable[Any], *, in_thread: bool = False) -> None:
         self._items = iter(items)
+        self._stdin = sys.stdin  # closing it at exit would abort Python if the thread is still reading it
         self._wanted: queue.SimpleQueue[tuple[asyncio.AbstractEventLoop, asyncio.Future[Any]] | None] = (
             queue.SimpleQueue()
         )
