@@ -26,7 +26,7 @@ from rpcfw._client.client import DEFAULT_TIMEOUT_S, Client
 from rpcfw._client.client import connect as connect_async
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.rules import RuleProvider
-from rpcfw._client.thread_streams import Feed, Pipe, check_not_finalizing
+from rpcfw._client.thread_streams import Feed, Pipe
 from rpcfw._core.call import Call, Middleware
 from rpcfw._core.call_route import CallRoute
 from rpcfw._core.checks.arguments import explains_names
@@ -68,6 +68,8 @@ class BlockingClient:
         ```
     """
 
+    _is_finalizing = staticmethod(sys.is_finalizing)  # interpreter shutdown may clear the module's globals
+
     def __init__(self, client: Client) -> None:
         self.client = client
         self._pid: int | None = None  # the process that first used the client
@@ -102,7 +104,8 @@ class BlockingClient:
         """Schedule the coroutine `make()` on the client's event loop and return a future for its result.
 
         Raises:
-            RpcError: The client is closed, was inherited through a fork, or is called from its own event loop.
+            RpcError: The client is closed, was inherited through a fork, or is called from its own event loop or
+                during interpreter shutdown.
         """
         self._check_process()
         with self._lock:  # prevents a race with `close`
@@ -137,18 +140,22 @@ class BlockingClient:
         """Return the client's event loop, starting it if necessary.
 
         Raises:
-            RpcError: The client is closed, was inherited through a fork, or is called from its own event loop.
+            RpcError: The client is closed, was inherited through a fork, or is called from its own event loop or
+                during interpreter shutdown.
         """
         self._check_process()
         with self._lock:
             return self._running_loop()
 
     def _check_process(self) -> None:
-        """Raise `RpcError` if the client was inherited through a fork, or the interpreter is finalizing.
+        """Raise `RpcError` if the client was inherited through a fork, or the interpreter is shutting down.
 
         Call this before acquiring the lock, which may be held by a thread that no longer runs.
         """
-        check_not_finalizing()
+        if self._is_finalizing():
+            raise _misused(
+                "cannot make a call during interpreter shutdown; make it before the main thread ends"
+            )
         if self._pid is None:
             self._pid = os.getpid()
         elif self._pid != os.getpid():
@@ -161,14 +168,16 @@ class BlockingClient:
         if self._closed:
             raise _misused("this client is closed; create a new one")
         if self._loop is None:
-            loop = asyncio.new_event_loop()
-            thread = threading.Thread(target=self._run_loop, args=(loop,), name="rpcfw-client", daemon=True)
+            self._loop = asyncio.new_event_loop()
+            self._thread = threading.Thread(
+                target=self._run_loop, args=(self._loop,), name="rpcfw-client", daemon=True
+            )
             try:
-                thread.start()
+                self._thread.start()
             except RuntimeError:
-                loop.close()
+                self._loop.close()
+                self._loop = self._thread = None
                 raise
-            self._loop, self._thread = loop, thread
         if threading.current_thread() is self._thread:
             raise _misused(
                 "a blocking call from the client's event loop thread would deadlock; call from another thread"
@@ -180,12 +189,13 @@ class BlockingClient:
 
         Calls in progress fail with UNAVAILABLE. It is safe to call this method more than once. If a thread is blocked
         while reading from an iterable that was passed to a call, that thread keeps running until the process exits.
+        During interpreter shutdown, this method leaves the connections for the operating system to close.
         """
-        if self._pid not in (None, os.getpid()):
-            return  # the client belongs to the parent process
-        if sys.is_finalizing():  # the thread has already stopped
+        if self._is_finalizing():  # the thread has already stopped
             self._loop, self._closed = None, True
             return
+        if self._pid not in (None, os.getpid()):
+            return  # the client belongs to the parent process
         if threading.current_thread() is self._thread:
             raise _misused(
                 "closing the client from its event loop thread would deadlock; close it from another thread"

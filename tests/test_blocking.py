@@ -403,7 +403,7 @@ def test_unknown_arguments_are_told_by_name(client: rpcfw.BlockingClient) -> Non
 # ---------------------------------------------------------------------------------------------- interpreter exit
 
 EXITING = """
-import sys, threading
+import io, os, sys, threading
 import rpcfw.blocking
 from tests.test_blocking import Shelf
 
@@ -415,7 +415,7 @@ def report(action):
     try:
         action()
     except rpcfw.RpcError as error:
-        print(error.code.name, "atexit" in error.message, flush=True)
+        print(error.code.name, error.executed, flush=True)
 
 def finish_with(action):
     try:
@@ -440,13 +440,26 @@ def keep(value):  # the interpreter does not finalize what a daemon thread refer
     timer.start()
     return value
 
+def received(items):
+    next(items)
+    while not items.gi_frame.f_locals["pipe"]._ended:
+        shelf.add(1)
+    return items
+
+def in_child(action):
+    if not os.fork():
+        report(action)
+        os._exit(0)
+    os.wait()
+    client.close()
+
 def keep_locked(items):  # as when the client's thread stops while it adds an item
     next(items)
     thread = threading.Thread(target=keep(items.gi_frame.f_locals["pipe"])._changed.acquire)
     thread.start()
     thread.join()
 """
-REJECTED = "FAILED_PRECONDITION True\n"
+REJECTED, INTERRUPTED = "FAILED_PRECONDITION False\n", "FAILED_PRECONDITION None\n"
 
 
 @pytest.mark.slow
@@ -459,15 +472,41 @@ REJECTED = "FAILED_PRECONDITION True\n"
         pytest.param("next(left := finish_with(lambda: next(shelf.count(1))))", REJECTED, id="new stream"),
         pytest.param(
             "next(items := keep(shelf.count(10**9))); next(left := finish_with(lambda: list(items)))",
-            REJECTED,
+            INTERRUPTED,
             id="open stream",
+        ),
+        pytest.param(
+            "items = keep(received(shelf.count(3))); next(left := finish_with(lambda: print(*items)))",
+            "1 2\n",
+            id="received stream",
+        ),
+        pytest.param(
+            "next(items := shelf.count(10**9)); in_child(lambda: list(items))",
+            INTERRUPTED,
+            id="forked stream",
+        ),
+        pytest.param(
+            "rpcfw.blocking.os = rpcfw.blocking.sys = None; keep(client); next(left := finish_with(client.close))",
+            "",
+            id="cleared module",
         ),
         pytest.param("keep_locked(items := shelf.count(10**9))", "", id="dropped stream"),
         pytest.param("read_stdin(); client.close()", "2\n", id="reading stdin"),
+        pytest.param(
+            "sys.stdin = io.TextIOWrapper(sys.stdin.buffer); read_stdin(); client.close()",
+            "2\n",
+            id="rewrapped stdin",
+        ),
     ],
 )
 def test_a_script_exits_while_its_client_is_in_use(endpoint, ending, output):
-    command = [sys.executable, "-c", f"{EXITING}\n{ending}\nsys.exit(4)", endpoint]
+    command = [
+        sys.executable,
+        "-Wignore::DeprecationWarning",
+        "-c",
+        f"{EXITING}\n{ending}\nsys.exit(4)",
+        endpoint,
+    ]
     silent, writer = os.pipe()
     with open(silent) as stdin, open(writer, "w"):
         done = subprocess.run(

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
+import os
 import queue
 import sys
 import threading
@@ -21,18 +22,13 @@ _PREFETCHED_ITEMS = 256
 _END = object()
 
 
-def check_not_finalizing(*, executed: bool | None = False) -> None:
-    """Raise `RpcError` if the interpreter has stopped its daemon threads, because a wait for one would never end."""
-    if sys.is_finalizing():
-        message = "cannot use a blocking client while the interpreter finalizes; use it earlier, or in an atexit hook"
-        raise RpcError(Code.FAILED_PRECONDITION, message, executed=executed)
-
-
 class Pipe:
     """A bounded queue that passes items from the event loop to another thread."""
 
+    _is_finalizing = staticmethod(sys.is_finalizing)  # interpreter shutdown may clear the module's globals
+
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
+        self._loop, self._pid = loop, os.getpid()
         self._items: deque[Any] = deque()
         self._changed = threading.Condition()
         self._ended = False
@@ -51,7 +47,7 @@ class Pipe:
 
     def end(self) -> None:
         """Signal that no more items will be queued, so that `drain()` can finish. Can be called from any thread."""
-        if sys.is_finalizing():  # a stopped thread may hold the lock
+        if self._has_lost_thread():
             return
         with self._changed:
             self._ended = True
@@ -59,8 +55,7 @@ class Pipe:
 
     def drain(self) -> Iterator[Any]:
         """Yield queued items in the consuming thread, blocking while the queue is empty, until `end()` is called."""
-        while True:
-            check_not_finalizing(executed=None)
+        while not self._has_lost_thread():
             with self._changed:
                 while not self._items and not self._ended:
                     self._changed.wait()
@@ -70,6 +65,16 @@ class Pipe:
             with contextlib.suppress(RuntimeError):  # the loop is closed, so nothing waits for space
                 self._loop.call_soon_threadsafe(self._room.set)
             yield from items
+        yield from self._items
+        if not self._ended:
+            message = (
+                "cannot read a stream after a fork or during interpreter shutdown; finish reading it earlier"
+            )
+            raise RpcError(Code.FAILED_PRECONDITION, message)
+
+    def _has_lost_thread(self) -> bool:
+        """Return whether the event loop's thread no longer runs in this process. It may still hold the lock."""
+        return self._is_finalizing() or self._pid != os.getpid()
 
 
 class Feed:
@@ -89,7 +94,8 @@ class Feed:
 
     def __init__(self, items: Iterable[Any], *, in_thread: bool = False) -> None:
         self._items = iter(items)
-        self._stdin = sys.stdin  # closing it at exit would abort Python if the thread is still reading it
+        # Keep stdin alive, because Python aborts if it closes stdin at exit while a thread is reading it.
+        self._stdin = sys.stdin, sys.__stdin__
         self._wanted: queue.SimpleQueue[tuple[asyncio.AbstractEventLoop, asyncio.Future[Any]] | None] = (
             queue.SimpleQueue()
         )
