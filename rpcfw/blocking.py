@@ -116,8 +116,14 @@ class BlockingClient:
         """Wait for a future from `start` and return its result.
 
         Raises:
-            RpcError: With code UNAVAILABLE, if the client is closed while waiting.
+            RpcError: With code UNAVAILABLE, if the client is closed while waiting. With FAILED_PRECONDITION, if the
+                future is unfinished after a fork or during interpreter shutdown.
         """
+        if (self._is_finalizing() or self._pid not in (None, os.getpid())) and not future.done():
+            message = (
+                "cannot wait for a call after a fork or during interpreter shutdown; wait for it earlier"
+            )
+            raise RpcError(Code.FAILED_PRECONDITION, message)
         try:
             return future.result()
         except CancelledError:

@@ -403,7 +403,7 @@ def test_unknown_arguments_are_told_by_name(client: rpcfw.BlockingClient) -> Non
 # ---------------------------------------------------------------------------------------------- interpreter exit
 
 EXITING = """
-import io, os, sys, threading
+import asyncio, io, os, sys, threading
 import rpcfw.blocking
 from tests.test_blocking import Shelf
 
@@ -445,6 +445,11 @@ def received(items):
     while not items.gi_frame.f_locals["pipe"]._ended:
         shelf.add(1)
     return items
+
+def unfinished():
+    call = client.start(keep(asyncio.Event()).wait)
+    shelf.add(1)  # the client's thread has then released the future's lock
+    return call
 
 def in_child(action):
     if not os.fork():
@@ -489,6 +494,16 @@ REJECTED, INTERRUPTED = "FAILED_PRECONDITION False\n", "FAILED_PRECONDITION None
             "rpcfw.blocking.os = rpcfw.blocking.sys = None; keep(client); next(left := finish_with(client.close))",
             "",
             id="cleared module",
+        ),
+        pytest.param(
+            "call = unfinished(); in_child(lambda: client.result(call))",
+            INTERRUPTED,
+            id="forked result",
+        ),
+        pytest.param(
+            "call = unfinished(); next(left := finish_with(lambda: client.result(call)))",
+            INTERRUPTED,
+            id="result",
         ),
         pytest.param("keep_locked(items := shelf.count(10**9))", "", id="dropped stream"),
         pytest.param("read_stdin(); client.close()", "2\n", id="reading stdin"),
