@@ -106,6 +106,29 @@ async def test_who_leaves_says_so_and_is_gone_long_before_its_records_are_over(
         await server.close()
 
 
+@pytest.mark.slow
+async def test_a_delayed_answer_does_not_restore_a_withdrawn_registration(place, group):
+    async def wait_for_queues(*, has_answers):
+        library = server._network._zeroconf.zeroconf
+        queues = library.out_queue.queue, library.out_delay_queue.queue
+        async with asyncio.timeout(30):
+            while any(each.answers for queue in queues for each in queue) != has_answers:
+                if has_answers:
+                    client._network.query()
+                await asyncio.sleep(0.01)
+
+    async with opened(place) as client, AsyncExitStack() as stack:
+        watch, server = Watch(place, client), ZeroconfRegistry(group=group, ttl_s=120.0)
+        stack.push_async_callback(server.close)
+        stack.push_async_callback(watch.close)
+        async with server.register(registration()):
+            await watch.until(registration())
+            await wait_for_queues(has_answers=True)
+        await wait_for_queues(has_answers=False)
+        await stack.enter_async_context(server.register(registration(7002)))  # arrives after any answer
+        await watch.until(registration(7002))
+
+
 async def test_groups_on_one_network_do_not_see_each_other(place: NetworkPlace, group: str) -> None:
     async with (
         opened(place) as mine,

@@ -133,8 +133,18 @@ class MulticastNetwork:
     def retract(self, info: ServiceInfo) -> None:
         """Withdraw a registration by sending a multicast DNS goodbye packet (a record with a TTL of 0)."""
         if self._zeroconf is not None:
-            self._zeroconf.zeroconf.registry.async_remove(info)
-            self.send(self._zeroconf.zeroconf.generate_service_broadcast(info, 0))
+            library = self._zeroconf.zeroconf
+            library.registry.async_remove(info)
+            # An answer can be queued for over a second, and would restore the registration after the goodbye.
+            for pending in (*library.out_queue.queue, *library.out_delay_queue.queue):
+                for record in (
+                    info.dns_pointer(),
+                    info.dns_service(),
+                    info.dns_text(),
+                    *info.dns_addresses(),
+                ):
+                    pending.answers.pop(record, None)
+            self.send(library.generate_service_broadcast(info, 0))
 
     def query_directly(self, known: Mapping[str, float]) -> None:
         """Send a one-shot multicast DNS query, which servers answer immediately by unicast.
