@@ -122,6 +122,7 @@ class Heard:
     Attributes:
         steps: how far it is: items, and messages that begin or end the call.
         arguments: the arguments of the request.
+        repeated: the values of each key that the request's metadata repeats.
         is_compressed: whether any part of a message was compressed.
         items: all of them.
         ends: replies and resets, each with its flags, metadata and value; errors without their text, for that is for
@@ -131,6 +132,7 @@ class Heard:
     def __init__(self) -> None:
         self.steps = 0
         self.arguments: Any = None
+        self.repeated: dict[str, list[Any]] = {}
         self.is_compressed = False
         self.items: list[Any] = []
         self.ends: list[Any] = []
@@ -157,15 +159,25 @@ class Heard:
             self.ends.append(("reset", frame.extra))
             self.steps += 1
         elif frame.kind == REQUEST:
-            _, self.arguments = _message(frame.flags, body)
+            metadata, self.arguments = _message(frame.flags, body)
+            self.repeated = {key: values for key, values in metadata.items() if isinstance(values, list)}
             self.steps += 1
+
+
+def _grouped(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
+    """Return metadata as a dict, with a list for each repeated key."""
+    groups = defaultdict(list)
+    for key, value in pairs:
+        groups[key].append(value)
+    return {key: values if values[1:] else values[0] for key, values in groups.items()}
 
 
 def _message(flags: int, body: bytes) -> tuple[Any, Any]:
     metadata = {}
     if flags & METADATA:
         length = int.from_bytes(body[:4], "little")
-        metadata, body = msgpack.unpackb(body[4 : 4 + length]), body[4 + length :]
+        metadata = _grouped(msgpack.unpackb(body[4 : 4 + length], object_pairs_hook=list))
+        body = body[4 + length :]
     value = unpack(body) if body else None
     if flags & ERROR:
         value = {name: told for name, told in value.items() if name != "message"}

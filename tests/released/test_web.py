@@ -111,10 +111,16 @@ async def test_the_openapi_document_keeps_its_operations_and_schemas(release: Pa
 
 @functools.cache
 def descriptors_of(release: Path) -> descriptor_pool.DescriptorPool:
-    """Return the types that protoc compiled from a release's .proto file."""
-    pool = descriptor_pool.DescriptorPool()
+    """Return the types that protoc compiled from a release's .proto file, with the fields that it adds to models."""
+    calls, pool = web.calls_of(release), descriptor_pool.DescriptorPool()
     files = descriptor_pb2.FileDescriptorSet.FromString((release / "web" / "descriptors.binpb").read_bytes())
     for file in files.file:
+        for message in file.message_type:
+            if f"{file.package}.{message.name}" in calls.PYDANTIC_MESSAGES:
+                for number in getattr(calls, "MODEL_FIELDS", ()):
+                    message.field.add(
+                        name=f"rpcfw_{number}", number=number, type="TYPE_BYTES", label="LABEL_REPEATED"
+                    )
         pool.Add(file)
     return pool
 

@@ -75,5 +75,9 @@ async def test_a_client_understands_a_server_of_the_release(release: Path, scene
     if scene in getattr(scenes, "SAME_REQUESTS", ()):
         for stream, before in heard_from(said, CLIENT).items():
             now = server.received[stream]
-            assert (now.arguments, now.items) == (before.arguments, before.items)
+            assert (now.arguments, now.items, now.repeated) == (
+                before.arguments,
+                before.items,
+                before.repeated,
+            )
             assert now.is_compressed == before.is_compressed

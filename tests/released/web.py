@@ -49,7 +49,12 @@ def serve(release: Path) -> rpcfw.Server:
 
 
 def _relevant(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
-    return {name: value for name, value in headers if name not in _TRANSPORT_HEADERS}
+    """Return the headers to record. The values of a repeated header are on separate lines."""
+    kept: dict[str, str] = {}
+    for name, value in headers:
+        if name not in _TRANSPORT_HEADERS:
+            kept[name] = f"{kept[name]}\n{value}" if name in kept else value
+    return kept
 
 
 # ------------------------------------------------------------------------------------------------ HTTP
@@ -95,7 +100,7 @@ def split_messages(data: bytes) -> Iterator[bytes]:
 
 
 def _encoded(headers: dict[str, str]) -> list[tuple[bytes, bytes]]:
-    return [(name.encode(), value.encode()) for name, value in headers.items()]
+    return [(name.encode(), line.encode()) for name, value in headers.items() for line in value.split("\n")]
 
 
 def _decoded(headers: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
