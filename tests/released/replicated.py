@@ -131,8 +131,8 @@ async def record(work: Path, target: Path) -> None:
             await _leader(urls),
         ]
         await asyncio.to_thread(subprocess.run, backup, check=True)
-    for member in work.iterdir():
-        copy_files(member, target / member.name)
+        for member in work.iterdir():  # a member that stops replaces its log with a snapshot
+            copy_files(member, target / member.name)
 
 
 if __name__ == "__main__":

@@ -27,8 +27,11 @@ def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
 
 async def assert_continues(seats: Seats, stored: Path) -> None:
     assert await seats.describe() == json.loads((stored / "tickets.json").read_text())
-    # Retries get the stored outcomes, although seat 9 is free. In a folder, two are in the snapshot and two in the log.
-    assert [await book(seats, key, 9) for key in ("ada", "bob", "ida", "max")] == [1, "taken", 4, "taken"]
+    # Retries get the stored outcomes. In a folder, two are in the snapshot and two in the log.
+    retries = {"ada": 1, "bob": 1, "ida": 3, "max": 3}
+    if b":digest=" not in (stored / "backup").read_bytes():  # 0.3.0 stored no digests, so any seat matches
+        retries = dict.fromkeys(retries, 9)
+    assert [await book(seats, key, seat) for key, seat in retries.items()] == [1, "taken", 4, "taken"]
     assert await book(seats, "new", 9) == 6
 
 

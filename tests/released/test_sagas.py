@@ -36,6 +36,7 @@ def effects(database: Path, id: str) -> list[str]:
     ]
 
 
+@pytest.mark.slow_cases
 async def test_unfinished_sagas_are_completed_or_undone(database: Path) -> None:
     shop = Shop(database)
     outcomes = {"finished": "committed", "committed": "committed", "aborted": "aborted", "open": "aborted"}
@@ -59,6 +60,7 @@ async def test_unfinished_sagas_are_completed_or_undone(database: Path) -> None:
     ]
 
 
+@pytest.mark.slow_cases
 async def test_waiting_messages_are_delivered_in_order_and_applied_once(database: Path) -> None:
     shop, ids = (
         Shop(database),
