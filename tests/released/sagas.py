@@ -14,9 +14,10 @@ import sqlite3
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Coroutine
 from decimal import Decimal
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pydantic
@@ -28,7 +29,7 @@ from rpcfw import transactions as tx
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore
 from tests.released.state import free_urls, query, until
 
-_KEEP_S = 200 * 365 * 86_400.0
+KEEP_S = 200 * 365 * 86_400.0
 """The recorded rows must not be pruned, however late the tests run."""
 _RECORDED_AT = 1_700_000_000
 """The recorded leases and retry delays must have expired, however early the tests run."""
@@ -109,7 +110,7 @@ class Shop:
 
     def __init__(self, database: Path) -> None:
         store = SqlAlchemyStore(f"sqlite:///{database}")
-        self.transactions = tx.Transactions("shop", store, keep_s=_KEEP_S, keep_metadata=["tenant"])
+        self.transactions = tx.Transactions("shop", store, keep_s=KEEP_S, keep_metadata=["tenant"])
         self.service, self._url = Stock(), free_urls(["shop"])["shop"]
         self.stock = self.transactions.stub(Stock, self._url)
         self.published: list[tuple[str, Sale]] = []
@@ -138,7 +139,8 @@ class Shop:
         self.published.append((tx.current().id, sale))
 
 
-def _dump(database: Path) -> str:
+def dump(database: Path) -> str:
+    """Return the SQL statements that recreate a database."""
     with contextlib.closing(sqlite3.connect(database, isolation_level=None)) as connection:
         connection.execute("BEGIN")
         return "\n".join(connection.iterdump()) + "\n"
@@ -163,13 +165,18 @@ async def record(database: Path) -> str:
                 await shop.transactions.send(db, SOLD, Sale(number), key=key)
         await until(lambda: len(query(database, "SELECT * FROM rpcfw_outbox WHERE error <> ''")) == 2)
         async with shop.order("open"):
-            return await asyncio.to_thread(_dump, database)
+            return await asyncio.to_thread(dump, database)
 
 
-if __name__ == "__main__":
+def write_dump(scenario: Callable[[Path], Coroutine[Any, Any, str]], target: Path) -> None:
+    """Run a scenario on a new database with a clock in the past, and save the dump that it returns."""
     start = time.monotonic()
     with (
         tempfile.TemporaryDirectory() as work,
         mock.patch("time.time", side_effect=lambda: _RECORDED_AT + time.monotonic() - start),
     ):
-        Path(sys.argv[1], "sagas.sql").write_text(asyncio.run(record(Path(work, "shop.db"))))
+        target.write_text(asyncio.run(scenario(Path(work, "shop.db"))))
+
+
+if __name__ == "__main__":
+    write_dump(record, Path(sys.argv[1], "sagas.sql"))
