@@ -30,3 +30,23 @@ async def test_rewriting_every_rule_gives_the_document_of_the_release(stored, re
     assert tomllib.loads(path.read_text()) == tomllib.loads(stored.read_text())
     # A release that reads the whole folder skips hidden files.
     assert [each for each in tmp_path.iterdir() if not each.name.startswith(".")] == [path]
+
+
+@pytest.mark.parametrize(
+    "stored",
+    [path for path in STORED if path.with_name("rules_history.json").exists()],
+    ids=lambda path: path.parts[-3],
+)
+async def test_the_history_of_the_release_is_listed_and_continued(stored, tmp_path):
+    for name in ("rules.toml", ".rules.toml.history.json"):
+        shutil.copyfile(stored.with_name(name), tmp_path / name)
+    source, listed = (
+        open_source(tmp_path / "rules.toml"),
+        json.loads(stored.with_name("rules_history.json").read_text()),
+    )
+    changes = await read_history(source)
+    assert [{key: getattr(change, key) for key in listed[0]} for change in changes] == listed
+    last = changes[0]
+    await undo_change(source, last.id)
+    undone, *earlier = await read_history(source)
+    assert (undone.id, undone.rule, undone.value, earlier) == (last.id + 1, last.rule, last.previous, changes)
