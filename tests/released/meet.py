@@ -9,13 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import io
 import itertools
 import os
 import shutil
 import subprocess
 import sys
-import tarfile
 import tempfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -127,8 +125,7 @@ def main() -> None:
             packed = subprocess.run(
                 ["git", "archive", commit], cwd=ROOT, capture_output=True, check=True
             ).stdout
-            with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
-                archive.extractall(folder, filter="data")
+            subprocess.run(["tar", "-x", "-C", folder], input=packed, check=True)
             shutil.rmtree(Path(folder) / "tests")  # they would shadow the current test modules
             meet(release, {TODAY: ROOT, release.name: Path(folder)})
 
