@@ -61,6 +61,13 @@ class CustomType:
 
 Conversion = CustomType | ArrayType | MessageType
 _registered: dict[type, CustomType] = {}
+_listeners: list[Callable[[], None]] = []
+
+
+def on_registration(listener: Callable[[], None]) -> Callable[[], None]:
+    """Call a function whenever a class is registered, so that it can clear a cache."""
+    _listeners.append(listener)
+    return listener
 
 
 def register_type(
@@ -100,6 +107,8 @@ def register_type(
     custom = CustomType(cls, wire_type, encode, decode)
     if _registered.setdefault(cls, custom) != custom:
         raise InterfaceError(f"{cls.__name__} is already registered; call register_type once for each class")
+    for listener in _listeners:
+        listener()
 
 
 def custom_of(declared: Any) -> Conversion | None:

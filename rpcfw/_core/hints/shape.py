@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import enum
+import functools
 import sys
 import types
 import typing
@@ -16,7 +17,7 @@ from typing import Annotated, Any, Final, Literal, get_args, get_origin
 
 from rpcfw._core.hints.annotations import NO_NAMES, QUALIFIERS, class_hints
 from rpcfw._core.hints.scope import Namespace, import_deferred
-from rpcfw._core.hints.variables import is_typed_dict
+from rpcfw._core.hints.variables import class_bindings, is_typed_dict, substitute
 
 Sort = Literal["", "dataclass", "struct", "model", "typed dict", "named tuple"]
 
@@ -100,6 +101,11 @@ def sort_of(cls: Any) -> Sort:
     return "named tuple" if issubclass(cls, tuple) and hasattr(cls, "_fields") else ""
 
 
+def is_pydantic_dataclass(cls: type) -> bool:
+    """Return whether a class is a pydantic dataclass. A standard dataclass that inherits from one is not."""
+    return "__is_pydantic_dataclass__" in vars(cls)
+
+
 def read_shape(declared: Any, namespace: Namespace = NO_NAMES) -> Shape:
     """Return the structure of a message class, with its type variables substituted.
 
@@ -108,6 +114,8 @@ def read_shape(declared: Any, namespace: Namespace = NO_NAMES) -> Shape:
     cls = get_origin(declared) or declared
     if (sort := sort_of(cls)) == "model":
         return _model(cls)
+    if is_pydantic_dataclass(cls):
+        return _pydantic_dataclass(cls, get_args(declared), namespace)
     read = {
         "dataclass": _dataclass,
         "struct": _struct,
@@ -131,11 +139,6 @@ def _dataclass(cls: Any, hints: dict[str, Any]) -> Shape:
         for name, hint in hints.items()
         if isinstance(hint, dataclasses.InitVar) or hint is dataclasses.InitVar
     ]
-    if hasattr(cls, "__pydantic_validator__"):
-        problems[:0] = [
-            "pydantic dataclasses are not supported because their validators would not run; "
-            "use pydantic.BaseModel or a standard library dataclass instead"
-        ]
     fields = tuple(
         _field(
             field.name,
@@ -177,31 +180,58 @@ def _struct(cls: Any, hints: dict[str, Any]) -> Shape:
 
 
 def _model(cls: Any) -> Shape:
-    problem, fields = _complete(cls), []
-    config = getattr(cls, "model_config", {})
-    for name, info in getattr(cls, "model_fields", {}).items():
-        if info.exclude and not problem:
-            problem = (
-                f"field {name!r} has exclude=True, which is not supported because every field is serialized; remove "
-                "the field"
-            )
-        hint = Annotated[(info.annotation, *info.metadata)] if info.metadata else info.annotation
-        field = _field(name, hint, REQUIRED if info.is_required() else info.default, info.default_factory)
-        aliases = getattr(info.validation_alias, "choices", [info.validation_alias])
-        fields.append(dataclasses.replace(field, aliases=tuple(a for a in aliases if isinstance(a, str))))
+    problem = _complete(cls, cls.model_rebuild)
+    config = cls.model_config
     return Shape(
-        tuple(fields),
+        tuple(_pydantic_field(name, info, info.annotation) for name, info in cls.model_fields.items()),
         sort="model",
         closed=config.get("extra") == "forbid",
         allows_extra=config.get("extra") == "allow",
         reads_attributes=bool(config.get("from_attributes")),
-        is_wrapper=getattr(cls, "__pydantic_root_model__", False),
-        problem=problem,
+        is_wrapper=cls.__pydantic_root_model__,
+        problem=problem or _excluded(cls.model_fields),
     )
 
 
-def _complete(cls: Any) -> str:
-    """Resolve a pydantic model's forward references, including names imported under `TYPE_CHECKING`.
+def _pydantic_dataclass(cls: Any, arguments: tuple[Any, ...], namespace: Namespace) -> Shape:
+    rebuild = functools.partial(if_loaded("pydantic.dataclasses", "rebuild_dataclass"), cls)
+    problem = _complete(cls, rebuild) or _dataclass(cls, class_hints(cls, arguments, namespace)).problem
+    bindings = class_bindings(cls, arguments)[cls]
+    infos = cls.__pydantic_fields__
+    extra = cls.__pydantic_config__.get("extra")
+    if extra == "allow":
+        problem = problem or "the extra fields of a dataclass would be lost; use a pydantic.BaseModel"
+    return Shape(
+        tuple(
+            _pydantic_field(name, info, substitute(info.annotation, bindings)) for name, info in infos.items()
+        ),
+        sort="dataclass",
+        closed=extra == "forbid",
+        problem=problem or _excluded(infos),
+    )
+
+
+def _pydantic_field(name: str, info: Any, hint: Any) -> Field:
+    if info.metadata:
+        hint = Annotated[(hint, *info.metadata)]
+    field = _field(name, hint, REQUIRED if info.is_required() else info.default, info.default_factory)
+    aliases = getattr(info.validation_alias, "choices", [info.validation_alias])
+    return dataclasses.replace(field, aliases=tuple(alias for alias in aliases if isinstance(alias, str)))
+
+
+def _excluded(infos: dict[str, Any]) -> str:
+    """Return the problem with the first field that pydantic would not serialize, or an empty string."""
+    for name, info in infos.items():
+        if info.exclude:
+            return (
+                f"field {name!r} has exclude=True, which is not supported because every field is serialized; remove "
+                "the field"
+            )
+    return ""
+
+
+def _complete(cls: Any, rebuild: Callable[..., object]) -> str:
+    """Resolve the forward references of a pydantic class, including names imported under `TYPE_CHECKING`.
 
     Returns the reason if that fails, or an empty string.
     """
@@ -209,14 +239,17 @@ def _complete(cls: Any) -> str:
     modules = [cls.__module__]
     while not getattr(cls, "__pydantic_complete__", True):
         try:
-            cls.model_rebuild(_types_namespace=names or None)
+            rebuild(_types_namespace=names or None)
         except Exception as error:
             missing = str(getattr(error, "name", ""))
             found = None if missing in names else _deferred(modules, missing)
             if found is None:
+                call = f"{cls.__name__}.model_rebuild()"
+                if dataclasses.is_dataclass(cls):
+                    call = "pydantic.dataclasses.rebuild_dataclass()"
                 return (
                     f"pydantic cannot build the model: {str(error).splitlines()[0]}; define the missing name, "
-                    f"then call {cls.__name__}.model_rebuild() before the service is declared"
+                    f"then call {call} before the service is declared"
                 )
             names[missing] = found
             modules.append(getattr(found, "__module__", ""))

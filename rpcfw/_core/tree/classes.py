@@ -1,0 +1,100 @@
+"""Recognizes pydantic's classes, and the hooks that a program has defined on its own, without importing pydantic.
+
+These functions take a class instead of a node, because they are also used for the classes of values.
+"""
+
+from __future__ import annotations
+
+import functools
+import ipaddress
+import pathlib
+from typing import Any
+
+_SENT_AS_TEXT = frozenset({"AnyUrl", "MongoDsn", "NatsDsn", "PostgresDsn", "NameEmail"})
+ADDRESSES_AND_PATHS = (
+    pathlib.PurePath,
+    ipaddress.IPv4Address,
+    ipaddress.IPv6Address,
+    ipaddress.IPv4Network,
+    ipaddress.IPv6Network,
+)
+
+
+@functools.lru_cache(maxsize=4096)
+def pydantic_names(cls: type) -> tuple[str, ...]:
+    """Return the names of the classes in `cls.__mro__` that pydantic defines."""
+    return tuple(base.__name__ for base in cls.__mro__ if str(base.__module__).startswith("pydantic."))
+
+
+def is_secret_class(cls: type) -> bool:
+    """Return whether a class is `SecretStr`, `SecretBytes` or a `Secret`."""
+    return any(name in ("Secret", "SecretBytes", "SecretStr") for name in pydantic_names(cls))
+
+
+def mask_of(secret: object) -> str:
+    """Return the placeholder, such as ``**********``, that pydantic writes to JSON instead of a secret."""
+    cls: type = type(secret)
+    if "SecretBytes" in pydantic_names(cls):
+        return str(secret).removeprefix("b").strip("'")
+    return str(secret)
+
+
+def is_sent_as_text(cls: type) -> bool:
+    """Return whether `str` converts the instances of a class for the wire, as for URLs, paths and IP addresses."""
+    return not _SENT_AS_TEXT.isdisjoint(pydantic_names(cls)) or issubclass(cls, ADDRESSES_AND_PATHS)
+
+
+def decorators_of(cls: type) -> Any:
+    """Return pydantic's record of a class's validators, serializers and computed fields, or None if it has none."""
+    return getattr(cls, "__pydantic_decorators__", None)
+
+
+def applies_to(decorator: Any, name: str) -> bool:
+    """Return whether a field validator or field serializer applies to a field."""
+    return name in decorator.info.fields or "*" in decorator.info.fields
+
+
+def reads_input(cls: type, name: str = "") -> bool:
+    """Return whether a pydantic class has a validator that receives its input, or the input of the field `name`."""
+    decorators = decorators_of(cls)
+    validators = [*decorators.model_validators.values(), *decorators.root_validators.values()]
+    if name:
+        validators += [each for each in _field_validators(cls) if applies_to(each, name)]
+    return any(each.info.mode != "after" for each in validators)
+
+
+def has_validators(cls: type, name: str = "") -> bool:
+    """Return whether a class has a validator or an initializer that can change any field, or the field `name`."""
+    if hasattr(cls, "__post_init__"):
+        return True
+    decorators = decorators_of(cls)
+    if decorators is None:
+        return False
+    if decorators.model_validators or decorators.root_validators:
+        return True
+    # pydantic defines a `model_post_init` of its own for private attributes.
+    post_init_module = getattr(getattr(cls, "model_post_init", None), "__module__", "pydantic.")
+    if getattr(cls, "__pydantic_custom_init__", False) or not post_init_module.startswith("pydantic."):
+        return True
+    return any(not name or applies_to(each, name) for each in _field_validators(cls))
+
+
+def _field_validators(cls: type) -> list[Any]:
+    decorators = decorators_of(cls)
+    return [*decorators.field_validators.values(), *decorators.validators.values()]
+
+
+def has_writers(cls: type) -> bool:
+    """Return whether a class has a computed field, a field serializer or a model serializer."""
+    found = decorators_of(cls)
+    return bool(found and (found.computed_fields or found.field_serializers or found.model_serializers))
+
+
+@functools.lru_cache(maxsize=4096)
+def changes_writers(subclass: type, model: type) -> bool:
+    """Return whether a subclass overrides a method or class variable that the serializers of a model may read."""
+    if subclass is model or not issubclass(subclass, model) or not has_writers(model):
+        return False
+    added = {name for base in subclass.__mro__ if base not in model.__mro__ for name in vars(base)}
+    own = [name for name in added if not name.startswith(("__", "_abc_", "_sa_", "model_"))]
+    return any(hasattr(model, name) for name in own)

@@ -1,0 +1,369 @@
+"""The kinds of node. `reader.node_of` creates them, and they never change afterwards.
+
+A node reads its children on first use, so a type can be recursive. Equal annotations share one node, so nodes are
+compared by identity, and can be the keys of a cache even if an annotation is not hashable.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Generic, ParamSpec, TypeVar
+
+from rpcfw._core.custom_types import Conversion, Described
+from rpcfw._core.hints import SETS, Namespace
+from rpcfw._core.hints.annotations import NO_NAMES
+from rpcfw._core.hints.shape import Field, Shape, Sort, read_shape
+
+if TYPE_CHECKING:
+    from pydantic import BaseModel
+
+N = TypeVar("N", bound="Node")
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class _lazy(Generic[T]):
+    """A `functools.cached_property` without the lock of Python 3.11, with which two threads could deadlock."""
+
+    def __init__(self, compute: Callable[[Any], T]) -> None:
+        self._compute = compute
+        self.__doc__ = compute.__doc__
+
+    def __get__(self, node: object, owner: type | None = None) -> T:
+        value = self._compute(node)
+        node.__dict__[self._compute.__name__] = value
+        return value
+
+
+def per_node(function: Callable[Concatenate[N, P], T]) -> Callable[Concatenate[N, P], T]:
+    """Cache the results of a function on the node that is its first argument. They are freed with the node."""
+
+    @functools.wraps(function)
+    def cached(node: N, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        key = (function, args, *kwargs.items())
+        if key not in node.cache:
+            node.cache[key] = function(node, *args, **kwargs)
+        result: T = node.cache[key]
+        return result
+
+    return cached
+
+
+class Reach(enum.IntEnum):
+    """The classes whose fields a walk of the tree visits. The classes themselves are always visited."""
+
+    OUTSIDE_CLASSES = enum.auto()
+    OUTSIDE_MODELS = enum.auto()
+    """Visit the fields of all classes except those that pydantic validates."""
+    EVERYWHERE = enum.auto()
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class Node:
+    """A type.
+
+    Attributes:
+        declared: The annotation as written, without qualifiers such as `Final`. Pass it to msgspec or pydantic.
+        inner: The annotation without `Annotated`, aliases and NewTypes.
+        notes: The metadata of all `Annotated` wrappers, innermost first.
+        cls: The class without its arguments, such as `list` for `list[int]`, or `object` if there is none.
+        arguments: The arguments of `inner`, as written.
+        is_alias: Whether the outermost wrapper is a named alias, which may be recursive.
+    """
+
+    declared: Any
+    inner: Any
+    notes: tuple[Any, ...]
+    cls: Any
+    arguments: tuple[Any, ...]
+    is_alias: bool
+    _read: Callable[[object], Node]
+    _peel: Callable[[object], tuple[object, tuple[object, ...]]]
+    cache: dict[object, Any] = dataclasses.field(default_factory=dict, init=False)
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.declared!r})"
+
+    @_lazy
+    def bare(self) -> Node:
+        """The node of the same type without its wrappers and their metadata."""
+        return self if self.declared is self.inner else self._read(self.inner)
+
+    @_lazy
+    def wrapped(self) -> Node | None:
+        """The node inside the outermost `Annotated`, alias or NewType, or None if there is no wrapper."""
+        return None if self.declared is self.inner else self._read(self._peel(self.declared)[0])
+
+    @property
+    def outer_notes(self) -> tuple[object, ...]:
+        """The metadata of the outermost wrapper. It is empty unless that wrapper is `Annotated`."""
+        return self.notes[len(self.wrapped.notes) :] if self.wrapped else ()
+
+    @_lazy
+    def children(self) -> tuple[Node, ...]:
+        """The types directly inside this one: items, keys and values, members or fields."""
+        return tuple(map(self._read, self._child_types()))
+
+    def _child_types(self) -> Sequence[object]:
+        return ()
+
+    @property
+    def members(self) -> tuple[Node, ...]:
+        """The types other than None that a value can have. Only a union has more than one."""
+        return () if self.cls is type(None) else (self,)
+
+    @property
+    def is_nullable(self) -> bool:
+        """Whether the annotation names None, alone or in a union or a Literal."""
+        return self.cls is type(None)
+
+    def annotated(self, notes: Sequence[object]) -> Node:
+        """Return the node of this type with further metadata."""
+        return self._read(Annotated[(self.declared, *notes)]) if notes else self
+
+    def walk(self, reach: Reach = Reach.EVERYWHERE) -> Iterator[Node]:
+        """Yield this node and every node below it, once each."""
+        seen: set[Node] = {self}
+        pending: list[Node] = [self]
+        while pending:
+            node = pending.pop()
+            yield node
+            for child in node.children if node._is_within(reach) else ():
+                if child not in seen:
+                    seen.add(child)
+                    pending.append(child)
+
+    def _is_within(self, reach: Reach) -> bool:
+        return True
+
+    def holds(self, trait: type[Node] | Callable[[Node], object], reach: Reach = Reach.EVERYWHERE) -> bool:
+        """Return whether this node or any node below it is of some kind, or passes a test.
+
+        The answer is cached, so a test must be a function that is defined once, not a lambda.
+        """
+        key = (trait, reach)
+        if key not in self.cache:
+            visited = []
+            for node in self.walk(reach):
+                if isinstance(node, trait) if isinstance(trait, type) else trait(node):
+                    self.cache[key] = True
+                    return True
+                visited.append(node)
+            for node in visited:  # everything below them has been visited too
+                node.cache[key] = False
+        answer: bool = self.cache[key]
+        return answer
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class Scalar(Node):
+    """None, a number, text, bytes, a time, a Decimal or a UUID. `kind` is its name in schemas, such as "int"."""
+
+    kind: str
+
+
+class Anything(Node):
+    """`Any`, `object`, or a type variable without a bound."""
+
+
+class Choice(Node):
+    """An enum or a Literal."""
+
+    @property
+    def is_literal(self) -> bool:
+        """Whether the type is a Literal instead of an enum."""
+        return self.cls is object
+
+    @_lazy
+    def values(self) -> tuple[Any, ...]:
+        """The allowed values as they are sent. An enum member is replaced with its value."""
+        choices = self.arguments if self.is_literal else self.cls
+        return tuple(each.value if isinstance(each, enum.Enum) else each for each in choices)
+
+    @property
+    def is_nullable(self) -> bool:
+        """Whether None is one of the values."""
+        return self.is_literal and None in self.arguments
+
+
+class Items(Node):
+    """A list, a set, or a tuple of any length."""
+
+    def _child_types(self) -> Sequence[object]:
+        return self.arguments[:1] or (Any,)
+
+    @property
+    def item(self) -> Node:
+        """The type of the items."""
+        return self.children[0]
+
+    @property
+    def container(self) -> type:
+        """The class that a receiver creates: `list`, `tuple`, `set` or `frozenset`."""
+        if self.cls in (tuple, frozenset):
+            container: type = self.cls
+            return container
+        return set if self.cls in SETS else list
+
+    @property
+    def is_empty_tuple(self) -> bool:
+        """Whether the annotation is `tuple[()]`. Python does not distinguish it from a bare `typing.Tuple`."""
+        return self.cls is tuple and self.inner is not tuple and not self.arguments
+
+
+class Positions(Node):
+    """A tuple of a fixed length."""
+
+    def _child_types(self) -> Sequence[object]:
+        return self.arguments
+
+
+class Entries(Node):
+    """A dict."""
+
+    def _child_types(self) -> Sequence[object]:
+        return self.arguments or (Any, Any)
+
+    @property
+    def key(self) -> Node:
+        """The type of the keys."""
+        return self.children[0]
+
+    @property
+    def value(self) -> Node:
+        """The type of the values."""
+        return self.children[-1]
+
+
+class Union(Node):
+    """A union. Its children are its arguments as written, including None and other unions."""
+
+    def _child_types(self) -> Sequence[object]:
+        return self.arguments
+
+    @property
+    def members(self) -> tuple[Node, ...]:
+        """The members other than None, with nested unions flattened. Each has the metadata of the unions around it."""
+        return self._members
+
+    @_lazy
+    def _members(self) -> tuple[Node, ...]:
+        return tuple(member.annotated(self.notes) for child in self.children for member in child.members)
+
+    @property
+    def is_nullable(self) -> bool:
+        """Whether None is a member."""
+        return any(child.is_nullable for child in self.children)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class TypedField(Field):
+    """A field of a class, with the node of its type."""
+
+    node: Node = dataclasses.field(kw_only=True)
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class Record(Node):
+    """A class with fields, such as a dataclass, a Struct, a TypedDict or a NamedTuple."""
+
+    sort: Sort
+
+    def resolve(self, namespace: Namespace) -> Shape:
+        """Return `shape`, for a class whose annotations may use the local names of a function.
+
+        Raises UnresolvedAnnotation if the type of a field cannot be resolved.
+        """
+        shape: Shape = self.__dict__.get("_shape") or read_shape(self.inner, namespace)
+        if not shape.problem:  # otherwise, the program may still complete the class
+            self.__dict__["_shape"] = shape
+        return shape
+
+    @property
+    def shape(self) -> Shape:
+        """The wire layout of the class."""
+        return self.resolve(NO_NAMES)
+
+    def _child_types(self) -> Sequence[object]:
+        return [field.type for field in self.shape.fields]
+
+    @_lazy
+    def fields(self) -> tuple[TypedField, ...]:
+        """The fields, in the order of their declaration."""
+        return tuple(
+            TypedField(*(getattr(field, name) for name in Field.__match_args__), node=node)
+            for field, node in zip(self.shape.fields, self.children, strict=True)
+        )
+
+    def _is_within(self, reach: Reach) -> bool:
+        return reach is not Reach.OUTSIDE_CLASSES
+
+
+class PydanticClass(Record):
+    """A class that pydantic validates: a pydantic dataclass, or a `Model`."""
+
+    def _is_within(self, reach: Reach) -> bool:
+        return reach is Reach.EVERYWHERE
+
+
+class Model(PydanticClass):
+    """A pydantic model."""
+
+    cls: type[BaseModel]
+
+    @property
+    def is_table(self) -> bool:
+        """Whether the model is a SQLModel table, whose own constructor validates nothing."""
+        return hasattr(self.cls, "__table__")
+
+    @_lazy
+    def extra(self) -> Node:
+        """The type that the model declares for the values of its extra fields."""
+        info = getattr(self.cls, "__pydantic_extra_info__", None)
+        entries = self._read(info.annotation if info else dict)
+        return entries.value if isinstance(entries, Entries) else self._read(Any)
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class Foreign(Node):
+    """A type that only pydantic can convert, such as `HttpUrl`, `Secret[int]` or `Path`.
+
+    Attributes:
+        described: The wire form of a third-party type with a pydantic schema of its own, or None for other types.
+    """
+
+    described: Described | None = None
+
+    def _child_types(self) -> Sequence[object]:
+        return () if self.described else self.arguments
+
+    @property
+    def wire(self) -> Node | None:
+        """The type that is sent in place of a described type."""
+        return self._read(self.described.wire_type) if self.described else None
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class Custom(Node):
+    """A registered class, a numpy array or a ``_pb2`` message."""
+
+    conversion: Conversion
+
+    @property
+    def wire(self) -> Node:
+        """The type that is sent instead. It is not a child, because no value of the class contains it."""
+        return self._read(self.conversion.wire_type)
+
+
+class Reference(Node):
+    """`Ref[Interface]`. Its `cls` converts between objects and tokens."""
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class Unsupported(Node):
+    """Any other annotation. `problem` explains an invalid alias or array type, and is otherwise empty."""
+
+    problem: str = ""
