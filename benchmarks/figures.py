@@ -24,7 +24,7 @@ from benchmarks.tables import number, times
 
 OURS, PEERS, GREY = "#3f7fd0", "#d9730d", "#768390"
 _COLOURS = {Kind.OURS: OURS, Kind.PEER: PEERS, Kind.LIMIT: GREY}
-_STYLE = {
+STYLE = {
     "font.family": "sans-serif",
     "font.size": 10.5,
     "text.color": GREY,
@@ -80,7 +80,7 @@ def draw(results: Results, folder: Path) -> list[Path]:
     pyplot.switch_backend("agg")
     written: list[Path] = []
     folder.mkdir(parents=True, exist_ok=True)
-    with pyplot.rc_context(_STYLE):
+    with pyplot.rc_context(STYLE):
         drawings: dict[str, Callable[[], Any]] = {
             "protocols": lambda: _protocols(pyplot, results),
             "throughput": lambda: _bars(pyplot, results, THROUGHPUT),

@@ -91,12 +91,14 @@ class Task:
         in_flight: number of calls in progress; for IDLE, number of connections.
         seconds: duration after the warm-up. A stream is finished first.
         rate: for OFFERED_LOAD, calls per second.
+        case: the call to make, if the subject has several for this workload.
     """
 
     workload: Workload
     in_flight: int = 1
     seconds: float = 1.0
     rate: float = 0.0
+    case: str = ""
 
 
 @dataclasses.dataclass

@@ -1,4 +1,4 @@
-"""Compiling orders.proto when a benchmark starts, so that no generated code has to be committed."""
+"""Compiling a .proto file when a benchmark starts, so that no generated code has to be committed."""
 
 from __future__ import annotations
 
@@ -15,8 +15,10 @@ SCHEMA = Path(__file__).with_name("orders.proto")
 
 
 @contextlib.contextmanager
-def generated(*generators: str, scripts: Path | None = None) -> Iterator[None]:
-    """Within this context, the modules that these generators of protoc write can be imported from `peers`.
+def generated(*generators: str, scripts: Path | None = None, schema: Path = SCHEMA) -> Iterator[None]:
+    """Within this context, the modules that these generators of protoc write can be imported.
+
+    Their package has the name of the folder that contains `schema`, such as `peers`.
 
     A generator that is not part of grpcio-tools is a script in this environment, with the name that protoc expects.
     Options are given as ``name=option``. `scripts` is the folder with these scripts, if Python does not know it. Raises
@@ -26,8 +28,8 @@ def generated(*generators: str, scripts: Path | None = None) -> Iterator[None]:
     with tempfile.TemporaryDirectory() as folder:
         command = [
             str(scripts / "python-grpc-tools-protoc"),
-            f"--proto_path={SCHEMA.parents[1]}",
-            str(SCHEMA),
+            f"--proto_path={schema.parents[1]}",
+            str(schema),
         ]
         for generator, _, option in (generator.partition("=") for generator in generators):
             command.append(f"--{generator}_out={folder}")
