@@ -70,6 +70,8 @@ demo-transactions: env-test ## the shop in each transaction scheme, with killed 
 
 bench: bench-programs bench-env ## compare rpcfw with other frameworks in 17 minutes (QUICK=1, COMPARE=old.json, RESULTS=new.json; Django-Bolt requires PYTHON=python3.12 or later)
 	@$(BENCH_ENV)/bin/python -m benchmarks --json $(RESULTS) $(PUBLISH) $(if $(QUICK),--quick) $(if $(COMPARE),--compare $(COMPARE)) $(ARGS)
+bench-everyday: env-bench ## server CPU time for lists of rows, a large request and startup, against FastAPI and grpcio (QUICK=1; ARGS='--protocol json --kind orm --size 1000' selects rows)
+	@$(RUN) benchmarks.everyday $(if $(QUICK),--quick) $(ARGS)
 bench-consensus: env-test env-bench ## replicated writes per second with rpcfw.raft and with PySyncObj
 	@$(RUN) benchmarks.consensus $(ARGS)
 bench-sagas: env-test env-bench ## sagas per second on PostgreSQL with rpcfw and with DBOS (ARGS='--growth 100000' shows memory and table sizes)

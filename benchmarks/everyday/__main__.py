@@ -1,0 +1,91 @@
+"""Compare the server's CPU time for ordinary work in rpcfw, FastAPI and grpcio.
+
+    python -m benchmarks.everyday [--protocol json] [--kind orm dicts] [--size 1000] [--quick] [--json FILE]
+
+To measure another checkout of rpcfw, put it first in PYTHONPATH. The exit status is 1 if a goal is missed, and 2 if a
+server fails or returns a wrong answer.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from benchmarks.everyday import cases, checkout, picture, report
+from benchmarks.everyday.rounds import measure
+from benchmarks.processes import ROOT, SubjectFailed
+
+PICTURE = ROOT / "docs/images/benchmark-everyday.svg"
+FULL = {"rounds": 5, "seconds": 0.3}
+QUICK = {"rounds": 1, "seconds": 0.1}
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        "python -m benchmarks.everyday",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    filters = parser.add_argument_group("filters", "A row must match one value of each filter that you pass.")
+    protocols = [pairing.protocol for pairing in cases.PROTOCOLS]
+    kinds = [work.value for work in cases.Work]
+    several = {"nargs": "+", "action": "extend", "default": []}
+    filters.add_argument("--protocol", choices=protocols, help="startup counts as grpc", **several)
+    filters.add_argument("--kind", choices=kinds, help="the kind of rows, or another measurement", **several)
+    filters.add_argument("--size", type=int, choices=cases.SIZES, help="rows in the result", **several)
+    parser.add_argument("--quick", action="store_true", help="take one short sample of each row")
+    parser.add_argument("--rounds", type=int, help=f"the number of samples (default: {FULL['rounds']})")
+    parser.add_argument(
+        "--seconds", type=float, help=f"the duration of a sample (default: {FULL['seconds']})"
+    )
+    parser.add_argument("--json", type=Path, metavar="FILE", help="save the times of every round")
+    parser.add_argument("--publish", action="store_true", help=f"draw {PICTURE.relative_to(ROOT)}")
+    return parser
+
+
+def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
+    parser = _parser()
+    is_quick = parser.parse_args(arguments).quick
+    parser.set_defaults(**(QUICK if is_quick else FULL))
+    options = parser.parse_args(arguments)
+    options.rows = cases.select(options.protocol, options.kind, options.size)
+    if not options.rows:
+        parser.error(
+            "no row matches the filters; request and startup have no size, and startup counts as grpc"
+        )
+    if options.rounds < 1 or options.seconds <= 0:
+        parser.error("--rounds and --seconds must be positive")
+    if options.publish and (options.quick or options.rows != cases.select()):
+        parser.error("--publish requires a full run; remove --quick and the filters")
+    if options.json is not None and not options.json.parent.is_dir():
+        parser.error(f"--json must name a file in an existing folder, got {options.json}")
+    return options
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the command line and return the exit status."""
+    options = _parse(arguments)
+    library = checkout.find()
+    print(f"Measuring the rpcfw in {library}", file=sys.stderr)
+    try:
+        measurement = measure(options.rows, options.rounds, options.seconds, library)
+    except SubjectFailed as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 2
+    print(report.table(measurement).text())
+    if options.json is not None:
+        document = {"rounds": options.rounds, "seconds": options.seconds, **report.document(measurement)}
+        options.json.write_text(json.dumps(document, indent=2) + "\n", encoding="utf-8")
+    if options.publish:
+        picture.draw(measurement.series, PICTURE)
+        print(f"Wrote {PICTURE}", file=sys.stderr)
+    if all(series.met for series in measurement.series.values()):
+        return 0
+    return 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

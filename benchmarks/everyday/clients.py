@@ -1,0 +1,54 @@
+"""The HTTP and gRPC clients. rpcfw and its peer receive the same requests from the same client."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import AsyncIterator
+
+import aiohttp
+import grpc
+
+from benchmarks.everyday import messages, orders
+from benchmarks.everyday.cases import Case, Work
+from benchmarks.everyday.messages import orders_pb2, orders_pb2_grpc
+from benchmarks.everyday.subject import Caller
+
+
+@contextlib.asynccontextmanager
+async def over_http(address: str, case: Case) -> AsyncIterator[Caller]:
+    """Yield the call of a case, as JSON over HTTP/1.1."""
+    async with aiohttp.ClientSession(f"http://{address}", raise_for_status=True) as session:
+
+        async def submit(body: bytes) -> bytes:
+            headers = {"content-type": "application/json"}
+            async with session.post("/orders", data=body, headers=headers) as reply:
+                return await reply.read()
+
+        async def list_orders() -> bytes:
+            async with session.get(f"/{case.work}?limit={case.size}") as reply:
+                return await reply.read()
+
+        if case.work is Work.REQUEST:
+            body = orders.ORDER_LIST.dump_json(orders.large_request())
+            yield Caller(functools.partial(submit, body), int)
+        else:
+            yield Caller(list_orders, functools.partial(orders.ORDER_LIST.validate_json, extra="forbid"))
+
+
+@contextlib.asynccontextmanager
+async def over_grpc(address: str, case: Case) -> AsyncIterator[Caller]:
+    """Yield the call of a case, with grpcio's generated stub."""
+    async with grpc.aio.insecure_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
+        stub = orders_pb2_grpc.OrdersStub(channel)
+        if case.work is Work.REQUEST:
+            request = messages.from_objects(orders.large_request())
+            yield Caller(functools.partial(stub.Submit, request), lambda reply: reply.value)
+        else:
+            method = getattr(stub, f"List{case.work.capitalize()}")
+            request = orders_pb2.ListRequest(limit=case.size)
+            yield Caller(functools.partial(method, request), _to_models)
+
+
+def _to_models(reply: orders_pb2.OrderList) -> list[orders.Order]:
+    return [messages.to_model(order) for order in reply.orders]

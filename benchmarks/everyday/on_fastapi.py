@@ -1,0 +1,52 @@
+"""The service in FastAPI. Each route declares its result, so that pydantic writes the JSON."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+import fastapi
+
+from benchmarks.everyday import asgi, clients
+from benchmarks.everyday.orders import (
+    DATACLASSES,
+    DICTS,
+    MODELS,
+    ORM_ROWS,
+    Order,
+    OrderRecord,
+    OrderRow,
+    OrderView,
+    checksum,
+)
+from benchmarks.everyday.subject import EverydaySubject
+
+app = fastapi.FastAPI(openapi_url=None)
+
+
+@app.get("/models")
+async def list_models(limit: int) -> list[Order]:
+    return MODELS[:limit]
+
+
+@app.get("/dataclasses")
+async def list_dataclasses(limit: int) -> list[OrderRecord]:
+    return DATACLASSES[:limit]
+
+
+@app.get("/orm", response_model=list[OrderView])
+async def list_orm(limit: int) -> list[OrderRow]:
+    return ORM_ROWS[:limit]
+
+
+@app.get("/dicts", response_model=list[Order])
+async def list_dicts(limit: int) -> list[dict[str, Any]]:
+    return DICTS[:limit]
+
+
+@app.post("/orders")
+async def submit(orders: list[Order]) -> int:
+    return checksum(orders)
+
+
+SUBJECT = EverydaySubject(functools.partial(asgi.serve, app), clients.over_http, ("fastapi", "uvicorn"))

@@ -1,0 +1,81 @@
+"""The service in rpcfw, with default settings and one server for each protocol. It uses only the public API."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import AsyncIterator
+
+import rpcfw
+from benchmarks.everyday import clients
+from benchmarks.everyday.cases import Case, Work
+from benchmarks.everyday.orders import (
+    DATACLASSES,
+    DICTS,
+    MODELS,
+    ORDER_LIST,
+    ORM_ROWS,
+    Order,
+    OrderRecord,
+    OrderView,
+    checksum,
+    large_request,
+)
+from benchmarks.everyday.subject import Caller, EverydaySubject
+from rpcfw.grpc import Grpc
+from rpcfw.http import Http
+
+_PACKAGES = ("pydantic", "msgspec", "sqlalchemy", "uvloop")
+
+
+@rpcfw.service("everyday.Orders")
+class Orders:
+    """The service under measurement."""
+
+    @rpcfw.http.get("/models")
+    async def list_models(self, limit: int) -> list[Order]:
+        return MODELS[:limit]
+
+    @rpcfw.http.get("/dataclasses")
+    async def list_dataclasses(self, limit: int) -> list[OrderRecord]:
+        return DATACLASSES[:limit]
+
+    @rpcfw.http.get("/orm")
+    async def list_orm(self, limit: int) -> list[OrderView]:
+        return ORM_ROWS[:limit]
+
+    @rpcfw.http.get("/dicts")
+    async def list_dicts(self, limit: int) -> list[Order]:
+        return DICTS[:limit]
+
+    @rpcfw.http.post("/orders")
+    async def submit(self, orders: list[Order]) -> int:
+        return checksum(orders)
+
+
+@contextlib.asynccontextmanager
+async def serving(*protocol_types: type[Http | Grpc]) -> AsyncIterator[str]:
+    """Run a server with the native protocol and these others, and yield its host and port."""
+    protocols = [protocol_type() for protocol_type in protocol_types]
+    async with rpcfw.serve(Orders(), listen="tcp://127.0.0.1:0", protocols=protocols) as server:
+        yield f"127.0.0.1:{server.endpoint.port}"
+
+
+@contextlib.asynccontextmanager
+async def over_native(address: str, case: Case) -> AsyncIterator[Caller]:
+    """Yield the call of a case, with rpcfw's stub."""
+    async with rpcfw.connect(f"tcp://{address}") as client:
+        stub = client.stub(Orders)
+        if case.work is Work.REQUEST:
+            yield Caller(functools.partial(stub.submit, large_request()), int)
+        else:
+            method = getattr(stub, f"list_{case.work}")
+            to_models = functools.partial(ORDER_LIST.validate_python, from_attributes=True)
+            yield Caller(functools.partial(method, case.size), to_models)
+
+
+SUBJECTS = {
+    "json": EverydaySubject(functools.partial(serving, Http), clients.over_http, _PACKAGES),
+    "grpc": EverydaySubject(functools.partial(serving, Grpc), clients.over_grpc, _PACKAGES),
+    "native": EverydaySubject(serving, over_native, _PACKAGES),
+}

@@ -1,0 +1,100 @@
+import json
+import subprocess
+import sys
+from decimal import Decimal
+
+import pytest
+
+from benchmarks.everyday import __main__ as everyday
+from benchmarks.everyday import cases, checkout, orders, rounds
+from benchmarks.everyday.cases import Case, Work
+from benchmarks.everyday.subject import check
+from benchmarks.processes import ROOT
+from benchmarks.subject import load
+from tests.benchmarks.results import series
+
+SUBJECTS = sorted({module for pairing in cases.PROTOCOLS for module in (pairing.ours, pairing.theirs)})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("module", SUBJECTS)
+async def test_every_server_answers_with_the_source_data(module):
+    subject = load(module)
+    async with subject.serving() as address:
+        for case in cases.CALLS:
+            async with subject.calling(address, case) as caller:
+                check(case, caller.read(await caller.send()))
+
+
+@pytest.mark.parametrize("change", [{"total": Decimal("19.9")}, {"note": ""}, {"labels": {}}])
+def test_a_changed_field_fails_the_check(change):
+    answer = [orders.MODELS[0].model_copy(update=change)]
+    with pytest.raises(ValueError, match="differs from the source data"):
+        check(Case(Work.MODELS, 1), answer)
+
+
+def test_the_large_request_is_one_megabyte_of_json():
+    body = orders.ORDER_LIST.dump_json(orders.large_request())
+    assert len(body) == pytest.approx(1_000_000, rel=0.02)
+
+
+def test_rounds_alternate_and_share_the_samples_of_grpcio():
+    rows = cases.select(["native", "grpc"], ["orm"], [50])
+    modules = [turn.module for turn in rounds.schedule(rows, 2)]
+    first = [cases.NATIVE.ours, "everyday.on_grpcio", cases.GRPC.ours]
+    assert modules == first + first[::-1]
+
+
+@pytest.mark.parametrize(("ours", "verdict", "status"), [(15, "met", 0), (16, "missed", 1)])
+def test_the_median_ratio_must_meet_the_goal(monkeypatch, capsys, tmp_path, ours, verdict, status):
+    def measure(rows, *_):
+        (row,) = rows
+        found = series(
+            "gRPC", "call", {"rpcfw": [1, ours, 1000], "grpcio": [10, 10, 10]}, row.pairing.at_most
+        )
+        return rounds.Measurement({row: found}, {})
+
+    monkeypatch.setattr(everyday, "measure", measure)
+    monkeypatch.setattr(everyday, "PICTURE", tmp_path / "picture.svg")
+    monkeypatch.setattr(everyday, "ROOT", tmp_path)
+    saved = tmp_path / "results.json"
+    assert everyday.main(["--protocol", "grpc", "--kind", "request", "--json", str(saved)]) == status
+    assert capsys.readouterr().out.splitlines()[2].endswith(verdict)
+    assert json.loads(saved.read_text())["rows"][0]["ratio"] == ours / 10
+    assert not everyday.PICTURE.exists()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["--kind", "startup", "--size", "50"], "no row matches"),
+        (["--publish", "--quick"], "requires a full run"),
+        (["--publish", "--protocol", "json"], "requires a full run"),
+        (["--rounds", "0"], "must be positive"),
+    ],
+)
+def test_invalid_options_are_rejected(capsys, arguments, message):
+    with pytest.raises(SystemExit):
+        everyday.main(arguments)
+    assert message in capsys.readouterr().err
+
+
+def test_processes_import_the_first_rpcfw_on_the_path_with_this_benchmark(monkeypatch, tmp_path):
+    other = tmp_path / "other"
+    for package in ("rpcfw", "benchmarks"):
+        (other / package).mkdir(parents=True)
+        (other / package / "__init__.py").write_text("print('other', __name__)")
+    monkeypatch.setenv("PYTHONPATH", str(other))
+    environment = checkout.environment(checkout.find(), tmp_path)
+    command = [sys.executable, "-c", "import rpcfw, benchmarks.everyday"]
+    assert subprocess.check_output(command, cwd=ROOT, env=environment, text=True) == "other rpcfw\n"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["request", "startup"])
+def test_a_run_measures_real_processes(tmp_path, kind):
+    saved = tmp_path / "results.json"
+    assert everyday.main(["--quick", "--kind", kind, "--json", str(saved)]) in {0, 1}
+    rows = json.loads(saved.read_text())["rows"]
+    assert len(rows) == len(cases.select(kinds=[kind]))
+    assert all(len(times) == 1 for row in rows for times in row["cpu_us"].values())
