@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from rpcfw._core.custom_types import Conversion, Described
-from rpcfw._core.hints import SETS, Namespace
+from rpcfw._core.hints import SETS, Namespace, parts_of
 from rpcfw._core.hints.annotations import NO_NAMES
 from rpcfw._core.hints.shape import Field, Shape, Sort, read_shape
 
@@ -367,3 +367,7 @@ class Unsupported(Node):
     """Any other annotation. `problem` explains an invalid alias or array type, and is otherwise empty."""
 
     problem: str = ""
+
+    def _child_types(self) -> Sequence[object]:
+        # pydantic accepts more containers, such as `deque[SecretStr]`, and stored models may use them.
+        return () if self.problem else [part for part in parts_of(self.inner) if part is not Ellipsis]
