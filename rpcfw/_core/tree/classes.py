@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import ipaddress
 import pathlib
+from collections.abc import Mapping
 from typing import Any
 
 _SENT_AS_TEXT = frozenset({"AnyUrl", "MongoDsn", "NatsDsn", "PostgresDsn", "NameEmail"})
@@ -47,6 +48,11 @@ def is_sent_as_text(cls: type) -> bool:
 def decorators_of(cls: type) -> Any:
     """Return pydantic's record of a class's validators, serializers and computed fields, or None if it has none."""
     return getattr(cls, "__pydantic_decorators__", None)
+
+
+def config_of(cls: type) -> Mapping[str, Any]:
+    """Return the `ConfigDict` of a pydantic model or a pydantic dataclass. It is empty for most other classes."""
+    return getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
 
 
 def applies_to(decorator: Any, name: str) -> bool:
