@@ -23,10 +23,10 @@ from collections.abc import (
 )
 from concurrent.futures import Executor, ThreadPoolExecutor
 from types import CoroutineType
-from typing import IO, Any, ForwardRef, ParamSpec, TypeVar, get_args, get_origin, overload
+from typing import IO, Any, ForwardRef, ParamSpec, TypeVar, overload
 
 from rpcfw._core.call import Call, Handler, serving
-from rpcfw._core.hints import annotations_of
+from rpcfw._core.hints import annotations_of, class_of, parts_of
 from rpcfw._core.interface import MethodSpec, Offload, blocking_of, is_async, mark_blocking
 from rpcfw._core.interface.decorated import is_blocking_generator
 from rpcfw._core.items import aclosing
@@ -137,8 +137,8 @@ def _async_hint(hint: Any) -> Any:
     stream: Any = AsyncIterator
     text = getattr(hint, "__forward_arg__", hint)
     if not isinstance(text, str):
-        is_sync = get_origin(hint) in (Iterator, Iterable, Generator) and bool(get_args(hint))
-        return stream[get_args(hint)[0]] if is_sync else hint
+        is_sync = class_of(hint) in (Iterator, Iterable, Generator) and bool(parts_of(hint))
+        return stream[parts_of(hint)[0]] if is_sync else hint
     # The names in a quoted annotation may not be defined yet, so the item type stays quoted.
     match ast.parse(text, mode="eval").body:
         case ast.Subscript(value=outer, slice=ast.Tuple(elts=[item, *_]) | item):

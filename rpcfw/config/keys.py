@@ -7,17 +7,14 @@ import dataclasses
 import difflib
 import functools
 import re
-import types
 from collections.abc import Callable, Collection, Iterator, Mapping
 from decimal import Decimal
-from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, get_type_hints
 
 from pydantic import AliasChoices, AliasPath, RootModel, SecretBytes
 from pydantic.fields import FieldInfo
 
-import rpcfw._core.hints  # noqa: F401  # before its submodules, or threads can deadlock
-from rpcfw._core.hints.aliases import aliased, is_alias
-from rpcfw._core.hints.scope import UnresolvedAnnotation
+from rpcfw._core.hints import UnresolvedAnnotation, aliased, alternatives_of, arguments_of, class_of, is_alias
 from rpcfw._core.text.logs import get_logger
 from rpcfw.config.source import BinaryValue, ConfigError, FileValue, merged
 from rpcfw.config.values import CommentedOut, FlatKey, WrittenFloat
@@ -126,14 +123,16 @@ class KeyMatcher:
     def match(self, value: Any, hint: Any, key: Key, *, hidden: bool = False) -> Any:
         """Return `value`, of the type `hint`, with rewritten keys. Raises ConfigError for an unknown key."""
         value = None if isinstance(value, CommentedOut) else value
-        if value is None and (get_origin(hint) is dict or hasattr(hint, "__pydantic_fields__")):
+        is_typed_table = hint is not dict and class_of(hint) is dict
+        if value is None and (is_typed_table or hasattr(hint, "__pydantic_fields__")):
             value = {}  # a YAML table whose entries are all commented out
         declared, hint = hint, unwrapped(hint)
-        arguments, origin = get_args(hint), get_origin(hint)
+        arguments, origin = arguments_of(hint), class_of(hint)
         if isinstance(value, dict):
-            if hasattr(hint, "__pydantic_fields__") and not issubclass(origin or hint, RootModel):
+            if hasattr(hint, "__pydantic_fields__") and not issubclass(origin, RootModel):
                 return self._match_model(value, hint, key, hidden)
-            inner = arguments[-1] if isinstance(origin, type) and issubclass(origin, Mapping) else None
+            is_mapping = isinstance(origin, type) and issubclass(origin, Mapping)
+            inner = arguments[-1] if is_mapping and arguments else None
             fields = _field_types(declared)
             match = dataclasses.replace(self, is_strict=self.is_strict and not fields).match
             unset = {folded(name): name for name in fields if name not in value}
@@ -218,7 +217,7 @@ def types_at(hint: Any, key: Key) -> list[Any]:
     """Return the types that `hint` declares at `key`, through unions, aliases and root models."""
     found: list[Any] = []
     for kind in _members(hint):
-        arguments, origin = get_args(kind), get_origin(kind) or kind
+        arguments, origin = arguments_of(kind), class_of(kind)
         if is_alias(kind) or hasattr(kind, "__supertype__"):
             with contextlib.suppress(UnresolvedAnnotation):
                 found += types_at(aliased(kind) if is_alias(kind) else kind.__supertype__, key)
@@ -237,13 +236,13 @@ def types_at(hint: Any, key: Key) -> list[Any]:
 
 
 def _is_table(hint: Any) -> bool:
-    kinds = [get_origin(member) or member for member in _members(hint)]
+    kinds = [class_of(member) for member in _members(hint)]
     return any(kind in (dict, Mapping) or _field_types(kind) for kind in kinds)
 
 
 def _keeps_default(field: FieldInfo, empty: object) -> bool:
     """Return whether an empty table sets nothing. Otherwise, `{}` clears a dict or enables an optional table."""
-    if isinstance(empty, CommentedOut) and type(None) in get_args(field.annotation):
+    if isinstance(empty, CommentedOut) and type(None) in arguments_of(field.annotation):
         return _is_table(field.annotation) and not field.is_required()
     is_unwritten = empty is None or isinstance(empty, CommentedOut)
     is_table = _is_table(field.annotation) if is_unwritten else bool(_field_types(field.annotation))
@@ -255,9 +254,7 @@ def _field_types(hint: Any) -> dict[str, Any]:
     found: dict[str, Any] = {}
     for member in _members(hint):
         own: dict[str, Any] = {}
-        if (get_origin(member) or member) in (dict, Mapping) or getattr(
-            member, "__pydantic_root_model__", False
-        ):
+        if class_of(member) in (dict, Mapping) or getattr(member, "__pydantic_root_model__", False):
             return {}
         if fields := getattr(member, "__pydantic_fields__", None):
             own = {key: field.annotation for name, field in fields.items() for key in names_of(name, field)}
@@ -270,10 +267,11 @@ def _field_types(hint: Any) -> dict[str, Any]:
 
 
 def _members(hint: Any) -> list[Any]:
-    if get_origin(hint) is Annotated:
-        return _members(get_args(hint)[0])
-    if get_origin(hint) in (Union, types.UnionType):
-        return [each for member in get_args(hint) for each in _members(member)]
+    """Return the members of a union other than None, without `Annotated`."""
+    if class_of(hint) is Annotated:
+        return _members(arguments_of(hint)[0])
+    if len(alternatives := alternatives_of(hint)) > 1:
+        return [each for member in alternatives for each in _members(member)]
     return [] if hint is type(None) else [hint]
 
 

@@ -9,7 +9,7 @@ import dataclasses
 import os
 import re
 import typing
-from types import NoneType, UnionType
+from types import NoneType
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import (
@@ -28,6 +28,7 @@ from rpcfw._client.client import DEFAULT_TIMEOUT_S
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._core.call import MAX_TIMEOUT_S
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.hints import alternatives_of
 from rpcfw._core.server_settings import SETTINGS, ServerSettings
 from rpcfw._core.text.addresses import as_url
 from rpcfw._core.text.text_input import json_of
@@ -117,7 +118,7 @@ def _derive(target: Any) -> type[DerivedTable]:
     fields: dict[str, Any] = {}
     for field in dataclasses.fields(target):
         hint = hints[field.name]
-        kind, *others = typing.get_args(hint) if isinstance(hint, UnionType) else (hint,)
+        kind, *others = alternatives_of(hint)
         if dataclasses.is_dataclass(kind):
             annotation: Any = _derive(kind)
             default = annotation()
@@ -136,7 +137,7 @@ def _derive(target: Any) -> type[DerivedTable]:
 def _key(field: dataclasses.Field[Any]) -> tuple[Any, Any]:
     """Return the annotation and the default of a field of `ServerSettings`."""
     hint, minimum = field.type, field.metadata.get("minimum")
-    kind, *others = typing.get_args(hint) if isinstance(hint, UnionType) else (hint,)
+    kind, *others = alternatives_of(hint)
     annotation: Any = _SCALARS.get(kind, kind)
     if minimum is not None:
         annotation = Annotated[annotation, Field(ge=minimum)]

@@ -7,13 +7,14 @@ import functools
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Generic, NamedTuple, TypeVar, get_args, get_origin
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import pydantic_settings as settings
 from pydantic import BaseModel, SecretBytes, SecretStr, ValidationError
 from pydantic_core import to_jsonable_python
 from pydantic_settings.sources.utils import parse_env_vars
 
+from rpcfw._core.hints import class_of, parts_of
 from rpcfw.config.keys import (
     Key,
     KeyMatcher,
@@ -364,7 +365,7 @@ def _qualified(model: type[BaseModel], prefix: str) -> set[str]:
 
 
 def _has_free_keys(kind: Any) -> bool:
-    return kind in (Any, dict) or (get_origin(kind) in (dict, Mapping) and get_args(kind)[:1] == (str,))
+    return kind in (Any, dict) or (class_of(kind) in (dict, Mapping) and parts_of(kind)[:1] == (str,))
 
 
 def _as_variable(model: Any, source: str, spellings: list[str], value: str) -> dict[str, Any]:

@@ -11,10 +11,9 @@ import itertools
 import math
 import re
 import sys
-import types
-from typing import Any, ClassVar, Literal, TypeVar, Union, get_args, get_origin
+from typing import Any, ClassVar, Literal, TypeVar
 
-from rpcfw._core.custom_types.classes import unwrapped
+from rpcfw._core.hints import alternatives_of, arguments_of, class_of, unwrapped
 
 _DTYPE = re.compile(
     r"[<>|](b1|[iu][1248]|f[248]|c8|c16|[SU][1-9][0-9]{0,7}|[mM]8(\[[0-9]{0,9}[A-Za-z]{1,2}\])?)"
@@ -196,24 +195,33 @@ def to_lists(array: Any) -> Any:
 def array_type(declared: Any) -> ArrayType:
     """Return the arrays that an annotation such as ``NDArray[float32]`` allows. Raises TypeError if it allows none."""
     numpy = _numpy()
-    shape, dtype = (unwrapped(part)[0] for part in (*get_args(declared), Any, Any)[:2])
-    if not (_is_open(shape) or (get_origin(shape) or shape) is tuple):
+    shape = _argument(declared, 0)
+    dtype = _argument(declared, 1)
+    if not (_is_open(shape) or class_of(shape) is tuple):
         raise TypeError(
             f"{declared} has an invalid shape; use a type such as numpy.typing.NDArray[numpy.float32]"
         )
-    if not (_is_open(dtype) or (get_origin(dtype) or dtype) is numpy.dtype):
+    if not (_is_open(dtype) or class_of(dtype) is numpy.dtype):
         raise TypeError(f"{declared} has an invalid dtype; use a type such as numpy.dtype[numpy.float32]")
-    item = unwrapped((*get_args(dtype), Any)[0])[0]
-    members = get_args(item) if get_origin(item) in (Union, types.UnionType) else (item,)
+    members = alternatives_of(_argument(dtype, 0))
     is_open = any(_is_open(member) or member is numpy.generic for member in members)
-    lengths = get_args(shape)
-    has_shape = get_origin(shape) is tuple and all(
-        each is not Ellipsis and get_origin(each) in (None, Literal) for each in lengths
-    )
-    return ArrayType(
-        () if is_open else tuple(map(_scalar_of, members)),
-        tuple(map(_length_of, lengths)) if has_shape else None,
-    )
+    return ArrayType(() if is_open else tuple(map(_scalar_of, members)), _lengths_of(shape))
+
+
+def _argument(declared: object, index: int) -> Any:
+    """Return an argument of a generic type without its wrappers, or `Any` if it is omitted."""
+    arguments = arguments_of(declared)
+    return unwrapped(arguments[index])[0] if index < len(arguments) else Any
+
+
+def _lengths_of(shape: object) -> tuple[int | None, ...] | None:
+    """Return the length of each dimension, or None if the number of dimensions is not fixed."""
+    if shape is tuple or class_of(shape) is not tuple:
+        return None
+    lengths = arguments_of(shape)
+    if any(each is Ellipsis or class_of(each) not in (each, Literal) for each in lengths):
+        return None
+    return tuple(map(_length_of, lengths))
 
 
 def _is_open(declared: Any) -> bool:
@@ -221,7 +229,8 @@ def _is_open(declared: Any) -> bool:
 
 
 def _scalar_of(declared: Any) -> Any:
-    numpy, cls = _numpy(), get_origin(declared) or declared
+    numpy = _numpy()
+    cls = class_of(declared)
     if cls in (bool, int, float, complex, str, bytes) or cls in numpy.sctypeDict.values():
         dtype = numpy.dtype(numpy.dtype(cls).str)  # some sizes have two classes, such as longlong and int64
         if dtype.kind in "SU" or _DTYPE.fullmatch(dtype.str):
@@ -235,7 +244,7 @@ def _scalar_of(declared: Any) -> Any:
 
 
 def _length_of(declared: Any) -> int | None:
-    values = get_args(declared)
+    values = arguments_of(declared)
     return values[0] if len(values) == 1 and type(values[0]) is int else None
 
 

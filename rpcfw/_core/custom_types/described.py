@@ -10,9 +10,10 @@ import ipaddress
 import pathlib
 import re
 from collections.abc import Mapping
-from typing import Any, get_origin
+from typing import Any
 
-from rpcfw._core.custom_types.classes import has_wire_format, unwrapped
+from rpcfw._core.custom_types.classes import has_wire_format
+from rpcfw._core.hints import class_of, unwrapped
 
 _HOOK = "__get_pydantic_core_schema__"
 _ADDRESSES = (ipaddress.IPv4Address, ipaddress.IPv6Address, ipaddress.IPv4Network, ipaddress.IPv6Network)
@@ -37,7 +38,7 @@ class Described:
 def described_of(declared: Any) -> Described | None:
     """Return the wire form of an otherwise unsupported type that has its own pydantic schema, or None."""
     inner, notes = unwrapped(declared)
-    cls = get_origin(inner) or inner
+    cls = class_of(inner)
     if not isinstance(cls, type) or not (hasattr(cls, _HOOK) or _define_schema(notes)):
         return None
     is_known = any(str(base.__module__).partition(".")[0] in ("pydantic", "rpcfw") for base in cls.__mro__)

@@ -6,12 +6,13 @@ import dataclasses
 import sys
 import uuid
 from collections.abc import Callable
-from typing import Any, TypeVar, get_origin
+from typing import Any, TypeVar
 
 from rpcfw._core.custom_types.arrays import ArrayType, array_type
-from rpcfw._core.custom_types.classes import has_wire_format, unwrapped
+from rpcfw._core.custom_types.classes import has_wire_format
 from rpcfw._core.custom_types.described import described_of
 from rpcfw._core.custom_types.messages import MessageType, is_message, message_type
+from rpcfw._core.hints import class_of, unwrapped
 from rpcfw.errors import InterfaceError
 
 T = TypeVar("T")
@@ -93,7 +94,7 @@ def register_type(
         ```
     """
     given: Any = cls
-    if not isinstance(given, type) or get_origin(given):
+    if not isinstance(given, type) or class_of(given) is not given:
         raise InterfaceError(f"register_type requires a class without type arguments, got {cls!r}")
     if not callable(encode) or not callable(decode):
         raise InterfaceError(f"encode and decode must be functions, got {encode!r} and {decode!r}")
@@ -119,7 +120,7 @@ def custom_of(declared: Any) -> Conversion | None:
     if not _registered and "numpy" not in sys.modules and "google.protobuf.message" not in sys.modules:
         return None
     inner, notes = unwrapped(declared)
-    cls = get_origin(inner) or inner
+    cls = class_of(inner)
     if not isinstance(cls, type) or not (cls in _registered or _is_array(cls) or is_message(cls)):
         return None
     if notes and described_of(declared):

@@ -11,6 +11,7 @@ from rpcfw._core.hints.annotations import (
     is_as_written,
     namespace_of,
 )
+from rpcfw._core.hints.parts import alternatives_of, arguments_of, class_of, unwrapped
 from rpcfw._core.hints.scope import Namespace, UnresolvedAnnotation, import_deferred
 from rpcfw._core.hints.variables import (
     Bindings,
@@ -32,9 +33,12 @@ __all__ = [
     "Namespace",
     "UnresolvedAnnotation",
     "aliased",
+    "alternatives_of",
     "annotations_of",
+    "arguments_of",
     "class_bindings",
     "class_hints",
+    "class_of",
     "function_hints",
     "import_deferred",
     "is_alias",
@@ -47,4 +51,5 @@ __all__ = [
     "set_annotations",
     "signature_of",
     "substitute",
+    "unwrapped",
 ]

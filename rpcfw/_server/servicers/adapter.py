@@ -11,9 +11,10 @@ import inspect
 import types
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import Executor
-from typing import Any, NamedTuple, get_args
+from typing import Any, NamedTuple
 
 from rpcfw._core.call_scope import call_thread, passed_guards
+from rpcfw._core.hints import parts_of
 from rpcfw._core.idempotency_keys import PACKED_KEY
 from rpcfw._core.interface import CallKind, MethodSpec, blocking_of, is_async, spec_of
 from rpcfw._core.interface.dependencies import dependencies_of
@@ -115,7 +116,7 @@ def _request_annotation(cls: type, spec: MethodSpec) -> dict[str, Any]:
     for each in definitions_of(spec.name, cls, object):
         if own := each.parameters(spec).get(spec.parameters[0].name):
             hint = each.hint(own.name, cls, object)
-            if any(hasattr(part, "__metadata__") for part in (hint, *get_args(hint))):
+            if any(hasattr(part, "__metadata__") for part in (hint, *parts_of(hint))):
                 return {"request": hint}
     return {}
 

@@ -19,7 +19,6 @@ import msgspec
 
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.call_scope import passed_guards
-from rpcfw._core.codec.pydantic_types import holds_references
 from rpcfw._core.idempotency_keys import (
     CHOSEN,
     KEY,
@@ -47,6 +46,7 @@ from rpcfw._core.results import (
 )
 from rpcfw._core.snapshot import SCALARS, Found, copy_error
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.tree import Reference, node_of
 from rpcfw.errors import Code, Origin, Redirect, RpcError
 from rpcfw.middleware.idempotency.identity import digest_of_call, is_reused, key_of, reused_key
 from rpcfw.middleware.idempotency.outcome import (
@@ -283,11 +283,11 @@ class IdempotencyCache:
             outcome = Outcome(encoding, response=_encoded(response))
         except Exception as problem:  # the server reports this error to the first caller itself
             code, why = Code.INTERNAL, f"failed to serialize the result: {problem}"
-            if holds_references(method.result):
+            if node_of(method.result).holds(Reference):
                 code = Code.FAILED_PRECONDITION
                 why = "the call has already run, but a result with references cannot be replayed; return an ID instead"
             outcome = Outcome(error=RpcError(code, f"{method.path}: {why}", executed=True))
-        is_valid = outcome.error is None or holds_references(method.result)
+        is_valid = outcome.error is None or node_of(method.result).holds(Reference)
         if is_valid and not has_unflushed_rows(found):
             is_valid = _encode_replies(call, self._running.get(key), result)
         try:
@@ -391,7 +391,7 @@ def _encode_replies(first: Call, run: _Run | None, result: Any) -> bool:
     context = context_of(first)
     if context is None:
         return True
-    is_encoded_later = context.prepared_reply is INSPECTED or holds_references(first.method.result)
+    is_encoded_later = context.prepared_reply is INSPECTED or node_of(first.method.result).holds(Reference)
     if context.after_reply is None and (is_encoded_later or type(result) in SCALARS):
         return True
     is_valid = False

@@ -17,16 +17,19 @@ import re
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from hashlib import blake2b
-from typing import Any, Final, get_args, get_origin
+from typing import Any, Final
 
 import msgspec
 
 from rpcfw._core.codec import plan_of
-from rpcfw._core.codec.pydantic_types import holds_references, holds_secrets, is_secret, writer_of
 from rpcfw._core.custom_types import custom_of
+from rpcfw._core.hints import arguments_of
 from rpcfw._core.hints.shape import REQUIRED, if_loaded, read_shape, sort_of
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.tree import Reference, node_of
+from rpcfw._core.tree.classes import is_secret_class, is_sent_as_text
+from rpcfw._core.tree.traits import holds_secrets
 
 FORMAT: Final = b"\xc1rk\x01"
 """The start of a digest. Those of rpcfw 0.3 have no prefix, and the same total length of 16 bytes."""
@@ -206,9 +209,9 @@ def _reader(cls: Any, generated: bool) -> tuple[str, Callable[[Any], Iterable[An
         (issubclass(cls, Mapping), _MAP, lambda value: itertools.chain.from_iterable(value.items())),
         (issubclass(cls, Set), _SET, iter),
         (issubclass(cls, list | tuple), _LIST, iter),
-        (is_secret(cls), name, lambda value: [value.get_secret_value()]),
+        (is_secret_class(cls), name, lambda value: [value.get_secret_value()]),
         (cls is re.Pattern, name, lambda value: [value.pattern, value.flags]),
-        (writer_of(cls), name, lambda value: [str(value)]),
+        (is_sent_as_text(cls), name, lambda value: [str(value)]),
     ]
     return next(((label, read) for applies, label, read in readers if applies), (name, _state))
 
@@ -303,14 +306,14 @@ def _set_fields(model: Any, skipped: Set[str]) -> Iterable[Any]:
 def _lookups(owner: Any) -> dict[str, Any]:
     """Return the types of a method's parameters or a message's fields whose objects a validator may look up by an ID.
 
-    Such an object can change between attempts, so only its serializer identifies it.
+    Such an object can change between attempts, so only its serializer identifies it. Digests are stored, so the
+    rules below read the annotations as they are written, and must not change.
     """
 
     def is_lookup(declared: Any, is_plain: bool = False, *aliases: Any) -> bool:
         if hasattr(declared, "__value__"):  # a type alias, which can be recursive
             return declared not in aliases and is_lookup(declared.__value__, is_plain, *aliases, declared)
-        if get_origin(declared):
-            parts = get_args(declared)
+        if parts := arguments_of(declared):
             hooks = {type(part).__name__ for part in parts}
             has_id = "PlainSerializer" in hooks and not hooks.isdisjoint(("BeforeValidator", "WrapValidator"))
             is_plain = is_plain or has_id or "PlainValidator" in hooks
@@ -318,12 +321,12 @@ def _lookups(owner: Any) -> dict[str, Any]:
         if not isinstance(declared, type) or declared in (Any, object, *_SCALARS):
             return False
         if sort_of(declared) in ("dataclass", "struct", "model"):
-            return is_plain and not holds_secrets(declared)
+            return is_plain and not holds_secrets(node_of(declared))
         has_equality = any("__eq__" in vars(base) for base in declared.__mro__[:-1])
         return not has_equality and _reader(declared, True)[1] is _state
 
     def is_id(declared: Any) -> bool:
-        first, *notes = get_args(declared) or (None,)
+        first, *notes = arguments_of(declared) or (None,)
         return first in (int, str, uuid.UUID) and {"AfterValidator", "PlainSerializer"} <= {
             type(note).__name__ for note in notes
         }
@@ -339,7 +342,7 @@ def _lookups(owner: Any) -> dict[str, Any]:
     return {
         name: each
         for name, each in types.items()
-        if (is_id(each) or is_lookup(each)) and not holds_references(each)
+        if (is_id(each) or is_lookup(each)) and not node_of(each).holds(Reference)
     }
 
 
