@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import copy
-import dataclasses
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any, Self
@@ -24,20 +23,12 @@ from rpcfw._core.codec import (
     plan_of_items,
 )
 from rpcfw._core.codec.plan import in_one_buffer
-from rpcfw._core.codec.pydantic_types import (
-    holds_arrays,
-    holds_references,
-    holds_secrets,
-    nested_types,
-    reads_secrets,
-    serializers_of,
-)
-from rpcfw._core.codec.structure import fields_of, remembered
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._core.interface.spec import CallKind, MethodSpec
-from rpcfw._core.references import is_reference
 from rpcfw._core.result_copy import encode_copy
+from rpcfw._core.tree import Node, Record, Reference, node_of
+from rpcfw._core.tree.traits import has_serializers, holds_secrets, is_array, reads_secrets
 from rpcfw.errors import Code, InterfaceError, RpcError, ServiceError
 
 ERROR_ARGS: Any = list[str | int | float | bool | None]
@@ -70,7 +61,7 @@ class MethodCodec:
         self._observed: Self | None = None
         self.spec = spec
         self.path = spec.path
-        self.has_references = any(map(holds_references, (spec.result, *(p.type for p in spec.parameters))))
+        self.has_references = any(node.holds(Reference) for node in _signature_nodes(spec))
         _check_references(spec)
         self.is_unary = spec.kind is CallKind.UNARY
         self.is_plain = self.is_unary and not spec.oneway
@@ -85,7 +76,8 @@ class MethodCodec:
         self.encode_call: Callable[[tuple[Any, ...]], Encoded] = (
             self.arguments.encode if self.stream_index is None else self.encode_without_stream
         )
-        if (spec.oneway or not self.is_unary) and any(holds_arrays(declared) for _, declared, _ in fields):
+        has_arrays = any(node_of(declared).holds(is_array) for _, declared, _ in fields)
+        if has_arrays and (spec.oneway or not self.is_unary):
             # The caller continues while the request is sent.
             self.encode_call = in_one_buffer(self.encode_call)
         streamed = spec.stream_parameter
@@ -149,13 +141,14 @@ class ErrorCodec:
     def __init__(self, error: type[Exception], *, stored: bool = False) -> None:
         self.error = error
         self.plan: ArgumentsPlan | None = None
-        if dataclasses.is_dataclass(error):
-            fields = fields_of(error)
+        node = node_of(error)
+        if isinstance(node, Record) and node.sort == "dataclass":
             specs = [
-                (each.name, each.type, each.factory() if each.factory else each.default) for each in fields
+                (each.name, each.type, each.factory() if each.factory else each.default)
+                for each in node.fields
             ]
             self.plan = plan_of_arguments(error.__name__, specs, REQUIRED, reveal=False, stored=stored)
-        self._needs_secrets = stored and self.plan is not None and reads_secrets(self.plan.type)
+        self._needs_secrets = stored and self.plan is not None and reads_secrets(node_of(self.plan.type))
 
     def values(self, error: Exception) -> tuple[Any, ...]:
         """Return the values to send for an error."""
@@ -169,7 +162,7 @@ class ErrorCodec:
         """Return the message to send for an error. It is empty if it would show values that a serializer replaces."""
         if self.plan is None or type(error).__str__ not in (ServiceError.__str__, Exception.__str__):
             return str(error)
-        return "" if _hides_values(self.plan.type) else str(error)
+        return "" if _hides_values(node_of(self.plan.type)) else str(error)
 
     def create(self, values: Sequence[Any]) -> Exception:
         """Return the error for received values."""
@@ -201,28 +194,28 @@ class ErrorCodec:
             raise explained or MessageError(str(problem)) from problem
 
 
-@remembered
-def _hides_values(declared: Any) -> bool:
+def _hides_values(node: Node) -> bool:
     """Return whether a type has a serializer, or a secret field in which plain text could be raised."""
-    for part in nested_types(declared):
-        hooks = getattr(part, "__pydantic_decorators__", None)
-        if serializers_of(part) or (hooks and (hooks.field_serializers or hooks.model_serializers)):
-            return True
-    return holds_secrets(declared)
+    return node.holds(has_serializers) or holds_secrets(node)
+
+
+def _signature_nodes(spec: MethodSpec) -> list[Node]:
+    """Return the types of a method's result and parameters."""
+    return [node_of(spec.result), *(node_of(each.type) for each in spec.parameters)]
 
 
 def _check_references(spec: MethodSpec) -> None:
     """Raise InterfaceError for a reference in a declared error, or for a quoted name that is not a service."""
-    if any(map(holds_references, spec.raises)):
+    if any(node_of(error).holds(Reference) for error in spec.raises):
         raise InterfaceError(
             f"{spec.path}: a declared error cannot contain a reference; return it in the result"
         )
-    for declared in filter(holds_references, (spec.result, *(p.type for p in spec.parameters))):
-        for part in nested_types(declared):
-            if is_reference(part) and not hasattr(part.interface, SERVICE_ATTRIBUTE):
-                raise InterfaceError(
-                    f"{spec.path}: {part!r} requires a service; put @rpcfw.service on {part.interface_name}"
-                )
+    parts = (part for node in _signature_nodes(spec) if node.holds(Reference) for part in node.walk())
+    for reference in (part.cls for part in parts if isinstance(part, Reference)):
+        if not hasattr(reference.interface, SERVICE_ATTRIBUTE):
+            raise InterfaceError(
+                f"{spec.path}: {reference!r} requires a service; put @rpcfw.service on {reference.interface_name}"
+            )
 
 
 @functools.lru_cache(maxsize=4096)

@@ -7,27 +7,19 @@ import functools
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator
-from typing import Any, get_origin
+from typing import Any
 
 import msgspec
 
 from rpcfw._core.codec import MessageError, plan_of
 from rpcfw._core.codec.array_data import receiving_arrays
 from rpcfw._core.codec.json_writer import json_encoder
-from rpcfw._core.codec.limits.costs import holds_models
 from rpcfw._core.codec.plan import in_one_buffer
-from rpcfw._core.codec.pydantic_types import (
-    changes_writers,
-    holds_secrets,
-    is_encoded,
-    nested_types,
-    reads_secrets,
-    serializes_text,
-)
-from rpcfw._core.codec.structure import remembered
 from rpcfw._core.hints import SETS
-from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.tree import Node, PydanticClass, Record, node_of, per_node
+from rpcfw._core.tree.classes import changes_writers
+from rpcfw._core.tree.traits import has_encoding, holds_secrets, is_encoded, reads_secrets, runs_serializers
 
 logger = get_logger("rpcfw")
 
@@ -41,11 +33,12 @@ def encode_copy(declared: Any, result: Any) -> bytes:
 
     Secrets are masked, unless the masks are invalid or other fields are computed from the secrets.
     """
-    _warn_of_hidden_state(declared)
+    node = node_of(declared)
+    _warn_of_hidden_state(node)
     plan = plan_of(declared, stored=True)
     encode = in_one_buffer(plan.encode)
     masked = copy = encode(result)
-    if holds_secrets(declared) or (holds_models(declared) and b"**********" in masked):
+    if holds_secrets(node) or (node.holds(PydanticClass) and b"**********" in masked):
         reveal = functools.partial(in_one_buffer(plan_of(declared, reveal=True, stored=True).encode), result)
         if _needs_secrets(declared, result, masked, reveal):
             copy = reveal()
@@ -53,9 +46,7 @@ def encode_copy(declared: Any, result: Any) -> bytes:
                 raise MessageError(
                     "a copy would reveal a secret in a field of another type; declare that field as a secret"
                 )
-    if serializes_text(declared) and _texts(declared, encode(plan.decode_stored(copy))) != _texts(
-        declared, masked
-    ):
+    if _serializes_text(node) and _texts(node, encode(plan.decode_stored(copy))) != _texts(node, masked):
         raise MessageError(
             "a copy would apply a serializer inside Json[...] twice; remove Json or the serializer"
         )
@@ -66,7 +57,7 @@ def decode_copy(declared: Any, copy: bytes) -> Any:
     """Return the result in a copy. Warn if a validator changes the values in one of the first copies of a type."""
     plan = plan_of(declared, stored=True)
     result = receiving_arrays(plan.decode_stored)(copy)
-    if len(copy) < _MAX_COMPARED_BYTES and (remaining := _comparisons(declared)) and remaining.pop():
+    if len(copy) < _MAX_COMPARED_BYTES and (remaining := _comparisons(node_of(declared))) and remaining.pop():
         with contextlib.suppress(Exception):  # the reply reports a value that cannot be encoded
             if changed := _unpacked(copy) - _unpacked(in_one_buffer(plan.encode)(result)):
                 remaining.clear()
@@ -79,9 +70,17 @@ def decode_copy(declared: Any, copy: bytes) -> Any:
     return result
 
 
-@remembered
-def _comparisons(declared: Any) -> list[bool]:
-    return [True] * 100 if holds_models(declared) and not holds_secrets(declared) else []
+@per_node
+def _comparisons(node: Node) -> list[bool]:
+    """Return a list with one item for each copy of a type that is still to be compared."""
+    return [True] * 100 if node.holds(PydanticClass) and not holds_secrets(node) else []
+
+
+@per_node
+def _serializes_text(node: Node) -> bool:
+    """Return whether a type contains a serializer inside `Json[...]`. A stored copy cannot skip it."""
+    contents = (part.bare for part in node.walk() if has_encoding(part))
+    return any(content.holds(Record) and content.holds(runs_serializers) for content in contents)
 
 
 def _needs_secrets(declared: Any, result: Any, masked: bytes, reveal: Callable[[], bytes]) -> bool:
@@ -98,7 +97,7 @@ def _needs_secrets(declared: Any, result: Any, masked: bytes, reveal: Callable[[
         copy = decode(masked)
     except Exception:  # a validator may raise anything for input that it does not expect
         return True
-    if not reads_secrets(declared):
+    if not reads_secrets(node_of(declared)):
         return False
     first, original = written(copy), written(result)
     if first == original:
@@ -123,10 +122,10 @@ def _unpacked(message: bytes) -> _Leaves:
     return Counter(_leaves(msgspec.msgpack.decode(message)))
 
 
-def _texts(declared: Any, message: bytes) -> _Leaves:
+def _texts(node: Node, message: bytes) -> _Leaves:
     """Return the JSON documents that a message contains as text, or their scalars if they may contain sets."""
-    texts = filter(is_encoded, nested_types(declared))
-    has_sets = any((get_origin(part) or part) in SETS for text in texts for part in nested_types(text))
+    texts = filter(is_encoded, node.walk())
+    has_sets = any(part.cls in SETS for text in texts for part in text.walk())
     found: _Leaves = Counter()
     for path, text in _leaves(msgspec.msgpack.decode(message)):
         if isinstance(text, str) and text.startswith(("[", "{", '"')):
@@ -136,11 +135,12 @@ def _texts(declared: Any, message: bytes) -> _Leaves:
     return found
 
 
-@remembered
-def _warn_of_hidden_state(declared: Any) -> None:
-    for model in (part for part in nested_types(declared) if sort_of(part) == "model"):
+@per_node
+def _warn_of_hidden_state(node: Node) -> None:
+    for model in dict.fromkeys(part.cls for part in node.walk() if isinstance(part, PydanticClass)):
         has_subclass = any(changes_writers(each, model) for each in model.__subclasses__())
-        if has_subclass or (model.__private_attributes__ and model.model_computed_fields):
+        has_private = getattr(model, "__private_attributes__", None) and model.model_computed_fields
+        if has_subclass or has_private:
             logger.warning(
                 "in_process and IdempotencyCache do not copy the %s of %s; if a computed field or a serializer "
                 "depends on them, store its input in a declared field",

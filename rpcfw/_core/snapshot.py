@@ -18,19 +18,16 @@ import threading
 import weakref
 from collections.abc import Iterable, Iterator, Mapping, MappingView
 from types import MappingProxyType, MemberDescriptorType, SimpleNamespace
-from typing import Annotated, Any, Final, TypeVar, get_origin
+from typing import Annotated, Any, Final, TypeVar
 
 from msgspec import Struct
 
-import rpcfw._core.codec  # noqa: F401  # before its submodules, or threads can deadlock
-from rpcfw._core.codec.pydantic_types import is_open, nested_types
-from rpcfw._core.codec.structure import bare, remembered, shape_of
 from rpcfw._core.custom_types import ArrayType, custom_of
-from rpcfw._core.hints import MAPS
 from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.interface import spec_of
-from rpcfw._core.references import is_reference
 from rpcfw._core.speedups.choice import records
+from rpcfw._core.tree import Anything, Entries, Node, Record, Reference, node_of, per_node
+from rpcfw._core.tree.traits import is_described
 
 E = TypeVar("E", bound=BaseException)
 Found = list[tuple[Any, Any]]
@@ -63,21 +60,20 @@ class Copier(dict[type, Any]):
     share, the slots to copy, and the keys of `__dict__` to copy, or None if there is no `__dict__`.
     """
 
-    def __init__(self, declared: Any) -> None:
-        parts = [*nested_types(declared)]
-        shapes = [shape_of(part) for part in parts if sort_of(get_origin(part) or part)]
-        fields = [field for shape in shapes for field in shape.fields if bare(field.type) not in SCALARS]
-        self._names = {name for field in fields for name in (field.name, field.attribute, *field.aliases)}
-        self._classes = {part for part in parts if isinstance(part, type)}
-        self._is_open = any(map(is_open, parts)) or any(shape.allows_extra for shape in shapes)
-        self._reads_attributes = any(shape.reads_attributes for shape in shapes)
-        self.attributes = {
-            name for shape in shapes for each in shape.fields for name in (each.attribute, *each.aliases)
-        }
-        has_maps = any((get_origin(part) or part) in MAPS for part in parts)
-        self._reads_only_fields = not (self._is_open or has_maps)
-        self.references = [*filter(is_reference, parts)]
-        self.visit, self.keeps_classes = copy_with, declared is UNSENT
+    def __init__(self, node: Node) -> None:
+        parts = [*node.walk()]
+        messages = [part for part in parts if isinstance(part, Record)]
+        fields = [field for message in messages for field in message.fields]
+        compound = [field for field in fields if field.node.inner not in SCALARS]
+        self._names = {name for field in compound for name in (field.name, field.attribute, *field.aliases)}
+        self._classes = {part.cls for part in parts if _names_class(part)}
+        self._is_open = node.holds(Anything) or any(each.shape.allows_extra for each in messages)
+        self._reads_attributes = any(each.shape.reads_attributes for each in messages)
+        self._reads_only_fields = not (self._is_open or node.holds(Entries))
+        self.attributes = {name for field in fields for name in (field.attribute, *field.aliases)}
+        self.references = [part.cls for part in parts if isinstance(part, Reference)]
+        self.visit = copy_with
+        self.keeps_classes = node is node_of(UNSENT)
 
     def __missing__(self, cls: Any) -> Any:
         if len(self) >= _MAX_CLASSES:  # a program may create classes without end
@@ -149,6 +145,11 @@ class Copier(dict[type, Any]):
             tuple(slot for slot in slots if slot.__name__ in deep),
             tuple(names & own if own else names) if cls.__dictoffset__ else None,
         )
+
+
+def _names_class(node: Node) -> bool:
+    """Return whether a type is a class without arguments, and without metadata that replaces its schema."""
+    return node.inner is node.cls and not (node.wrapped and is_described(node))
 
 
 class _CarefulCopier(Copier):
@@ -320,7 +321,14 @@ def _copy_container(rules: Copier, found: Found, value: Any) -> Any:
     return new
 
 
-copier_of = remembered(Copier)
+def copier_of(declared: object) -> Copier:
+    """Return the cached copier of a type."""
+    return _copier(node_of(declared))
+
+
+@per_node
+def _copier(node: Node) -> Copier:
+    return Copier(node)
 
 
 def snapshot(value: Any, declared: Any = Any, found: Found | None = None, kept: Iterable[Any] = ()) -> Any:

@@ -20,11 +20,10 @@ from typing import Any, NamedTuple
 from rpcfw._cli.notation import DEFAULT_ENDPOINT
 from rpcfw._cli.output import CommandError, Exit, say
 from rpcfw._cli.serve.module_server import dropped_settings, server_of
-from rpcfw._core.codec.pydantic_types import nested_types
 from rpcfw._core.hints import is_protocol, signature_of
 from rpcfw._core.interface import spec_of, specs_of
-from rpcfw._core.references import is_reference
 from rpcfw._core.text.module_files import is_path, make_importable, split_target
+from rpcfw._core.tree import Reference, node_of
 from rpcfw._server.lifespan import PATIENCE_S, entered, is_manager
 from rpcfw._server.server import Server
 from rpcfw.errors import InterfaceError
@@ -235,13 +234,13 @@ def _service_classes(module: ModuleType, served: Sequence[Any] = ()) -> list[typ
     """
     classes = [value for value in vars(module).values() if _is_service_class(value, module)]
     passed = {
-        spec_of(part.interface).name
+        spec_of(part.cls.interface).name
         for owner in (*classes, *served)
         for spec in specs_of(owner)
         for method in spec.methods.values()
         for declared in (method.result, *(parameter.type for parameter in method.parameters))
-        for part in nested_types(declared)
-        if is_reference(part) and spec_of(part.interface).name != spec.name
+        for part in node_of(declared).walk()
+        if isinstance(part, Reference) and spec_of(part.cls.interface).name != spec.name
     }
     roots = [value for value in classes if spec_of(value).name not in passed]
     return roots if roots or served else classes  # the services may all refer to each other
