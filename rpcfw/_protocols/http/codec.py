@@ -10,23 +10,24 @@ import math
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from types import GenericAlias
-from typing import Any, Final, Literal, get_origin
+from typing import Any, Final
 from urllib.parse import parse_qsl
 
 import msgspec
 
 from rpcfw._core.codec import ArgumentsPlan, MessageError, plan_of, plan_of_arguments
-from rpcfw._core.codec.choices import choices_of
 from rpcfw._core.codec.instances import instance_maker
 from rpcfw._core.codec.json_reader import json_decoder
 from rpcfw._core.codec.json_writer import check_representable, encode_json, json_encoder
 from rpcfw._core.codec.limits.json_limits import check_json
 from rpcfw._core.codec.problems import MessageTooLarge
-from rpcfw._core.codec.pydantic_types import serializers_of
 from rpcfw._core.codec.serializers import serializer_of
 from rpcfw._core.codec.walker import same
 from rpcfw._core.interface import REQUIRED, Parameter
 from rpcfw._core.interface.dependencies import warn_once
+from rpcfw._core.tree import Choice, node_of
+from rpcfw._core.tree.classes import config_of
+from rpcfw._core.tree.traits import serializers_of
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.result_error import result_error
 from rpcfw._protocols.http.context import File
@@ -46,6 +47,7 @@ from rpcfw._protocols.http.operations import (
     file_type,
     form_of,
     item_type,
+    json_members,
     members_of,
     message_fields,
     message_shapes,
@@ -94,7 +96,7 @@ class OperationCodec:
         owner = model.type if model else type(None)
         fields, shapes = message_fields(owner), message_shapes(owner)
         self._reads_extra = validates_input(owner) or any(each.closed or each.allows_extra for each in shapes)
-        config = getattr(members_of(owner)[0], "model_config", {}) if model else {}
+        config = config_of(json_members(node_of(owner))[0].cls) if model else {}
         by_name = self._reads_extra or config.get("validate_by_name", config.get("populate_by_name"))
         self._aliases = {} if by_name else {name: each.aliases for name, each in fields.items()}
         for name, each in fields.items():  # only pydantic models have aliases
@@ -136,7 +138,7 @@ class OperationCodec:
         if not operation.is_proto:  # protobuf's JSON has its own encoder
             check_representable(spec.result)
             self._encode = json_encoder(spec.result)
-        has_serializers = serializers_of(spec.result, is_json=False)
+        has_serializers = serializers_of(node_of(spec.result), is_json=False)
         self.write_chunk = serializer_of(spec.result) if has_serializers else same
         self._is_in_order = self._order == sorted(self._order) and operation.bind is None
         whole = operation.in_body[0] if operation.is_whole_body else None
@@ -523,7 +525,7 @@ def _text_reader(parameter: Parameter, is_field: bool = False, is_raw: bool = Fa
     is_binary = members_of(parameter.type) == [bytes]
     is_marked = is_field or marker_of(parameter)[0] in ("Query", "Form")
     items = [_converter(each, is_raw) for each in repeated_items(parameter.type) if is_marked]
-    choices = [value for member in members_of(parameter.type) for value in choices_of(member)]
+    choices = [value for choice in _choices(parameter.type) for value in choice.values]
 
     def read(texts: list[Any]) -> Any:
         # The files of a form are not text.
@@ -543,11 +545,16 @@ def _text_reader(parameter: Parameter, is_field: bool = False, is_raw: bool = Fa
     return read
 
 
+def _choices(declared: object) -> list[Choice]:
+    """Return the enums and Literals among the members of a type."""
+    return [member for member in json_members(node_of(declared)) if isinstance(member, Choice)]
+
+
 def _converter(declared: Any, is_raw: bool) -> Callable[[str], Any]:
     """Return a function that parses text as a number or boolean if the type calls for one, and keeps it otherwise."""
     members = members_of(declared)
-    choices = [value for member in members for value in choices_of(member)]
-    is_literal = any(get_origin(member) is Literal for member in members)  # pydantic does not parse these
+    choices = [value for choice in _choices(declared) for value in choice.values]
+    is_literal = any(choice.is_literal for choice in _choices(declared))  # pydantic does not parse these
     if (is_raw and not is_literal) or validates_input(declared):
         return str
     classes = {*members, *map(type, choices)}

@@ -12,10 +12,10 @@ import rpcfw._protocols.dispatcher  # noqa: F401  # before its submodules, or th
 from rpcfw._core.codec import MessageError
 from rpcfw._core.codec.instances import instance_maker
 from rpcfw._core.codec.json_writer import encode_json, json_encoder
-from rpcfw._core.codec.pydantic_types import holds_secrets
-from rpcfw._core.codec.structure import fields_of
 from rpcfw._core.interface.http_mapping import STATUS_OF, status_of_declared
 from rpcfw._core.method_codec import MethodCodec
+from rpcfw._core.tree import node_of
+from rpcfw._core.tree.traits import holds_secrets
 from rpcfw._protocols.dispatcher.outcomes import unreadable_exception, unsendable
 from rpcfw._protocols.http.exchange import Exchange, Headers
 from rpcfw.errors import Code, RpcError, error_info
@@ -122,10 +122,10 @@ def _declared_body(error: Exception, codec: MethodCodec) -> bytes:
     else:
         try:
             values = tuple(  # text in a secret field must be masked too
-                instance_maker(field.type)(value)
-                if type(value) is str and holds_secrets(field.type)
+                instance_maker(field.declared)(value)
+                if type(value) is str and holds_secrets(field)
                 else value
-                for field, value in zip(fields_of(declared.plan.type), values, strict=True)
+                for field, value in zip(node_of(declared.plan.type).children, values, strict=True)
             )
             fields = msgspec.Raw(json_encoder(declared.plan.type)(declared.plan.record(values)))
         except Exception as problem:

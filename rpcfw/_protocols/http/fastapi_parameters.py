@@ -7,15 +7,12 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator
-from typing import Any, Final, get_args
+from typing import Any, Final
 
 import msgspec
 
-from rpcfw._core.codec.pydantic_types import nested_types
-from rpcfw._core.codec.structure import is_union
-from rpcfw._core.hints import aliased, is_alias
 from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter
-from rpcfw._core.interface.kinds import without_annotations
+from rpcfw._core.tree import Node, Union, node_of
 from rpcfw._protocols.http.context import Query
 from rpcfw.errors import InterfaceError
 
@@ -31,10 +28,10 @@ def check_parameters(method: MethodSpec, *, has_body: bool) -> None:
     unsupported = ("Header", "Cookie") if has_body else _FIXES
     for parameter in method.parameters:
         where = f"{method.path}: parameter {parameter.name!r}"
-        for each in nested_types(parameter.type):
-            if getattr(each, "__name__", "") == "UploadFile" and each.__module__.startswith("fastapi."):
+        for part in node_of(parameter.type).walk():
+            if part.cls.__name__ == "UploadFile" and part.cls.__module__.startswith("fastapi."):
                 raise InterfaceError(f"{where} is an UploadFile; use rpcfw.http.File or AsyncIterator[bytes]")
-        for item in _metadata_of(parameter.type):
+        for item in _metadata_of(node_of(parameter.type)):
             if item is Query:
                 raise InterfaceError(f"{where} is marked with the class Query; write Query()")
             for cls in type(item).__mro__:
@@ -47,7 +44,7 @@ def check_parameters(method: MethodSpec, *, has_body: bool) -> None:
 
 def alias_of(parameter: Parameter) -> Any:
     """Return the last alias in the annotation of a parameter, or else its name."""
-    for item in reversed([*_metadata_of(parameter.type)]):
+    for item in reversed([*_metadata_of(node_of(parameter.type))]):
         if alias := getattr(item, "validation_alias", None) or getattr(item, "alias", None):
             return alias
     return parameter.name
@@ -55,7 +52,7 @@ def alias_of(parameter: Parameter) -> Any:
 
 def marker_of(parameter: Parameter) -> tuple[str, Any]:
     """Return "Query", "Path", "Body" or "Form" and the last such marker of a parameter, or else "" and None."""
-    for item in reversed([*_metadata_of(parameter.type)]):
+    for item in reversed([*_metadata_of(node_of(parameter.type))]):
         if isinstance(item, Query):
             return "Query", item
         for cls in type(item).__mro__:
@@ -80,12 +77,9 @@ def with_default(parameter: Parameter) -> Parameter:
     )
 
 
-def _metadata_of(declared: Any) -> Iterator[Any]:
+def _metadata_of(node: Node) -> Iterator[Any]:
     """Yield the `Annotated` metadata of a type, including that inside type aliases and unions."""
-    declared, metadata = without_annotations(declared)
-    if is_alias(declared):
-        yield from _metadata_of(aliased(declared))
-    elif is_union(declared):
-        for member in get_args(declared):
-            yield from _metadata_of(member)
-    yield from metadata
+    if isinstance(node, Union):
+        for child in node.children:
+            yield from _metadata_of(child)
+    yield from node.notes

@@ -6,22 +6,32 @@ The router and the OpenAPI document are both built from these operations.
 from __future__ import annotations
 
 import dataclasses
-import enum
 import functools
 import re
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Final, Literal, get_args, get_origin
+from typing import Any, Final, Literal
 
-from rpcfw._core.codec import unions
-from rpcfw._core.codec.pydantic_types import is_encoded, reads_input, takes_input
-from rpcfw._core.codec.structure import LISTS, bare, is_union, shape_of
-from rpcfw._core.custom_types import custom_of, described_of
-from rpcfw._core.hints import MAPS
-from rpcfw._core.hints.shape import Field, Shape, sort_of
+from rpcfw._core.hints.shape import Field, Shape
 from rpcfw._core.interface import Marker, MethodSpec, Parameter, Schema
 from rpcfw._core.interface.http_mapping import PARAMETER
 from rpcfw._core.method_codec import codec_of
+from rpcfw._core.tree import (
+    Anything,
+    Custom,
+    Entries,
+    Foreign,
+    Items,
+    Node,
+    Positions,
+    PydanticClass,
+    Record,
+    Scalar,
+    Union,
+    node_of,
+)
+from rpcfw._core.tree.classes import reads_input
+from rpcfw._core.tree.traits import is_encoded, takes_input
 from rpcfw._protocols.http.context import File, Query
 from rpcfw._protocols.http.encodings import parse_content_type
 from rpcfw._protocols.http.fastapi_parameters import alias_of, check_parameters, marker_of, with_default
@@ -262,12 +272,7 @@ def _with_aliases(operation: Operation, route: Route) -> Operation:
             if model and each not in owner.in_query and _ignores_alias(model, each):
                 fix = "use pydantic.Field(alias=...) in a model, or msgspec.field(name=...) in a Struct"
                 raise _invalid(method, route, f"an alias cannot rename the field {each.name!r}; {fix}")
-            if (
-                model
-                and owner.is_form
-                and file_type(each.type)
-                and message_shapes(model.type)[0].sort == "model"
-            ):
+            if model and owner.is_form and file_type(each.type) and _is_pydantic(model):
                 raise _invalid(
                     method, route, f"the file {each.name!r} is in a pydantic model; make it a parameter"
                 )
@@ -289,11 +294,16 @@ def _with_aliases(operation: Operation, route: Route) -> Operation:
     )
 
 
+def _is_pydantic(model: Parameter) -> bool:
+    """Return whether pydantic validates the message of a query or a form."""
+    return isinstance(message_nodes(model.type)[0], PydanticClass)
+
+
 def _ignores_alias(model: Parameter, field: Parameter) -> bool:
     """Return whether a field's alias would be dropped. The codec rejects the requests that use one of FastAPI's."""
     marker = marker_of(field)[1]
     if marker is None:
-        return message_shapes(model.type)[0].sort != "model" and alias_of(field) != field.name
+        return not _is_pydantic(model) and alias_of(field) != field.name
     return isinstance(marker, Query) and bool(marker.alias)
 
 
@@ -319,22 +329,32 @@ def _with_response(operation: Operation, route: Route) -> Operation:
     )
 
 
-def members_of(declared: Any) -> list[Any]:
-    """Return the members of a union other than None, or a list with the type itself if it is not a union."""
-    if described := described_of(declared):
-        return members_of(described.wire_type)
-    if custom := custom_of(declared):
-        return members_of(custom.json_type or Any)
-    declared = bare(declared)
-    if is_union(declared):
-        return [part for member in get_args(declared) for part in members_of(member)]
-    return [] if declared is type(None) else [declared]
+def json_members(node: Node) -> list[Node]:
+    """Return the types other than None in which JSON writes a type. Only a union has more than one."""
+    match node:
+        case Foreign(wire=Node() as wire):
+            return json_members(wire)
+        case Custom():
+            return json_members(node_of(node.conversion.json_type or Any))
+        case Union():
+            return [member for child in node.children for member in json_members(child)]
+    return [*node.members]
 
 
-def message_shapes(declared: Any) -> list[Shape]:
+def members_of(declared: object) -> list[Any]:
+    """Return the annotations of `json_members`, without their metadata."""
+    return [member.inner for member in json_members(node_of(declared))]
+
+
+def message_nodes(declared: object) -> list[Record]:
+    """Return the members of a type that are written as an object with named fields."""
+    records = [member for member in json_members(node_of(declared)) if isinstance(member, Record)]
+    return [each for each in records if each.shape.layout == "map" and not each.shape.is_wrapper]
+
+
+def message_shapes(declared: object) -> list[Shape]:
     """Return the shapes of the members of a type that are written as an object with named fields."""
-    shapes = [shape_of(member) for member in members_of(declared) if sort_of(get_origin(member) or member)]
-    return [shape for shape in shapes if shape.layout == "map" and not shape.is_wrapper]
+    return [message.shape for message in message_nodes(declared)]
 
 
 def message_fields(declared: Any) -> dict[str, Field]:
@@ -347,7 +367,7 @@ def message_keys(declared: Any) -> set[str] | None:
     """Return the keys that the messages of a type read, or None if any key can be a part of its value."""
     shapes = message_shapes(declared)
     keys = {*message_fields(declared), *(shape.tag[0] for shape in shapes if shape.tag)}
-    for info in (info for cls in members_of(declared) for info in getattr(cls, "model_fields", {}).values()):
+    for info in (info for cls in _pydantic_classes(declared) for info in cls.__pydantic_fields__.values()):
         aliases = getattr(info.validation_alias, "choices", [info.validation_alias])
         keys.update(alias.path[0] for alias in aliases if hasattr(alias, "path"))
     return keys if shapes and not any(shape.allows_extra for shape in shapes) else None
@@ -355,8 +375,14 @@ def message_keys(declared: Any) -> set[str] | None:
 
 def validates_input(declared: Any, field: str = "") -> bool:
     """Return whether a validator receives the unconverted input of a type, or of the given field of a model."""
-    in_models = (reads_input(each, field) for each in members_of(declared) if sort_of(each) == "model")
-    return any(map(takes_input, unions.members_of(declared))) or any(in_models)
+    if any(map(takes_input, node_of(declared).members)):
+        return True
+    return any(reads_input(cls, field) for cls in _pydantic_classes(declared))
+
+
+def _pydantic_classes(declared: object) -> list[Any]:
+    """Return the members of a type that are pydantic models or pydantic dataclasses."""
+    return [member.cls for member in json_members(node_of(declared)) if isinstance(member, PydanticClass)]
 
 
 def query_model(operation: Operation) -> Parameter | None:
@@ -391,48 +417,54 @@ def query_fields(operation: Operation) -> Sequence[Parameter]:
 def file_type(declared: Any) -> Any:
     """Return `File` or the binary type if a type is an optional file or a list of files, or else None."""
     declared = item_type(declared) or declared
-    members = [] if is_encoded(declared) else members_of(declared)  # `Base64Bytes` is text
+    members = [] if is_encoded(node_of(declared)) else members_of(declared)  # `Base64Bytes` is text
     return members[0] if len(members) == 1 and (members[0] is File or is_bytes(members[0])) else None
 
 
 def form_of(declared: Any) -> Form:
     """Return how a value of a type is written in a URL."""
-    members = members_of(declared)
-    if all(map(_is_single, members)) or is_encoded(declared):  # such as `Json[...]`, which parses text
+    node = node_of(declared)
+    if _is_single(node) or is_encoded(node):  # such as `Json[...]`, which parses text
         return "value"
     item = item_type(declared)
-    return "list" if item is not None and all(map(_is_single, members_of(item))) else "json"
+    return "list" if item is not None and _is_single(node_of(item)) else "json"
 
 
-def repeated_items(declared: Any) -> list[Any]:
+def repeated_items(declared: object) -> list[Any]:
     """Return the item types of a sequence that is written as JSON in a URL, but that FastAPI reads as repeated."""
-    for member in members_of(declared) if form_of(declared) == "json" else ():
-        if (get_origin(member) or member) in (tuple, *LISTS):
-            items = [str if each is Any else each for each in get_args(member) or [Any] if each is not ...]
+    if form_of(declared) != "json":
+        return []
+    for member in json_members(node_of(declared)):
+        if isinstance(member, Items | Positions):
+            items = [str if child.declared is Any else child.declared for child in member.children]
             return items if all(form_of(each) == "value" for each in items) else []
     return []
 
 
-def item_type(declared: Any) -> Any:
+def item_type(declared: object) -> Any:
     """Return the item type of a list, set or variable-length tuple, or None for any other type."""
-    members = members_of(declared)
-    origin, arguments = (get_origin(members[0]), get_args(members[0])) if len(members) == 1 else (None, ())
-    return arguments[0] if arguments and (origin in LISTS or arguments[-1] is Ellipsis) else None
+    match json_members(node_of(declared)):
+        case [Items(arguments=[item, *_])]:
+            return item
+    return None
 
 
 def accepts_array(stream: Parameter) -> bool:
     """Return whether a JSON array can hold a whole client stream, because it cannot be a single item."""
-    is_simple = all(_is_single(each) or message_shapes(each) for each in members_of(stream.type))
+    members = json_members(node_of(stream.type))
+    is_simple = all(_is_single(member) or message_nodes(member.inner) for member in members)
     return is_simple and not validates_input(stream.type)
 
 
-def is_bytes(declared: Any) -> bool:
+def is_bytes(declared: object) -> bool:
     """Return whether a type is binary data."""
-    return bare(declared) in (bytes, bytearray, memoryview)
+    return node_of(declared).inner in (bytes, bytearray, memoryview)
 
 
-def _is_single(declared: Any) -> bool:
-    target = get_origin(declared) or declared
-    if isinstance(target, type) and issubclass(target, enum.Enum):
-        return True
-    return not (sort_of(target) or target in (Any, object, tuple, *LISTS, *MAPS) or is_bytes(target))
+def _is_single(node: Node) -> bool:
+    """Return whether JSON writes each value of a type as text, a number, a boolean or null."""
+    for member in json_members(node):
+        match member:
+            case Record() | Items() | Positions() | Entries() | Anything() | Scalar(kind="bytes"):
+                return False
+    return True

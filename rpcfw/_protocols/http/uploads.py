@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from typing import Any, Final, Self
 
 from rpcfw._core.codec import MessageError
-from rpcfw._core.custom_types.classes import unwrapped
 from rpcfw._core.runtime.notifier import Notifier
+from rpcfw._core.tree import node_of
 from rpcfw._protocols.dispatcher import Dispatcher, ServerContext
 from rpcfw._protocols.http.codec import OperationCodec
 from rpcfw._protocols.http.encodings import JSON, GzipReader, as_utf8, text_decoder
@@ -136,7 +136,7 @@ class CheckedUpload(Upload):
     def __init__(self, *arguments: Any, codec: OperationCodec, declared: Any) -> None:
         super().__init__(*arguments)
         self._codec = codec
-        notes = [each for note in unwrapped(declared)[1] for each in getattr(note, "metadata", [note])]
+        notes = [each for note in node_of(declared).notes for each in getattr(note, "metadata", [note])]
         self._max_length: int = min(
             [getattr(each, "max_length", None) or sys.maxsize for each in notes], default=sys.maxsize
         )

@@ -7,15 +7,15 @@ import functools
 import http
 import inspect
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Literal, NotRequired, TypedDict, get_args, get_origin, get_type_hints
+from typing import Any, Final, Literal, NotRequired, TypedDict, get_type_hints
 
 import msgspec
 
 from rpcfw._core.codec.json_writer import json_encoder
-from rpcfw._core.codec.structure import bare, is_union
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.interface.dependencies import function_behind, name_of, warn_once
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.tree import Choice, Node, Union, node_of
 from rpcfw._protocols.http.errors import HttpError, InvalidRequest, UnsafeToRetry
 from rpcfw._protocols.http.exchange import Headers
 from rpcfw.errors import Code
@@ -62,6 +62,13 @@ class Failure:
 ErrorHook = Callable[[Failure], tuple[int, Any] | None]
 
 
+def _statuses(node: Node) -> list[int | None]:
+    """Return the statuses that are written as a Literal, or only None for any other annotation."""
+    if isinstance(node, Choice) and node.is_literal and not node.wrapped:
+        return [*map(int, node.values)]
+    return [None]
+
+
 class ErrorFormat:
     """Applies an error hook.
 
@@ -75,23 +82,29 @@ class ErrorFormat:
             raise TypeError(f"errors must be a sync function that returns a status and a body, got {hook!r}")
         try:
             inspect.signature(hook).bind(None)
-            result = bare(get_type_hints(function_behind(hook)).get("return", Any))
+            result = node_of(get_type_hints(function_behind(hook)).get("return", Any))
         except TypeError as error:
             raise TypeError(
                 f"{name_of(hook)} must take one argument, an rpcfw.http.Failure: {error}"
             ) from None
         except NameError as error:
             warn_once(f"OpenAPI cannot describe the errors of {name_of(hook)}: {error}")
-            result = Any
-        members = get_args(result) if is_union(result) else (result,)
-        self._hook, self.keeps_default = hook, type(None) in members
+            result = node_of(Any)
+        self._hook = hook
+        self.keeps_default = False
         self.bodies: dict[int | None, list[Any]] = {}
-        for member in (bare(each) for each in members if each is not type(None)):
-            if member not in (Any, tuple) and (get_origin(member) is not tuple or len(get_args(member)) != 2):
-                raise TypeError(f"{name_of(hook)} must return tuple[int, YourBody] or None, not {member!r}")
-            statuses, body = get_args(member) or (int, Any)
-            for status in map(int, get_args(statuses)) if get_origin(statuses) is Literal else [None]:
-                self.bodies.setdefault(status, []).append(body)
+        for member in result.children if isinstance(result, Union) else (result,):
+            if member.inner is type(None):
+                self.keeps_default = True
+            elif member.inner in (Any, tuple):
+                self.bodies.setdefault(None, []).append(Any)
+            elif member.cls is tuple and len(member.arguments) == 2:
+                for status in _statuses(member.children[0]):
+                    self.bodies.setdefault(status, []).append(member.arguments[1])
+            else:
+                raise TypeError(
+                    f"{name_of(hook)} must return tuple[int, YourBody] or None, not {member.inner!r}"
+                )
 
     def __call__(
         self, default: tuple[int, Headers, bytes], error: Exception, method: MethodSpec | None

@@ -19,9 +19,9 @@ from urllib.parse import parse_qs
 import pydantic
 from pydantic_core import to_jsonable_python
 
-from rpcfw._core.codec.pydantic_types import holds_secrets
-from rpcfw._core.codec.structure import remembered
 from rpcfw._core.interface import REQUIRED, Parameter
+from rpcfw._core.tree import Node, node_of, per_node
+from rpcfw._core.tree.traits import holds_secrets
 from rpcfw._protocols.http.context import File
 from rpcfw._protocols.http.operations import (
     Operation,
@@ -121,13 +121,14 @@ def _errors(location: list[Any], parameter: Parameter, value: Any) -> Iterator[d
         if parameter.default is REQUIRED:
             yield {"type": "missing", "loc": location, "msg": "Field required", "input": None}
         return
-    adapter, weights = _adapter(parameter.type)
+    node = node_of(parameter.type)
+    adapter, weights = _adapter(node)
     if weights.cost(value) > _MAX_COST:
         return
     try:
         adapter.validate_python(value, from_attributes=True)
     except pydantic.ValidationError as error:
-        entries = error.errors(include_url=False, include_input=not holds_secrets(parameter.type))
+        entries = error.errors(include_url=False, include_input=not holds_secrets(node))
         is_short: dict[int, bool] = {}
         for entry in map(dict, entries[:_MAX_FIELDS]):
             if (key := id(entry.get("input"))) not in is_short:
@@ -164,10 +165,10 @@ class _Weights:
         return total
 
 
-@remembered
-def _adapter(declared: Any) -> tuple[pydantic.TypeAdapter[Any], _Weights]:
+@per_node
+def _adapter(node: Node) -> tuple[pydantic.TypeAdapter[Any], _Weights]:
     with warnings.catch_warnings(action="ignore"):  # about a parameter's alias or default
-        adapter = pydantic.TypeAdapter(declared)
+        adapter = pydantic.TypeAdapter(node.declared)
     pending, found = list[Any]([adapter.core_schema]), _Weights()
     for part in pending:
         kind = part.get("type") if isinstance(part, dict) else None

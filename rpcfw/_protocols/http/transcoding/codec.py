@@ -16,8 +16,8 @@ from google.protobuf.message_factory import GetMessageClass
 from rpcfw._core.codec import MessageError
 from rpcfw._core.codec.limits.expansion import json_costs
 from rpcfw._core.codec.limits.json_limits import check_json
-from rpcfw._core.codec.structure import bare
 from rpcfw._core.custom_types.message_pools import TypeFinder
+from rpcfw._core.tree import node_of
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.result_error import result_error
 from rpcfw._protocols.http.codec import OperationCodec, checked_json, parse_query
@@ -49,7 +49,7 @@ class Binding:
 
     def __init__(self, operation: Operation) -> None:
         spec, rule = operation.method, operation.rule
-        self.cls = bare(spec.parameters[0].type)
+        self.cls = node_of(spec.parameters[0].type).inner
         if not (spec.marker(ProtoDescriptors) or hasattr(self.cls, "DESCRIPTOR")):
             raise InterfaceError(f"{spec.path}: proto_json requires messages from a .proto file for {rule!r}")
         self.proto, self._declared = proto_method(spec), {each.name for each in operation.in_query}
@@ -64,7 +64,8 @@ class Binding:
 
         self.in_path = {name: find(name) for name, _ in VARIABLE.findall(rule.path) if name}
         self.body = find(rule.body) if rule.body and rule.body != "*" else []
-        self.result = find(rule.response_body, self.response, bare(spec.result)) if rule.response_body else []
+        result = node_of(spec.result).inner
+        self.result = find(rule.response_body, self.response, result) if rule.response_body else []
         self._bound = [*self.in_path.values(), *[self.body] * bool(rule.body)]
         body_type = type_name(self.body[-1]) if self.body else rule.body and self.request.full_name
         self.reads_raw = body_type == _HTTP_BODY and not operation.stream
@@ -139,7 +140,8 @@ class CheckedCodec(OperationCodec):
 
     def _check_spellings(self, request: Any) -> None:
         if self._proto is not None:
-            check_spellings(self._proto._request, bare(self.method.spec.parameters[0].type), request)
+            cls = node_of(self.method.spec.parameters[0].type).inner
+            check_spellings(self._proto._request, cls, request)
 
     def _checked(self, request: Any) -> Any:
         if self._proto is not None:

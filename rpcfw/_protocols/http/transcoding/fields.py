@@ -9,13 +9,13 @@ import json
 import re
 from collections.abc import Iterator, Sequence
 from decimal import Decimal
-from typing import Any, Final, cast, get_args
+from typing import Any, Final, cast
 
 from google.protobuf import json_format
 
 from rpcfw._core.codec import MessageError
-from rpcfw._core.codec.structure import fields_of
 from rpcfw._core.custom_types.messages import JSON_TYPES, message_type, nested_fields
+from rpcfw._core.tree import Record, node_of
 from rpcfw._protocols.http.operations import members_of
 from rpcfw._protocols.http.schemas.proto_schema import is_map
 from rpcfw._protocols.http.transcoding.rules import SCALAR_FILES, WRAPPERS
@@ -37,8 +37,9 @@ def type_name(field: Any) -> str:
 def _by_name(descriptor: Any, cls: Any) -> dict[str, tuple[Any, str, Any]]:
     """Return each field with its attribute and its class, by its JSON, Python and original names."""
     entries = [(field, field.name, None) for field in descriptor.fields]
-    if isinstance(cls, type) and dataclasses.is_dataclass(cls):
-        pairs = zip(descriptor.fields, fields_of(cls), strict=False)
+    node = node_of(cls)
+    if isinstance(node, Record) and node.sort == "dataclass":
+        pairs = zip(descriptor.fields, node.fields, strict=False)
         entries = [(field, own.name, next(iter(members_of(own.type)), None)) for field, own in pairs]
     aliases = {name: each for each in entries for name in (each[0].json_name, each[1])}
     return aliases | {each[0].name: each for each in entries}
@@ -63,7 +64,7 @@ def resolve(descriptor: Any, cls: Any, path: str) -> tuple[list[Any], str]:
 def check_spellings(descriptor: Any, cls: Any, document: Any) -> None:
     """Raise MessageError if rpcfw's JSON would drop a field, because it only has its name in protobuf's JSON."""
     if not dataclasses.is_dataclass(cls):
-        if descriptor and (arguments := get_args(cls)) and isinstance(document, list | dict):
+        if descriptor and (arguments := node_of(cls).arguments) and isinstance(document, list | dict):
             inner = descriptor.fields[1].message_type if descriptor.GetOptions().map_entry else descriptor
             for item in document.values() if isinstance(document, dict) else document:
                 check_spellings(inner, arguments[-1], item)

@@ -8,9 +8,8 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from rpcfw._core.codec import structure
-from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.interface import MethodSpec, Parameter
+from rpcfw._core.tree import PydanticClass, Record, node_of
 from rpcfw._protocols.http.operations import Operation, Route, form_of, members_of
 from rpcfw.errors import InterfaceError
 
@@ -114,8 +113,8 @@ def path_fields(rule: HttpRule, values: Sequence[Any]) -> Iterator[tuple[str, An
 def _rule_operation(method: MethodSpec, rule: HttpRule, proto_json: bool) -> Operation:
     """Return an operation whose parameters are the fields of the method's only parameter."""
     request = method.parameters[0] if len(method.parameters) == 1 else None
-    is_dataclass = request is not None and sort_of(request.type) == "dataclass"
-    if request is None or not (is_dataclass or hasattr(structure.bare(request.type), "DESCRIPTOR")):
+    is_dataclass = request is not None and _dataclass(request.type) is not None
+    if request is None or not (is_dataclass or hasattr(node_of(request.type).inner, "DESCRIPTOR")):
         raise InterfaceError("it requires a single parameter that is a message")
     _check_bodies(rule, request.is_stream)
     is_proto, in_path = proto_json or not is_dataclass, list[Parameter]()
@@ -172,15 +171,21 @@ def _field_at(declared: Any, path: str) -> Parameter:
     return dataclasses.replace(field, name=path)
 
 
+def _dataclass(declared: object) -> Record | None:
+    """Return the node of a standard dataclass, or None. Assigning a field would skip pydantic's validators."""
+    node = node_of(declared)
+    if isinstance(node, PydanticClass) or node.declared is not node.cls:
+        return None
+    return node if isinstance(node, Record) and node.sort == "dataclass" else None
+
+
 def _fields(declared: Any) -> list[Parameter]:
     """Return the fields of an optional dataclass whose fields all have defaults, or nothing for any other type."""
-    cls: Any = next(iter(members_of(declared)), object)
-    if sort_of(cls) != "dataclass":
+    message = _dataclass(next(iter(members_of(declared)), object))
+    if message is None:
         return []
-    empty = cls()
-    return [
-        Parameter(field.name, field.type, getattr(empty, field.name)) for field in structure.fields_of(cls)
-    ]
+    empty = message.cls()
+    return [Parameter(field.name, field.type, getattr(empty, field.name)) for field in message.fields]
 
 
 def _query_fields(declared: Any, prefix: str, bound: set[Any]) -> Iterator[Parameter]:
@@ -204,7 +209,7 @@ def create_parents(message: Any, path: str) -> Any:
     """Return the message that contains a nested field, creating it if needed."""
     for name in path.split(".")[:-1]:
         if getattr(message, name) is None:
-            declared = next(field.type for field in structure.fields_of(type(message)) if field.name == name)
+            declared = next(field.type for field in _fields(type(message)) if field.name == name)
             setattr(message, name, members_of(declared)[0]())
         message = getattr(message, name)
     return message
