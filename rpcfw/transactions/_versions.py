@@ -11,16 +11,17 @@ import hashlib
 import json
 from collections import Counter
 from collections.abc import Iterator
-from typing import Any, get_origin
+from typing import Any
 
 from msgpack import unpackb
 from msgspec import msgpack
 
 from rpcfw._core.codec import plan_of
-from rpcfw._core.codec.pydantic_types import nested_types, wire_types
-from rpcfw._core.codec.structure import shape_of
-from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.custom_types import ArrayType, custom_of
+from rpcfw._core.hints import class_of
 from rpcfw._core.interface.dependencies import warn_once
+from rpcfw._core.tree import Record
+from rpcfw._core.tree.stored import annotations_in, record_of, stored_fields
 from rpcfw.transactions._outbox import Topic
 from rpcfw.transactions._participant import joined
 from rpcfw.transactions._store import FORMAT, Reserved, execute, fetch, insert, now_ms
@@ -34,16 +35,13 @@ class TypeVersion:
     """This instance's type for a topic. Its row has the times of its first use and of its latest start."""
 
     def __init__(self, store: Reserved, application: str, topic: Topic[Any]) -> None:
-        parts = [part for each in (topic.type, *wire_types(topic.type)) for part in nested_types(each)]
-        shapes = [shape_of(part) for part in parts if sort_of(get_origin(part) or part)]
-        self._store, self._topic, self._classes = (
-            store,
-            topic,
-            Counter(frozenset(_keys_of(shape)) for shape in shapes),
-        )
+        parts = _parts_of(topic.type)
+        self._store = store
+        self._topic = topic
+        self._classes = Counter(frozenset(_keys_of(record)) for record in map(record_of, parts) if record)
         self._fields = msgpack.encode(sorted(map(sorted, self._classes.elements())))
         self._application = application
-        self._has_sets = any((get_origin(part) or part) in (set, frozenset) for part in parts)
+        self._has_sets = any(class_of(part) in (set, frozenset) for part in parts)
         self._group = hashlib.sha256(msgpack.encode((application, topic.name))).hexdigest()
 
     async def register(self) -> None:
@@ -140,11 +138,19 @@ def _mapping(pairs: list[tuple[Any, Any]]) -> Any:
     return dict(pairs) if is_plain else [part for pair in pairs for part in pair]
 
 
-def _keys_of(shape: Any) -> list[str]:
-    tag = [shape.tag[0]] if shape.tag else []
-    if shape.layout == "array":
-        return _positions(len(tag) + len(shape.fields))
-    return [*tag, *(name for field in shape.fields for name in (field.name, field.attribute, *field.aliases))]
+def _parts_of(declared: object) -> list[object]:
+    """Return the annotations in a type, and in the wire types of its registered classes. The row counts repeats."""
+    parts = [*annotations_in(declared)]
+    conversions = [each for each in map(custom_of, parts) if each and not isinstance(each, ArrayType)]
+    return parts + [part for each in conversions for part in annotations_in(each.wire_type)]
+
+
+def _keys_of(record: Record) -> list[str]:
+    tag = [record.shape.tag[0]] if record.shape.tag else []
+    fields = stored_fields(record)
+    if record.shape.layout == "array":
+        return _positions(len(tag) + len(fields))
+    return [*tag, *(name for field in fields for name in (field.name, field.attribute, *field.aliases))]
 
 
 def _positions(count: int) -> list[str]:

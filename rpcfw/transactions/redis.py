@@ -10,9 +10,9 @@ import msgspec
 from pydantic_core import to_jsonable_python
 
 from rpcfw._core.codec.json_writer import json_encoder
-from rpcfw._core.codec.pydantic_types import holds_secrets, is_secret, mask_of
-from rpcfw._core.codec.structure import shape_of
-from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.tree import PydanticClass, Record, node_of
+from rpcfw._core.tree.classes import config_of, is_secret_class, mask_of
+from rpcfw._core.tree.traits import holds_secrets
 from rpcfw.transactions._context import current
 from rpcfw.transactions._outbox import Topic
 
@@ -51,7 +51,7 @@ def _with_secrets(body: bytes, topic: Topic[T], message: T) -> bytes:
     """Replace the masks in the JSON of a message with the secrets that a stub would send."""
     return (
         msgspec.json.encode(_unmasked(json.loads(body), message, "utf8"))
-        if holds_secrets(topic.type)
+        if holds_secrets(node_of(topic.type))
         else body
     )
 
@@ -59,13 +59,14 @@ def _with_secrets(body: bytes, topic: Topic[T], message: T) -> bytes:
 def _unmasked(data: Any, value: Any, bytes_mode: Any) -> Any:
     """Return the parsed JSON of a value, with each secret in place of its mask."""
     cls = type(value)
-    if is_secret(cls):
+    if is_secret_class(cls):
         if data != mask_of(value):
             return data
         inner = value.get_secret_value()
         return _unmasked(to_jsonable_python(inner, bytes_mode=bytes_mode), inner, bytes_mode)
-    if sort_of(cls) == "model":
-        bytes_mode = getattr(cls, "model_config", {}).get("ser_json_bytes", "utf8")
+    node = node_of(cls)
+    if isinstance(node, PydanticClass):
+        bytes_mode = config_of(cls).get("ser_json_bytes", "utf8")
         if getattr(cls, "__pydantic_root_model__", False):
             return _unmasked(data, value.root, bytes_mode)
         names = {field.serialization_alias or name: name for name, field in cls.__pydantic_fields__.items()}
@@ -74,8 +75,8 @@ def _unmasked(data: Any, value: Any, bytes_mode: Any) -> Any:
             if isinstance(data, dict)
             else None
         )
-    elif sort_of(cls):
-        value = {field.name: getattr(value, field.attribute, None) for field in shape_of(cls).fields}
+    elif isinstance(node, Record):
+        value = {field.name: getattr(value, field.attribute, None) for field in node.fields}
         value = [*value.values()] if isinstance(data, list) else value
     if isinstance(data, dict) and isinstance(value, Mapping) and _MASK not in data:
         keys = to_jsonable_python(dict.fromkeys(value))

@@ -13,7 +13,7 @@ from sqlalchemy import text
 
 import rpcfw
 from rpcfw import transactions as tx
-from rpcfw._core.codec.structure import shape_of
+from rpcfw._core.hints.shape import read_shape
 from rpcfw.http import asgi
 from rpcfw.middleware import Failback
 from rpcfw.telemetry import Tracing
@@ -232,7 +232,7 @@ async def test_failback_does_not_let_a_saga_commit_without_its_step(file, tmp_pa
 
 
 def test_aborted_keeps_the_fields_that_are_in_the_grpc_lock_files_of_users():
-    assert [field.name for field in shape_of(tx.Aborted).fields] == ["id", "cause"]
+    assert [field.name for field in read_shape(tx.Aborted).fields] == ["id", "cause"]
 
 
 @pytest.mark.parametrize(

@@ -23,11 +23,11 @@ from typing import Any
 
 import msgspec
 
-from rpcfw._core.codec.pydantic_types import is_secret
-from rpcfw._core.codec.structure import SCALARS
 from rpcfw._core.codec.walker import same
 from rpcfw._core.custom_types import custom_of
 from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.tree.classes import is_secret_class
+from rpcfw._core.tree.reader import SCALAR_KINDS
 from rpcfw.raft.services.initial_state import field_names, is_mutable
 
 Place = list[Any]
@@ -42,7 +42,7 @@ _BULK = 1000
 _SEQUENCES = (list, tuple, collections.deque)
 _PLAIN, _MISSING = {type(None), bool, int, float, str, bytes}, object()
 _CONTAINERS = (*_SEQUENCES, dict, collections.Counter, collections.OrderedDict, collections.defaultdict)
-_TYPES: dict[str, Any] = {cls.__name__: cls for cls in (*SCALARS, *_CONTAINERS)}
+_TYPES: dict[str, Any] = {cls.__name__: cls for cls in (*SCALAR_KINDS, *_CONTAINERS)}
 
 
 def _steps(cls: Any) -> tuple[str, ...]:
@@ -214,11 +214,11 @@ class _Column:
             raise ValueError(f"{self.path} is not a field of its class, so a snapshot omits it")
         if cls in _TIMES:
             return cls.__name__, _moment(live)
-        if cls in SCALARS:
+        if cls in SCALAR_KINDS:
             return cls.__name__, msgspec.msgpack.encode(live)
         if issubclass(cls, enum.Enum) and (cls is other or "<locals>" not in cls.__qualname__):
             return "enum", (live.value, *(() if cls is other else (cls.__module__, cls.__qualname__)))
-        if cls is other and is_secret(cls):
+        if cls is other and is_secret_class(cls):
             return "secret", live.get_secret_value()
         if (
             cls in _CONTAINERS
@@ -241,8 +241,8 @@ def _measure(cls: Any) -> Callable[[Any], Any]:
     measures: list[tuple[object, Callable[[Any], Any]]] = [
         (cls in _TIMES, _moment),
         (cls is float, float.hex),  # NaN differs from itself
-        (cls in SCALARS and cls is not decimal.Decimal, same),
-        (cls in SCALARS, str),  # `==` ignores the exponent
+        (cls in SCALAR_KINDS and cls is not decimal.Decimal, same),
+        (cls in SCALAR_KINDS, str),  # `==` ignores the exponent
         (cls is collections.deque, lambda value: (len(value), value.maxlen)),
         (issubclass(cls, (dict, *_SEQUENCES)), len),
         (issubclass(cls, enum.Enum), id),

@@ -7,8 +7,6 @@ import dataclasses
 import enum
 import functools
 import inspect
-import types
-import typing
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, ClassVar, TypeVar
 
@@ -17,11 +15,9 @@ import msgspec
 import rpcfw
 from rpcfw._core.checks.function_bodies import awaits
 from rpcfw._core.codec import plan_of
-from rpcfw._core.codec.pydantic_types import _TEXT_LIKE, nested_schemas, nested_types
-from rpcfw._core.codec.structure import OUTSIDE_MODELS, bare
-from rpcfw._core.custom_types import custom_of, described_of
+from rpcfw._core.codec.pydantic_types import nested_schemas
 from rpcfw._core.custom_types.messages import MessageType
-from rpcfw._core.hints import ARRAYS, MAPS, SETS, class_hints
+from rpcfw._core.hints import ARRAYS, SETS, class_hints, class_of
 from rpcfw._core.hints.annotations import NO_NAMES
 from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.idempotency_keys import REPLICATED
@@ -31,6 +27,9 @@ from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.guards import checks_of
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE, layers_of, schema_of_markers
 from rpcfw._core.method_codec import codec_of
+from rpcfw._core.tree import Custom, Entries, Model, Node, PydanticClass, Reach, Record, Unsupported, node_of
+from rpcfw._core.tree.classes import ADDRESSES_AND_PATHS
+from rpcfw._core.tree.traits import is_described
 from rpcfw.errors import InterfaceError
 from rpcfw.raft.services.initial_state import is_mutable, record_constants
 
@@ -38,8 +37,7 @@ C = TypeVar("C", bound=type)
 F = TypeVar("F", bound=Callable[..., Any])
 
 _STATE = "__rpcfw_state__"
-_WRAPPERS: tuple[Any, ...] = (typing.Annotated, typing.Union, types.UnionType)
-_STORED = (enum.Enum, msgspec.Raw, msgspec.UnsetType, msgspec.msgpack.Ext, *_TEXT_LIKE)
+_STORED = (enum.Enum, msgspec.Raw, msgspec.UnsetType, msgspec.msgpack.Ext, *ADDRESSES_AND_PATHS)
 _EMPTY = (dict, list, int, float, bool, str, bytes)
 
 
@@ -89,9 +87,7 @@ def replicated(cls: C) -> C:
                 f"{cls.__name__} is replicated, so it serves only {spec.name}; derive that from {other.name}"
             )
     state = {
-        name: declared
-        for name, declared in class_hints(cls).items()
-        if ClassVar not in (declared, typing.get_origin(declared))
+        name: declared for name, declared in class_hints(cls).items() if class_of(declared) is not ClassVar
     }
     for name, declared in state.items():
         _check_state(f"{cls.__name__}.{name}", declared)
@@ -127,41 +123,55 @@ def state_of(cls: type) -> Mapping[str, Any]:
 def _check_state(name: str, declared: Any) -> None:
     try:
         plan_of(declared)
-        outside_models = [*nested_types(declared, OUTSIDE_MODELS)]
-        for part in nested_types(declared):
-            kind = typing.get_origin(part) or part
-            if (
-                isinstance(kind, type)
-                and kind not in _WRAPPERS
-                and not (described_of(part) or custom_of(part))
-            ):
-                if part in outside_models:
-                    _check_stored(kind, part)
-                for risk in _risks(kind):
-                    warn_once(f"{name}: {risk}")
+        node = node_of(declared)
+        outside_models = {*node.walk(Reach.OUTSIDE_MODELS)}
+        for part in node.walk():
+            if isinstance(part, Unsupported) and part.problem:
+                raise TypeError(part.problem)
+            if isinstance(part, Custom) or is_described(part):
+                continue
+            if part in outside_models:
+                _check_stored(part)
+            for risk in _risks(part.cls):
+                warn_once(f"{name}: {risk}")
     except (TypeError, InterfaceError) as error:
         raise InterfaceError(f"{name} cannot be stored in a snapshot: {error}") from None
     _check_repeatable(name, declared)
 
 
-def _check_stored(kind: Any, declared: Any) -> None:
+def _check_stored(node: Node) -> None:
     """Raise an error for a class that a snapshot cannot restore. Snapshots support more types than interfaces."""
-    if kind in MAPS:
-        for key in map(bare, typing.get_args(declared)[:1]):
-            if (origin := typing.get_origin(key) or key) in ARRAYS or is_mutable(origin):
-                raise TypeError(f"{key} cannot be a dict key, because it is mutable")
-    elif sort_of(kind) == "model":
-        schemas = [*nested_schemas(kind.__pydantic_core_schema__)]
-        if not any("serialization" in schema for schema in schemas):
-            for schema in schemas:
-                if schema["type"] == "is-instance":
-                    Describer(NO_NAMES).describe(schema["cls"], kind.__name__)
-    elif sort_of(kind):
-        for name, hint in class_hints(kind).items() if hasattr(kind, "__post_init__") else ():
-            if isinstance(hint, dataclasses.InitVar) and not hasattr(kind, name):
-                raise TypeError(f"{kind.__name__}.{name} is an InitVar; make it a regular field")
-    elif not (issubclass(kind, _STORED) or hasattr(kind, "__attrs_attrs__")):
-        Describer(NO_NAMES).describe(kind)
+    cls = node.cls
+    match node:
+        case Entries(key=key):
+            if key.cls in ARRAYS or is_mutable(key.cls):
+                raise TypeError(f"{key.inner} cannot be a dict key, because it is mutable")
+        case Model():
+            _check_arbitrary_types(cls)
+        case Record():
+            _check_init_variables(cls)
+            if isinstance(node, PydanticClass):
+                _check_arbitrary_types(cls)
+        case _ if not (issubclass(cls, _STORED) or hasattr(cls, "__attrs_attrs__")):
+            Describer(NO_NAMES).describe(cls)
+
+
+def _check_arbitrary_types(cls: Any) -> None:
+    """Raise an error if a pydantic class only checks the class of a field, and that class cannot be sent."""
+    schemas = [*nested_schemas(cls.__pydantic_core_schema__)]
+    if any("serialization" in schema for schema in schemas):
+        return
+    for schema in schemas:
+        if schema["type"] == "is-instance":
+            Describer(NO_NAMES).describe(schema["cls"], cls.__name__)
+
+
+def _check_init_variables(cls: type) -> None:
+    if not hasattr(cls, "__post_init__"):
+        return
+    for name, hint in class_hints(cls).items():
+        if isinstance(hint, dataclasses.InitVar) and not hasattr(cls, name):
+            raise TypeError(f"{cls.__name__}.{name} is an InitVar; make it a regular field")
 
 
 def _risks(kind: Any) -> Iterator[str]:
@@ -179,19 +189,18 @@ def _risks(kind: Any) -> Iterator[str]:
 
 
 def _check_repeatable(name: str, declared: Any) -> None:
-    if any(
-        getattr(part, "__name__", "") in ("FutureDate", "FutureDatetime") for part in nested_types(declared)
-    ):
+    parts = [*node_of(declared).walk()]
+    if any(part.cls.__name__ in ("FutureDate", "FutureDatetime") for part in parts):
         warn_once(
             f"{name} requires a future date, so a member cannot load the value once that date has passed; "
             "use a plain date or datetime, and compare it with rpcfw.raft.now() in the command"
         )
-    if any(isinstance(custom_of(part), MessageType) for part in nested_types(declared)):
+    if any(isinstance(part, Custom) and isinstance(part.conversion, MessageType) for part in parts):
         raise InterfaceError(
             f"{name} contains a _pb2 message, whose maps and unknown fields differ between members; use a dataclass, "
             "such as one from `rpcfw gen --from-proto`"
         )
-    if any((typing.get_origin(part) or part) in (set, frozenset) for part in nested_types(declared)):
+    if any(part.cls in (set, frozenset) for part in parts):
         raise InterfaceError(
             f"{name} contains a set, whose order differs between members; use a dict or a list instead"
         )
@@ -235,7 +244,7 @@ def _initialize_state(cls: Any, state: Mapping[str, Any]) -> None:
         for name, declared in state.items():
             if hasattr(cls, name):
                 setattr(self, name, copy.deepcopy(getattr(cls, name)))
-            elif (kind := typing.get_origin(declared) or declared) in _EMPTY:
+            elif (kind := class_of(declared)) in _EMPTY:
                 setattr(self, name, kind())
         original(self, *args, **kwargs)
 

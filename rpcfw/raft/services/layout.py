@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import operator
-import typing
 import zlib
 from collections import OrderedDict, defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence
 from itertools import chain, islice
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
-from rpcfw._core.codec.pydantic_types import nested_types
-from rpcfw._core.codec.structure import bare, fields_of, is_union, parts_of, remembered, shape_of
-from rpcfw._core.custom_types import custom_of
+from rpcfw._core.hints import class_of
 from rpcfw._core.hints.shape import REQUIRED, UNKNOWN, Field, sort_of
+from rpcfw._core.tree import Choice, Custom, Node, Record, Union, node_of, per_node
+from rpcfw._core.tree.stored import annotations_in, record_of, stored_fields
+from rpcfw._core.tree.traits import is_described
 from rpcfw.raft.services.values import LISTS, MAPS, comparable
 
 _Pieces = Iterator[tuple["Layout", Any]]
@@ -24,22 +24,52 @@ _MAX_REPEATS, _VALUE_BYTES = 3, 256
 _RECENT_ITEMS, _RECENT_PIECES, _RECENT_BYTES = 8, 256, 4096
 
 
-@remembered
-def description_of(declared: Any) -> str:
-    """Return a checksum of how a type is encoded, which ignores the names of its message classes."""
+def description_of(declared: object) -> str:
+    """Return a checksum of how a type is encoded, which ignores the names of its message classes.
+
+    Members of different releases compare it, so the checksum of a type must never change.
+    """
     words = []
-    for part in nested_types(declared):
+    for part in annotations_in(declared):
         words.append(_label(part))
-        if sort_of(typing.get_origin(part) or part):
-            words += [f".{field.name} {_label(field.type)}" for field in fields_of(part)]
+        if record := record_of(part):
+            words += [f".{field.name} {_label(field.type)}" for field in stored_fields(record)]
         else:
-            words += map(_label, parts_of(part))
+            words += _labels_outside_classes(part, seen=[])
     return str(zlib.crc32(" ".join(words).encode()))
 
 
-def _label(declared: Any) -> str:
-    kind = typing.get_origin(declared) or declared
+@per_node
+def _description_of_column(node: Node) -> str:
+    return description_of(node.declared)
+
+
+def _labels_outside_classes(declared: object, seen: list[object]) -> Iterator[str]:
+    """Yield the labels of a type and of its arguments at any depth, without their wrappers."""
+    if declared in seen:
+        return
+    seen.append(declared)
+    node = _bare(declared)
+    yield _label(node.declared)
+    if not (isinstance(node, Record | Choice | Custom) or is_described(node_of(declared))):
+        for argument in node.arguments:
+            if argument is not Ellipsis:
+                yield from _labels_outside_classes(argument, seen)
+
+
+def _label(declared: object) -> str:
+    kind = class_of(declared)
     return sort_of(kind) or getattr(kind, "__name__", "").removesuffix("Type")
+
+
+def _bare(declared: object) -> Node:
+    """Return the node of a type without its wrappers. A type variable counts as `Any`, even if it has a bound."""
+    node = node_of(declared)
+    while not isinstance(node.declared, TypeVar):
+        if node.wrapped is None:
+            return node
+        node = node.wrapped
+    return node_of(Any)
 
 
 class Layout:
@@ -53,33 +83,40 @@ class Layout:
         self, path: str, declared: Any, seen: list[Any] | None = None, field: Field | None = None
     ) -> None:
         self.path, self._field = path, field
-        self._type = inner = bare(declared)
-        kind, types = typing.get_origin(inner) or inner, typing.get_args(inner) or (Any, Any)
-        seen = [] if seen is None else seen
-        if custom_of(inner) or seen.count(inner) >= _MAX_REPEATS:  # related types have countless paths
-            kind = None
-        # An alias can recur.
-        if kind and (sort_of(kind) or (inner is not declared and typing.get_args(inner))):
-            seen.append(inner)
-        self._parts: list[Layout] = []
+        node = _bare(declared)
+        self._type = node.declared
         self._by_class: dict[Any, Layout] = {}
-        if kind in (*MAPS, OrderedDict, defaultdict):
-            self.sort, self._parts = (
-                "dict",
-                [Layout(f"{path}{{}}", types[0], seen), Layout(f"{path}[]", types[-1], seen)],
-            )
-        elif kind in LISTS:
-            self.sort, self._parts = "list", [Layout(f"{path}[]", types[0], seen)]
-        elif kind and is_union(inner) and len(types) == 2 and type(None) in types:
-            self.sort, self._parts = "optional", [Layout(f"{path}?", types[types[0] is type(None)], seen)]
-        elif sort_of(kind) in ("dataclass", "struct", "model") and not shape_of(inner).allows_extra:
-            fields = sorted(fields_of(inner), key=operator.attrgetter("name"))
-            self.sort, self._parts = (
-                "record",
-                [Layout(f"{path}.{each.name}", each.type, seen, each) for each in fields],
-            )
-        else:
-            self.sort = description_of(inner)
+        self._parts: list[Layout] = []
+        self.sort = ""
+        seen = [] if seen is None else seen
+        is_repeated = seen.count(self._type) >= _MAX_REPEATS  # related types have countless paths
+        if not (is_repeated or isinstance(node, Custom)):
+            is_wrapped = class_of(declared) is not class_of(self._type)
+            if isinstance(node, Record) or (is_wrapped and node.arguments):  # an alias can recur too
+                seen.append(self._type)
+            self.sort, self._parts = self._split(node, seen)
+        self.sort = self.sort or _description_of_column(node)
+
+    def _split(self, node: Node, seen: list[Any]) -> tuple[str, list[Layout]]:
+        """Return the sort of this column and the columns inside it. Both are empty if its type is not split."""
+        types = node.arguments or (Any, Any)
+        if node.cls in (*MAPS, OrderedDict, defaultdict):
+            return "dict", [
+                Layout(f"{self.path}{{}}", types[0], seen),
+                Layout(f"{self.path}[]", types[-1], seen),
+            ]
+        if node.cls in LISTS:
+            return "list", [Layout(f"{self.path}[]", types[0], seen)]
+        match node:
+            case Union(arguments=[_, _]) if type(None) in types:
+                member = types[1] if types[0] is type(None) else types[0]
+                return "optional", [Layout(f"{self.path}?", member, seen)]
+            case Record(sort="dataclass" | "struct" | "model") if not node.shape.allows_extra:
+                fields = sorted(stored_fields(node), key=operator.attrgetter("name"))
+                return "record", [
+                    Layout(f"{self.path}.{each.name}", each.type, seen, each) for each in fields
+                ]
+        return "", []
 
     def __iter__(self) -> Iterator[Layout]:
         return chain([self], *self._parts)

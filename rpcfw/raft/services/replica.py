@@ -12,12 +12,12 @@ from typing import Any, TypeVar
 import msgspec
 
 import rpcfw
-from rpcfw._core.codec.structure import fields_of
 from rpcfw._core.idempotency_keys import AGE, CHOSEN, KEY, REDIRECTS
 from rpcfw._core.interface import REQUIRED
 from rpcfw._core.method_codec import MethodCodec
 from rpcfw._core.results import detach, detach_error
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.tree import node_of
 from rpcfw.middleware.idempotency.digest import digest_of, given_arguments
 from rpcfw.raft.member import Member
 from rpcfw.raft.services.agreement import Agreement
@@ -120,7 +120,7 @@ class Replica:
         """Return the method that handles calls of a command."""
         name, record = codec.spec.name, codec.arguments.type
         # Such arguments need no checks.
-        exact = [each.type in EXACT and each.type for each in fields_of(record)]
+        exact = [each.declared in EXACT and each.declared for each in node_of(record).children]
         optional = [
             (at, each) for at, each in enumerate(codec.spec.parameters) if each.default is not REQUIRED
         ]

@@ -25,11 +25,11 @@ import msgspec
 
 import rpcfw
 from rpcfw._core.call import outside_call
-from rpcfw._core.codec.pydantic_types import nested_types
 from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.method_codec import MethodCodec, codec_of
 from rpcfw._core.principal import replicating
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.tree.stored import annotations_in
 from rpcfw.raft.core import Entry
 from rpcfw.raft.machine import UnknownCommand
 from rpcfw.raft.services.attributes import Attributes
@@ -169,7 +169,7 @@ class ServiceMachine:
         self.ledger, self.outcomes = Ledger(), Outcomes({}, {}, {}, {}, 0.0)
         self._tags, self._normalized = dict[str, int](), set[str]()
         for name, codec in self.commands.items():
-            types = [*nested_types(codec.spec.result)]
+            types = [*annotations_in(codec.spec.result)]
             # An untyped result may show the state's fields.
             is_untyped = any(each in types for each in (Any, object, dict, list, tuple))
             version = (

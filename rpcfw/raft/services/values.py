@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import typing
 from collections.abc import Mapping, MutableMapping, MutableSequence, Sequence
 from typing import Any
 
@@ -12,6 +11,7 @@ import msgspec
 import rpcfw.middleware  # noqa: F401  # before its submodules, or threads can deadlock
 from rpcfw._core.codec import ArgumentsPlan, Encoded, Plan, plan_of_arguments
 from rpcfw._core.hints.shape import REQUIRED
+from rpcfw._core.tree import node_of
 from rpcfw.middleware.idempotency.digest import digest_of
 
 _PART_BYTES = 256 * 1024
@@ -57,12 +57,14 @@ def decode(name: str, declared: Any, encoded: Any) -> Any:
 
 def decode_in_parts(name: str, declared: Any, encoded: Any) -> Any:
     """Decode an attribute in short steps, between which another thread can run."""
-    kind, view = typing.get_origin(declared) or declared, memoryview(encoded)
+    node = node_of(declared)
+    kind = None if node.wrapped else node.cls  # its metadata may constrain the whole collection
+    view = memoryview(encoded)
     is_map = view[0] >> 4 == 0x8 or view[0] in b"\xde\xdf"
     is_list = view[0] >> 4 == 0x9 or view[0] in b"\xdc\xdd"
     if len(view) <= _PART_BYTES or not ((is_map and kind in MAPS) or (is_list and kind in LISTS)):
         return decode(name, declared, view)
-    types = typing.get_args(declared) or (Any, Any)
+    types = node.arguments or (Any, Any)
     width, items = 1 + is_map, _items(view, 1 + is_map)
     whole: Any = {} if is_map else []
     start, count = 0, 1
