@@ -23,6 +23,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool
 import rpcfw
 from rpcfw._core.codec import plan_of
 from rpcfw._core.interface import spec_of
+from rpcfw._core.tree import node_of
 from rpcfw._protocols.protobuf.converter import Direction
 from rpcfw._protocols.protobuf.forms import Forms
 from rpcfw._protocols.protobuf.method import ProtoMethod, _whole
@@ -190,7 +191,7 @@ class Generator:
         pool.Add(file)
         descriptor = pool.FindMessageTypeByName("Numbers")
         codec = _whole(
-            descriptor, Forms().of(cls), plan_of(cls), Direction(is_request=True, is_described=False)
+            descriptor, Forms().of(node_of(cls)), plan_of(cls), Direction(is_request=True, is_described=False)
         )
         assert all(hasattr(each, "args") for each in codec), (
             "the compiled codec must support generated classes"

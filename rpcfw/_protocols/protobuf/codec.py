@@ -21,12 +21,12 @@ from rpcfw._core.codec.choices import types_at
 from rpcfw._core.codec.limits.expansion import parser_of, size_guard
 from rpcfw._core.codec.models import data_converter
 from rpcfw._core.codec.problems import explain_conversion
-from rpcfw._core.codec.pydantic_types import holds_secrets
-from rpcfw._core.codec.structure import bare
 from rpcfw._core.codec.unset import with_prefixes, without_marks
 from rpcfw._core.codec.validators import BUILT_IN, MARKED
 from rpcfw._core.custom_types import MessageType
 from rpcfw._core.speedups import choice
+from rpcfw._core.tree import node_of
+from rpcfw._core.tree.traits import holds_secrets
 from rpcfw._protocols.protobuf.compiled import layout_of
 from rpcfw._protocols.protobuf.converter import Converter, Direction, located
 from rpcfw._protocols.protobuf.forms import Form
@@ -53,7 +53,7 @@ def message_codec(
     """
     unchecked, check_size = guard = size_guard(descriptor, plan.type)
     encode, decode = _python_codec(descriptor, form, plan, build, direction, parser_of(descriptor, guard))
-    layout = layout_of(descriptor, plan.type, build, direction)
+    layout = layout_of(descriptor, node_of(plan.type), build, direction)
     if layout is None or choice.records is None:
         return encode, decode
 
@@ -78,6 +78,7 @@ def _python_codec(
     parse: Callable[[bytes], Any],
 ) -> Codec:
     cls = GetMessageClass(descriptor)
+    node = node_of(plan.type)
     converter = Converter(plain=True, direction=direction)
     write_plain, read_plain = build(converter)
     as_data = data_converter(datetime.datetime, reveal=direction.is_request)
@@ -118,14 +119,12 @@ def _python_codec(
             return plain
         is_plain = converter.last_mark is mark
         if is_recursive and not is_plain:  # an untyped value can have marks outside of models
-            plain = without_marks(plain, [*types_at(bare(plan.type), [])])
+            plain = without_marks(plain, [*types_at(node.inner, [])])
         try:
             return convert(plain) if is_plain else convert_marked(plain)
         except Exception as error:
             plain = plain if is_plain else without_marks(plain)
-            problem = explain_conversion(
-                error, plain, plan.type, convert, has_secrets=holds_secrets(plan.type)
-            )
+            problem = explain_conversion(error, plain, plan.type, convert, has_secrets=holds_secrets(node))
         raise problem  # outside of the handler, because the original error may show a secret
 
     if any(part.needs_validation for part in form.walk()):

@@ -10,26 +10,33 @@ import abc
 import dataclasses
 import datetime
 import enum
-import functools
 import inspect
 import math
 import uuid
 from collections.abc import Callable, Sequence
-from typing import Annotated, Any, Final, Literal, NamedTuple, NewType, get_args, get_origin
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.descriptor import FieldDescriptor
 
 from rpcfw._core.codec.compiled_decoder import MAX_FIELDS, Shape, is_simple, model_shape
-from rpcfw._core.codec.models import custom_mode
-from rpcfw._core.codec.pydantic_types import serializers_of
-from rpcfw._core.codec.structure import fields_of, is_union
-from rpcfw._core.custom_types import custom_of, described_of
 from rpcfw._core.custom_types.messages import oneofs_of
-from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.speedups import choice
+from rpcfw._core.tree import (
+    Choice,
+    Items,
+    Model,
+    Node,
+    PydanticClass,
+    Record,
+    Scalar,
+    Union,
+    node_of,
+    per_node,
+)
+from rpcfw._core.tree.traits import serializers_of
 from rpcfw._protocols.protobuf import model_fields, well_known
 from rpcfw._protocols.protobuf.converter import Converter, Direction
-from rpcfw._protocols.protobuf.forms import Form, Member
+from rpcfw._protocols.protobuf.forms import Form, Member, has_serializer
 from rpcfw._protocols.protobuf.records import Convert
 
 # These flags and kinds must match protobuf.h.
@@ -85,7 +92,7 @@ class _Timestamp(NamedTuple):
     nanos: int
 
 
-def layout_of(descriptor: Any, declared: Any, build: Callable[[Any], Any], direction: Direction) -> Any:
+def layout_of(descriptor: Any, declared: Node, build: Callable[[Any], Any], direction: Direction) -> Any:
     """Return the layout of a message, or None if the compiled codec is missing or does not support it.
 
     Args:
@@ -107,26 +114,28 @@ def _require(condition: object) -> None:
         raise _UnsupportedError
 
 
-def _check_type(declared: Any, *, in_model: bool = False) -> None:
+def _check_type(node: Node, *, in_model: bool = False) -> None:
     """Reject a type that adds behavior which its form does not show. The fields of classes are checked separately."""
-    origin, arguments = get_origin(declared), get_args(declared)
-    _require(not (custom_of(declared) or described_of(declared) or serializers_of(declared)))
-    if isinstance(declared, NewType):
-        _check_type(declared.__supertype__, in_model=in_model)
-    elif origin is list or is_union(declared) or (origin is Annotated and in_model):
-        _require(arguments)
-        for part in arguments[:1] if origin is Annotated else arguments:
-            _check_type(part, in_model=in_model)
-    elif origin is Literal:
-        _require(all(type(value) in (str, int) for value in arguments))
-    else:
-        is_class = origin is None and isinstance(declared, type)
-        _require(is_class and not getattr(declared, "__pydantic_root_model__", False))
-        if issubclass(declared, enum.Enum):
-            own = [vars(cls) for cls in declared.__mro__ if cls.__module__ not in ("enum", "builtins")]
+    _require(not node.is_alias and not serializers_of(node))
+    _require(in_model or not node.notes)
+    if node.wrapped is not None:
+        _check_type(node.wrapped, in_model=in_model)
+        _require(type(node.wrapped) is type(node))  # metadata can give a class another wire form
+        return
+    match node:
+        case Union() | Items():
+            _require(isinstance(node, Union) or node.cls is list)
+            for child in node.children:
+                _check_type(child, in_model=in_model)
+        case Choice(is_literal=True):
+            _require(all(type(value) in (str, int) for value in node.arguments))
+        case Choice():
+            own = [vars(cls) for cls in node.cls.__mro__ if cls.__module__ not in ("enum", "builtins")]
             _require(not any(name in each for each in own for name in ("__eq__", "__hash__", "value")))
-        else:
-            _require(declared in _LEAVES or sort_of(declared))
+        case Record():
+            _require(not node.arguments and not node.shape.is_wrapper)
+        case _:
+            _require(isinstance(node, Scalar) and node.cls in _LEAVES)
 
 
 def _check_dataclass(cls: Any) -> None:
@@ -138,30 +147,31 @@ def _check_dataclass(cls: Any) -> None:
     _require(all(inspect.ismemberdescriptor(each) or not hasattr(each, "__get__") for each in attributes))
 
 
-def _checked_model(cls: Any) -> Shape:
+def _checked_model(model: Model) -> Shape:
     """Return the shape of a model whose validation and serialization run no user code."""
-    decorators = cls.__pydantic_decorators__
-    _require(not (decorators.model_serializers or decorators.field_serializers))
+    cls = model.cls
     _require(cls.__getattribute__ is object.__getattribute__ and not cls.model_config.get("json_encoders"))
-    _require(not any(custom_mode(cls, name) for name in cls.model_fields))
+    _require(not any(has_serializer(model, field) for field in model.fields))
+    _require(not model.is_table)  # only its `__init__` creates the state that SQLAlchemy needs
     if (shape := model_shape(cls)) is None:
         raise _UnsupportedError
     return shape
 
 
-@functools.lru_cache(maxsize=4096)
-def _shape_of(cls: Any) -> Shape | None:
+@per_node
+def _shape_of(record: Record) -> Shape | None:
     """Return the shape of a dataclass or model, or None if it is not supported."""
     try:
-        for field in fields_of(cls):
-            _check_type(field.type, in_model=sort_of(cls) == "model")
+        for field in record.fields:
+            _check_type(field.node, in_model=isinstance(record, Model))
             _require(not field.may_be_absent)
-        if sort_of(cls) == "model":
-            return _checked_model(cls)
-        _check_dataclass(cls)
+        if isinstance(record, Model):
+            return _checked_model(record)
+        _require(not isinstance(record, PydanticClass))
+        _check_dataclass(record.cls)
     except _UnsupportedError:
         return None
-    return Shape(cls=cls)
+    return Shape(cls=record.cls)
 
 
 def _is_constant(cls: Any, name: str) -> bool:
@@ -192,7 +202,7 @@ class _Layouts:
     A `Shape` argument holds the validators for a value inside a model, and is empty elsewhere.
     """
 
-    def __init__(self, descriptor: Any, declared: Any, direction: Direction) -> None:
+    def __init__(self, descriptor: Any, declared: Node, direction: Direction) -> None:
         self._descriptor, self._declared, self._direction = descriptor, declared, direction
         self._lists = (model_fields.SET[1], direction.unset[1], model_fields.ZERO[1])
         self._known: dict[tuple[Form, Any], Any] = {}
@@ -200,8 +210,8 @@ class _Layouts:
 
     def record(self, form: Form, fields: Sequence[Any]) -> Any:
         """Return the layout of a method's arguments."""
-        for field in fields_of(self._declared):
-            _check_type(field.type)
+        for parameter in self._declared.children:
+            _check_type(parameter)
         return self._layout(_TUPLE, self._descriptor, form.members, Shape(cls=tuple))
 
     def message(self, form: Form, descriptor: Any) -> Any:
@@ -220,7 +230,9 @@ class _Layouts:
             return self._known[key]
         _require(form.kind == "record" and form.shape.sort in ("dataclass", "model"))
         self._known[key], is_model = None, form.shape.sort == "model"
-        if (shape := _shape_of(form.cls)) is None or (form.needs_validation and not is_model):
+        record = node_of(form.cls)
+        assert isinstance(record, Record)
+        if (shape := _shape_of(record)) is None or (form.needs_validation and not is_model):
             raise _UnsupportedError
         self._known[key] = self._layout(_MODEL if is_model else _RECORD, descriptor, form.members, shape)
         return self._known[key]

@@ -15,11 +15,12 @@ from typing import Any, Final
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
-from rpcfw._core.custom_types import MessageType, custom_of
+from rpcfw._core.custom_types import MessageType
 from rpcfw._core.interface import MethodSpec, Schema, ServiceSpec
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._core.text.method_names import pascal_case
 from rpcfw._core.text.module_files import LOCK_SUFFIX, lock_path
+from rpcfw._core.tree import Custom, Node, node_of
 from rpcfw._protocols.protobuf.layout import Layout
 from rpcfw._protocols.protobuf.lock import Lock
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
@@ -124,8 +125,12 @@ def _service_of(method: MethodSpec) -> ServiceSpec | None:
 def _is_numbered(method: MethodSpec) -> bool:
     """Return whether .proto files define all of a method's messages."""
     types = [method.result, *method.raises, *(each.type for each in method.parameters)]
-    is_whole = len(types) == 2 and all(isinstance(custom_of(each), MessageType) for each in types)
+    is_whole = len(types) == 2 and all(_is_message(node_of(each)) for each in types)
     return is_whole or method.marker(ProtoDescriptors) is not None
+
+
+def _is_message(node: Node) -> bool:
+    return isinstance(node, Custom) and isinstance(node.conversion, MessageType)
 
 
 def missing_locks(services: Iterable[ServiceSpec]) -> str:

@@ -11,26 +11,40 @@ import dataclasses
 import enum
 import functools
 import inspect
-from collections.abc import Callable, Iterable, Iterator
-from typing import Annotated, Any, Literal, NewType, get_args, get_origin
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
 
-from rpcfw._core.codec.models import custom_mode
-from rpcfw._core.codec.pydantic_types import (
-    is_encoded,
+from rpcfw._core.custom_types import MessageType
+from rpcfw._core.hints.shape import UNKNOWN, Shape
+from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter
+from rpcfw._core.interface.refusals import label
+from rpcfw._core.tree import (
+    Anything,
+    Choice,
+    Custom,
+    Entries,
+    Foreign,
+    Items,
+    Model,
+    Node,
+    Positions,
+    PydanticClass,
+    Reach,
+    Record,
+    Scalar,
+    TypedField,
+    Union,
+    node_of,
+)
+from rpcfw._core.tree.classes import applies_to, decorators_of, reads_input
+from rpcfw._core.tree.traits import (
+    foreign_kind,
+    has_encoding,
+    is_described,
     is_secret,
-    nested_types,
-    reads_input,
     serializers_of,
     takes_input,
 )
-from rpcfw._core.codec.structure import LISTS, bare, is_union, shape_of
-from rpcfw._core.custom_types import MessageType, custom_of, described_of
-from rpcfw._core.hints import MAPS, SETS, is_alias
-from rpcfw._core.hints.shape import UNKNOWN, Field, Shape, sort_of
-from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter
-from rpcfw._core.interface.kinds import scalar_kind
-from rpcfw._core.interface.libraries import kind_in_model
-from rpcfw._core.interface.refusals import label
 from rpcfw._protocols.protobuf.messages import ProtoEnum
 
 _TEXT = ("date", "time", "decimal", "uuid")
@@ -75,6 +89,12 @@ class Form:
         doc = vars(self.cls).get("__doc__") if self.name and self.cls else None
         return "" if not doc or doc.startswith(f"{self.cls.__name__}(") else inspect.cleandoc(doc)
 
+    @property
+    def accepts_none(self) -> bool:
+        """Whether None is a valid value."""
+        alternatives = self.parts if self.kind == "union" else (self,)
+        return any(each.kind in ("null", "any") for each in alternatives)
+
     def walk(self) -> Iterator[Form]:
         """Yield this form and all forms nested in it, once each."""
         seen: set[Form] = {self}
@@ -109,163 +129,249 @@ class Member:
         return self.default is None and (self.is_nullable or not self.needs_presence)
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Context:
+    """The effects of the types around a type. The attributes other than `aliases` are those of `Form`.
+
+    Attributes:
+        aliases: The aliases and root models around the type, up to the nearest class with fields.
+    """
+
+    aliases: tuple[Node, ...] = ()
+    is_lax: bool = False
+    text_encoding: str | None = ""
+    is_in_model: bool = False
+
+    def inside(self, node: Node) -> _Context:
+        """Return the context within the wrappers of a type."""
+        if not node.notes and not _may_recur(node):
+            return self
+        has_serializer = bool(serializers_of(node))
+        is_format_unknown = has_serializer and (not self.text_encoding or takes_input(node))
+        return _Context(
+            aliases=(*self.aliases, node) if _may_recur(node) else self.aliases,
+            is_lax=(self.is_lax or has_serializer) and not takes_input(node),
+            text_encoding=None if is_format_unknown else self.text_encoding,
+            is_in_model=self.is_in_model,
+        )
+
+    def in_field(self, record: Record, field: TypedField) -> _Context:
+        """Return the context of a field of a class."""
+        if not isinstance(record, PydanticClass):
+            return dataclasses.replace(self, aliases=())
+        return _Context(
+            is_lax=not reads_input(record.cls, field.name),
+            text_encoding=_text_encoding(record, field),
+            is_in_model=True,
+        )
+
+
+_OUTERMOST = _Context()
+
+
 class Forms:
     """Creates the forms of types. Each class has one form, so that types can be recursive."""
 
     def __init__(self) -> None:
-        self._classes: dict[Any, Form] = {}
-        self._aliases: list[Any] = []
-        self._is_lax = self._is_in_model = False
-        self._text_encoding: str | None = ""
+        self._classes: dict[object, Form] = {}
 
     def arguments(self, parameters: Iterable[Parameter]) -> Form:
         """Return a record with a field for each parameter."""
-        return self.record(Field(each.name, each.type, each.default) for each in parameters)
+        return self._anonymous(_field(each.name, each.type, each.default) for each in parameters)
 
     def request(self, method: MethodSpec) -> Form | None:
         """Return the form of a method's only parameter if it is a ``_pb2`` class, which is then the request itself."""
-        form = self.of(method.parameters[0].type) if len(method.parameters) == 1 else None
-        return form if form and form.kind == "message" else None
+        if len(method.parameters) != 1:
+            return None
+        form = self.of(node_of(method.parameters[0].type))
+        return form if form.kind == "message" else None
 
     def item(self, method: MethodSpec) -> Form:
         """Return a record whose only field is an item of a method's client stream."""
-        fields = [Field(each.name, each.type) for each in method.parameters if each.is_stream]
+        fields = [_field(each.name, each.type) for each in method.parameters if each.is_stream]
         has_header = len(method.parameters) > 1
-        return self.record(dataclasses.replace(field, may_be_absent=has_header) for field in fields)
+        return self._anonymous(dataclasses.replace(field, may_be_absent=has_header) for field in fields)
 
-    def result(self, declared: Any) -> Form:
+    def result(self, method: MethodSpec) -> Form:
         """Return the form of a result. A result that is not a class with fields is wrapped in an anonymous record."""
-        form = self.of(declared)
+        form = self.of(node_of(method.result))
         if form.kind in ("record", "message") and form.name:
             return form
-        return self.record([] if form.kind == "null" else [Field("value", declared)])
+        return self._anonymous([] if form.kind == "null" else [_field("value", method.result)])
 
     def error(self, error: type[Exception]) -> Form:
         """Return a record with the fields of a declared error, or with its `args` if it is not a dataclass."""
         if dataclasses.is_dataclass(error):
-            return self.of(error)
-        form = self._classes.setdefault(error, self.record([Field("args", list[Any])]))
+            return self.of(node_of(error))
+        form = self._classes.setdefault(error, self._anonymous([_field("args", list[Any])]))
         form.cls, form.name = error, error.__name__
         return form
 
-    def record(self, fields: Iterable[Field]) -> Form:
-        """Return an anonymous record."""
-        return Form("record", members=[self._member(field) for field in fields])
-
-    def of(self, declared: Any) -> Form:
+    def of(self, node: Node, context: _Context = _OUTERMOST) -> Form:
         """Return the form of a type."""
-        if declared in self._aliases:  # a recursive alias, such as `Json = int | list[Json]`
+        if node in context.aliases:  # a recursive alias, such as `Json = int | list[Json]`
             return Form("any", needs_validation=True, is_recursive=True)
-        if custom := described_of(declared) or custom_of(declared):
-            if isinstance(custom, MessageType):
-                return Form("message", custom.cls, custom.name, needs_validation=declared is not custom.cls)
-            form = self.of(custom.wire_type)
-            form.needs_validation = True
-            return form
-        if is_encoded(declared) and not is_union(bare(declared)):
-            return Form("str", bytes if bare(declared) is bytes else None, needs_validation=True)
-        is_indirect = is_alias(declared) or getattr(declared, "__pydantic_root_model__", False)
-        self._aliases += [declared] * is_indirect
-        outside = self._is_lax
-        self._is_lax = (outside or bool(serializers_of(declared))) and not takes_input(declared)
-        encoding = self._text_encoding
-        if serializers_of(declared) and (not encoding or takes_input(declared)):
-            self._text_encoding = None
-        form = self._bare(bare(declared))
-        self._text_encoding = encoding
-        form.is_lax, self._is_lax = self._is_lax, outside
-        if is_indirect:
-            self._aliases.pop()
-        while isinstance(declared, NewType):
-            declared = declared.__supertype__
-        form.needs_validation |= is_indirect or get_origin(declared) is Annotated
+        match node:
+            case Custom(conversion=MessageType() as message):
+                is_wrapped = node.declared is not message.cls
+                return Form("message", message.cls, message.name, needs_validation=is_wrapped)
+            case Custom(wire=wire) | Foreign(wire=Node() as wire):
+                form = self.of(wire, context)
+                form.needs_validation = True
+                return form
+        if has_encoding(node) and not isinstance(node, Union):
+            return Form("str", bytes if node.cls is bytes else None, needs_validation=True)
+        inside = context.inside(node)
+        form = self._unwrapped(node, inside)
+        form.is_lax = inside.is_lax
+        form.needs_validation |= _may_recur(node) or bool(node.notes)
         return form
 
-    def _bare(self, declared: Any) -> Form:
-        target, arguments = get_origin(declared) or declared, get_args(declared)
-        if kind := scalar_kind(declared):
-            is_buffer = declared in (bytearray, memoryview)
-            return Form(
-                "text" if kind in _TEXT else kind,
-                declared,
-                needs_validation=is_buffer,
-                text_encoding=self._text_encoding,
-                is_in_model=self._is_in_model,
-            )
-        if target is Literal:
-            values = [value for value in arguments if value is not None]
-            form = Form("enum", choices={repr(value): value for value in values}, needs_validation=True)
-            return _union([form] * bool(values) + [Form("null")] * (None in arguments))
-        if is_union(declared):
-            return _union([self.of(argument) for argument in arguments])
-        if target is tuple and declared is not tuple and Ellipsis not in arguments:
-            form = self.record(Field(f"item_{place}", each) for place, each in enumerate(arguments, 1))
-            return dataclasses.replace(form, cls=tuple, shape=Shape((), "array"), needs_validation=True)
-        if target is tuple or target in LISTS:
-            cls = target if target in (tuple, frozenset) else set if target in SETS else list
-            item = self.of(arguments[0] if arguments else Any)
-            return Form("list", cls, parts=(item,), needs_validation=target is collections.abc.Set)
-        if target in MAPS:
-            key, value = map(self.of, arguments or (Any, Any))
-            return Form("map", parts=(key, value), needs_validation=key.kind not in ("str", "int", "bool"))
-        if is_secret(target):
-            inner = arguments[0] if arguments else bytes if "Bytes" in target.__name__ else str
-            # Validation restores the mask.
-            return dataclasses.replace(self.of(inner), needs_validation=True, text_encoding="")
-        return self._classes.get(declared) or self._class(declared, target)
+    def _unwrapped(self, node: Node, context: _Context) -> Form:
+        """Return the form of a type, without the effects of its wrappers."""
+        match node:
+            case Scalar():
+                return _scalar(node, context)
+            case Anything():
+                return Form("any")
+            case Choice(is_literal=True):
+                return _literal(node.values)
+            case Choice():
+                return self._enum(node.cls)
+            case Union():
+                return _union([self.of(child, context) for child in node.children])
+            case Positions() | Items(is_empty_tuple=True):
+                return self._tuple(node.arguments, context)
+            case Items():
+                item = self.of(node.item, context)
+                is_abstract = node.cls is collections.abc.Set
+                return Form("list", node.container, parts=(item,), needs_validation=is_abstract)
+            case Entries():
+                key = self.of(node.key, context)
+                value = self.of(node.value, context)
+                return Form(
+                    "map", parts=(key, value), needs_validation=key.kind not in ("str", "int", "bool")
+                )
+            case Record() if node.shape.is_wrapper:
+                return self.of(node.children[0], context)
+            case Record():
+                return self._classes.get(node.inner) or self._record(node, context)
+        return self._foreign(node, context)
 
-    def _class(self, declared: Any, cls: Any) -> Form:
+    def _enum(self, cls: type[enum.Enum]) -> Form:
         if issubclass(cls, enum.Flag | ProtoEnum):
             return Form("number", cls)
-        if issubclass(cls, enum.Enum):
+        if cls not in self._classes:
             choices = {member.name: member.value for member in cls}
-            return self._classes.setdefault(cls, Form("enum", cls, cls.__name__, choices=choices))
-        if kind_in_model(cls) or not sort_of(cls):
-            kind = kind_in_model(cls) or "str"
+            self._classes[cls] = Form("enum", cls, cls.__name__, choices=choices)
+        return self._classes[cls]
+
+    def _tuple(self, items: Sequence[object], context: _Context) -> Form:
+        fields = [_field(f"item_{place}", item) for place, item in enumerate(items, 1)]
+        members = [self._member(field, context) for field in fields]
+        return Form("record", tuple, members=members, shape=Shape((), "array"), needs_validation=True)
+
+    def _foreign(self, node: Node, context: _Context) -> Form:
+        """Return the form of a type that only pydantic can convert."""
+        if not is_secret(node):
+            kind = foreign_kind(node.cls) or "str"
             return Form("str" if kind in _TEXT else kind, needs_validation=True)
-        shape = shape_of(declared)
-        if shape.is_wrapper:
-            return self.of(shape.fields[0].type)
-        form = Form(
-            "record", cls, label(declared), shape=shape, needs_validation=not _is_simple_dataclass(cls)
-        )
-        self._classes[declared] = form
-        outside, self._aliases = (self._aliases, self._is_lax, self._text_encoding, self._is_in_model), []
-        self._is_in_model |= shape.sort == "model"
-        for field in shape.fields:
-            self._is_lax = not reads_input(cls, field.name) if shape.sort == "model" else outside[1]
-            self._text_encoding = _text_encoding(cls, field) if shape.sort == "model" else outside[2]
-            form.members.append(self._member(field, field.factory if shape.sort == "dataclass" else None))
+        implied = bytes if "Bytes" in node.cls.__name__ else str
+        content = self.of(node.children[0] if node.children else node_of(implied), context)
+        # Validation restores the mask.
+        return dataclasses.replace(content, needs_validation=True, text_encoding="")
+
+    def _record(self, record: Record, context: _Context) -> Form:
+        is_validated = isinstance(record, PydanticClass)
+        form = Form("record", record.cls, label(record.inner), shape=record.shape)
+        form.needs_validation = is_validated or not _is_simple_dataclass(record.cls)
+        self._classes[record.inner] = form
+        # A factory of pydantic's may need the other fields, so only pydantic can call it.
+        has_factories = record.sort == "dataclass" and not is_validated
+        for field in record.fields:
+            factory = field.factory if has_factories else None
+            form.members.append(self._member(field, context.in_field(record, field), factory))
             form.needs_validation |= field.may_be_absent
-        self._aliases, self._is_lax, self._text_encoding, self._is_in_model = outside
         return form
 
-    def _member(self, field: Field, factory: Callable[[], Any] | None = None) -> Member:
-        form, default = self.of(field.type), field.default
-        parts = form.parts if form.kind == "union" else (form,)
-        accepts_none = any(part.kind in ("null", "any") for part in parts)
-        if accepts_none and (default is None or default is REQUIRED) and not field.may_be_absent:
-            rest = _union([part for part in parts if part.kind != "null"] or [form])
-            rest.needs_validation |= form.needs_validation
-            return Member(field.name, rest, None if default is REQUIRED else type(None), True, True)
+    def _anonymous(self, fields: Iterable[TypedField]) -> Form:
+        return Form("record", members=[self._member(field, _OUTERMOST) for field in fields])
+
+    def _member(
+        self, field: TypedField, context: _Context, factory: Callable[[], Any] | None = None
+    ) -> Member:
+        form = self.of(field.node, context)
+        default = field.default
+        if form.accepts_none and (default is None or default is REQUIRED) and not field.may_be_absent:
+            absent = None if default is REQUIRED else type(None)
+            return Member(field.name, _without_none(form), absent, is_nullable=True, needs_presence=True)
         if default is REQUIRED:
             return Member(field.name, form, needs_presence=field.may_be_absent)
-        is_custom = described_of(field.type) or custom_of(field.type)
+        is_custom = isinstance(field.node, Custom) or is_described(field.node)
         is_empty = form.kind in ("list", "map") and default is not UNKNOWN and not is_custom and not default
-        if factory is None:
-            factory = (
-                (lambda: default)
-                if isinstance(default, _IMMUTABLE)
-                else functools.partial(copy.deepcopy, default)
-            )
-        return Member(field.name, form, factory, needs_presence=not is_empty)
+        return Member(field.name, form, factory or _copier(default), needs_presence=not is_empty)
 
 
-def _text_encoding(model: Any, field: Field) -> str | None:
-    """Return the `Form.text_encoding` of the bytes in a model's field."""
-    is_written = custom_mode(model, field.name) or model.__pydantic_decorators__.model_serializers
-    is_read = reads_input(model, field.name) or any(map(takes_input, nested_types(field.type, ())))
-    return None if is_written and is_read else model.model_config.get("val_json_bytes", "utf8")
+def has_serializer(record: PydanticClass, field: TypedField) -> bool:
+    """Return whether a serializer writes a field of a pydantic class. Those of nested classes do not count."""
+    decorators = decorators_of(record.cls)
+    return (
+        bool(decorators.model_serializers)
+        or any(applies_to(each, field.name) for each in decorators.field_serializers.values())
+        or field.node.holds(serializers_of, Reach.OUTSIDE_CLASSES)
+    )
+
+
+def _field(name: str, declared: object, default: object = REQUIRED) -> TypedField:
+    return TypedField(name, declared, default, node=node_of(declared))
+
+
+def _may_recur(node: Node) -> bool:
+    """Return whether a type can contain itself although it has no message of its own."""
+    return node.is_alias or (isinstance(node, Model) and node.shape.is_wrapper and node.wrapped is None)
+
+
+def _copier(default: object) -> Callable[[], object]:
+    if isinstance(default, _IMMUTABLE):
+        return lambda: default
+    return functools.partial(copy.deepcopy, default)
+
+
+def _text_encoding(record: PydanticClass, field: TypedField) -> str | None:
+    """Return the `Form.text_encoding` of the bytes in a field."""
+    if has_serializer(record, field) and (
+        reads_input(record.cls, field.name) or field.node.holds(takes_input, Reach.OUTSIDE_CLASSES)
+    ):
+        return None
+    config = record.cls.model_config if isinstance(record, Model) else record.cls.__pydantic_config__
+    encoding: str = config.get("val_json_bytes", "utf8")
+    return encoding
+
+
+def _scalar(node: Scalar, context: _Context) -> Form:
+    return Form(
+        "text" if node.kind in _TEXT else node.kind,
+        node.cls,
+        needs_validation=node.cls in (bytearray, memoryview),
+        text_encoding=context.text_encoding,
+        is_in_model=context.is_in_model,
+    )
+
+
+def _literal(values: Sequence[object]) -> Form:
+    choices = {repr(value): value for value in values if value is not None}
+    parts = [Form("enum", choices=choices, needs_validation=True)] if choices else []
+    if None in values:
+        parts.append(Form("null"))
+    return _union(parts)
+
+
+def _without_none(form: Form) -> Form:
+    """Return the form of the other values of a type that accepts None."""
+    others = [part for part in form.parts if part.kind != "null"]
+    rest = _union(others or [form])
+    rest.needs_validation |= form.needs_validation
+    return rest
 
 
 def _union(forms: list[Form]) -> Form:

@@ -11,12 +11,13 @@ from typing import Any, Final
 
 from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto
 
-from rpcfw._core.codec.pydantic_types import protobuf_types
 from rpcfw._core.custom_types.messages import files_of
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.method_codec import codec_of
 from rpcfw._core.text.method_names import pascal_case as pascal_case  # noqa: PLC0414  # for the generator
 from rpcfw._core.text.method_names import snake_case as snake_case  # noqa: PLC0414  # for the generator
+from rpcfw._core.tree import node_of
+from rpcfw._core.tree.traits import protobuf_types
 from rpcfw._protocols.protobuf import model_fields
 from rpcfw._protocols.protobuf.forms import Form, Forms, Member
 from rpcfw._protocols.protobuf.lock import Lock
@@ -105,7 +106,7 @@ class Layout:
     def _import(self, methods: Sequence[MethodSpec]) -> None:
         """Add the files of the ``_pb2`` classes that some methods use, and avoid the names in them."""
         types = [part for m in methods for part in (m.result, *m.raises, *(p.type for p in m.parameters))]
-        used = dict.fromkeys(each.descriptor for part in types for each in protobuf_types(part))
+        used = dict.fromkeys(each.descriptor for part in types for each in protobuf_types(node_of(part)))
         for name, data in files_of(used).items():
             self.imported.setdefault(name, FileDescriptorProto.FromString(data))
         own = {service.name for service in self.file.service}
@@ -125,7 +126,7 @@ class Layout:
             self.errors[error] = self._type(self._forms.error(error), f"{method.path} errors", "")[1:]
         request = self._forms.arguments(each for each in method.parameters if not each.is_stream)
         request.members += self._forms.item(method).members
-        request, result = self._forms.request(method) or request, self._forms.result(method.result)
+        request, result = self._forms.request(method) or request, self._forms.result(method)
         return {
             "input_type": self._type(request, f"{method.path} request", f"{name}Request"),
             "output_type": self._type(result, f"{method.path} response", f"{name}Response"),

@@ -19,6 +19,7 @@ from rpcfw._core.custom_types.message_pools import TypeFinder
 from rpcfw._core.custom_types.messages import message_type
 from rpcfw._core.interface import Marker, MethodSpec
 from rpcfw._core.method_codec import ERROR_ARGS, ErrorCodec, codec_of
+from rpcfw._core.tree import node_of
 from rpcfw._protocols.protobuf.codec import Codec, message_codec, passing_codec
 from rpcfw._protocols.protobuf.converter import Converter, Direction
 from rpcfw._protocols.protobuf.descriptors import describe
@@ -86,13 +87,13 @@ class ProtoMethod:
         self._types = tuple(each.type for each in spec.parameters)
         if (whole := forms.request(spec)) or is_generated:
             declared = next(iter(spec.parameters)).type
-            encode, decode = _whole(request, forms.of(declared), plan_of(declared), _REQUESTS)
+            encode, decode = _whole(request, forms.of(node_of(declared)), plan_of(declared), _REQUESTS)
             self.encode_item, self.decode_item = encode, decode
             self.encode_request = (lambda _: b"") if stream else lambda arguments: encode(arguments[0])
             self.decode_request = (lambda _: ()) if stream else lambda data: (decode(data),)
         else:
             self._wrap_parameters(spec, forms)
-        result = forms.of(spec.result) if is_generated else forms.result(spec.result)
+        result = forms.of(node_of(spec.result)) if is_generated else forms.result(spec)
         # A class's own pool also has the extensions from other files, which JSON needs.
         self._request = whole.cls.DESCRIPTOR if whole else request
         self._response = result.cls.DESCRIPTOR if result.kind == "message" else response

@@ -10,6 +10,7 @@ from google.protobuf import any_pb2, empty_pb2, field_mask_pb2
 from google.protobuf.message import Message
 
 from rpcfw._core.codec import MessageError, plan_of
+from rpcfw._core.tree import node_of
 from rpcfw._protocols.protobuf.codec import Codec
 from rpcfw._protocols.protobuf.converter import Direction
 from rpcfw._protocols.protobuf.forms import Forms
@@ -73,7 +74,7 @@ def _new_codec(cls: Any) -> tuple[str, Codec]:
             "earlier version generated this class, run `rpcfw gen --from-proto` again"
         )
     direction = Direction(is_request=True, is_described=False)
-    return descriptor.full_name, _whole(descriptor, Forms().of(cls), plan_of(cls), direction)
+    return descriptor.full_name, _whole(descriptor, Forms().of(node_of(cls)), plan_of(cls), direction)
 
 
 _codec: Callable[[Any], tuple[str, Codec]] = functools.lru_cache(maxsize=4096)(_new_codec)
