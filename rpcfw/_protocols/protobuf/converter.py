@@ -23,7 +23,7 @@ from rpcfw._core.codec.json_literals import truncated
 from rpcfw._core.codec.unset import PREFIX, without_marks
 from rpcfw._core.codec.walker import Convert, same
 from rpcfw._core.custom_types.messages import FieldError, MessageType, message_type
-from rpcfw._protocols.protobuf import model_fields, well_known
+from rpcfw._protocols.protobuf import model_fields, oneofs, tables, well_known
 from rpcfw._protocols.protobuf.forms import Form, Member
 from rpcfw._protocols.protobuf.layout import key_type
 from rpcfw._protocols.protobuf.model_fields import ModelField
@@ -56,10 +56,6 @@ _TEXT_DECODERS: Final[dict[str, Convert]] = {
     ),
 }
 _pack_float: Final = struct.Struct("<f").pack
-_CLASSES: Final[dict[str, tuple[type, ...]]] = {
-    "bool": (bool,), "int": (int,), "number": (int,), "float": (float,), "bytes": (bytes, bytearray),
-    "list": (list, tuple), "map": (dict,),
-}  # fmt: skip
 _MAX_SLICED: Final = 1000
 
 
@@ -125,9 +121,10 @@ class Converter:
                 f"{form.name} does not match its .proto file; run `rpcfw gen --from-proto` again"
             )
         pairs = [self.field(member, field) for member, field in zip(form.members, fields, strict=True)]
-        read = fields_reader(
-            fields, [self.reader(*each) for each in zip(form.members, fields, pairs, strict=True)]
-        )
+        readers = [self.reader(*each) for each in zip(form.members, fields, pairs, strict=True)]
+        if form.is_table:
+            readers = [tables.column_reader(*each) for each in zip(fields, readers, strict=True)]
+        read = fields_reader(fields, readers)
         writers = [pair[0] for pair in pairs]
         if not self._plain and form.cls is not None:
             return dataclass_writer(form, fields, writers), dataclass_reader(form, read)
@@ -139,6 +136,8 @@ class Converter:
         pair = data_writer(form, fields, checked, reveal=self._direction.is_request), data_reader(form, read)
         if form.shape.sort != "model":
             return pair
+        if form.is_table:
+            pair = tables.with_blanks(pair, form, fields, is_described=self._direction.is_described)
         described = [
             _model_field(*each, self._direction) for each in zip(form.members, fields, pairs, strict=True)
         ]
@@ -317,38 +316,34 @@ class Converter:
         return write, read
 
     def _union(self, form: Form, descriptor: Any) -> tuple[Convert, Convert]:
-        parts = [part for part in form.parts if part.kind != "null"]
-        is_nullable = len(parts) < len(form.parts)
-        pairs = {
-            field.name: self.single(part, field) for part, field in zip(parts, descriptor.fields, strict=True)
-        }
-        choices = list(zip(parts, pairs, strict=True))
+        alternatives = form.alternatives
         # Validation identifies a member by its tag, which a sender may omit if it has a default.
-        tags = {name: _default_tags(part) for part, name in choices if self._plain and len(parts) > 1}
+        needs_tags = self._plain and len(alternatives) > 1
+        options = []
+        for (name, part), field in zip(alternatives, descriptor.fields, strict=True):
+            write, read = self.single(part, field)
+            read = read or same
+            if needs_tags and (tags := _default_tags(part)):
+                read = self._with_tags(read, tags)
+            options.append(oneofs.Option(field.name, name, part, write or not_none, read))
+        is_nullable = len(alternatives) < len(form.parts)
+        return oneofs.writer(options, is_nullable=is_nullable), oneofs.reader(
+            options, is_nullable=is_nullable
+        )
 
-        def write(value: Any) -> dict[str, Any]:
-            if value is None and is_nullable:
-                return {}
-            name = (
-                max(choices, key=lambda choice: _fit(choice[0], value))[1]
-                if len(parts) > 1
-                else choices[0][1]
-            )
-            return {name: (pairs[name][0] or not_none)(value)}
+    def _with_tags(self, read: Convert, tags: Sequence[tuple[str, Any, bool]]) -> Convert:
+        """Wrap the reader of a record, so that its absent tags get their defaults."""
 
-        def read(message: Any) -> Any:
-            name = message.WhichOneof("kind")
-            if name is not None:
-                value = (pairs[name][1] or same)(getattr(message, name))
-                for tag, default, is_marked in tags.get(name, ()) if type(value) is dict else ():
-                    if tag not in value and PREFIX + tag not in value:
-                        value[self._mark(tag) if is_marked else tag] = default
-                return value
-            if not is_nullable or message.ByteSize():
-                raise ValueError("the value is missing, or its type is not a member of the union")
-            return None
+        def read_with_tags(message: Any) -> Any:
+            data = read(message)
+            if type(data) is not dict:
+                return data
+            for tag, default, is_marked in tags:
+                if tag not in data and PREFIX + tag not in data:
+                    data[self._mark(tag) if is_marked else tag] = default
+            return data
 
-        return write, read
+        return read_with_tags
 
 
 def _created(cls: Any, fields: dict[str, Any]) -> Any:
@@ -508,7 +503,7 @@ def _model_field(member: Member, field: Any, pair: Pair, direction: Direction) -
     container = (dict if member.form.kind == "map" else list) if has_empty_default(member) else None
     empty = type(None) if member.is_nullable and member.default else container
     is_omitted = direction.omits_defaults and member.default is not None and _is_built_in(member.default())
-    accepts_none = any(part.kind == "null" for part in member.form.parts if member.form.kind == "union")
+    accepts_none = member.form.kind == "union" and member.form.accepts_none
     is_scalar = not (field.is_repeated or field.message_type or field.enum_type)
     zero = functools.partial(read or same, field.default_value) if is_scalar else None
     return ModelField(
@@ -529,24 +524,3 @@ def _default_tags(form: Form) -> list[tuple[str, Any, bool]]:
     tags = (member for member in form.members if member.form.kind == "enum" and not member.is_nullable)
     defaults = [(member.name, default_data(member), form.shape.sort == "model") for member in tags]
     return [each for each in defaults if each[1] is not ABSENT]
-
-
-def _fit(form: Form, value: Any) -> float:
-    """Return a score for how well plain data matches a member of a union. The best match has the highest score."""
-    if form.kind == "enum":
-        return 3 * any(type(value) is type(each) and value == each for each in form.choices.values())
-    if form.kind != "record":
-        if type(value) in _CLASSES.get(form.kind, (str, form.cls)):
-            return 2
-        return int(form.kind == "float" and type(value) is int)
-    if type(value) not in ((list, tuple) if form.shape.layout == "array" else (dict,)):
-        return 0
-    if tag := form.shape.tag:
-        return 3 * ((value.get(tag[0]) if type(value) is dict else value[0]) == tag[1])
-    enums = [member for member in form.members if member.form.kind == "enum" and not member.is_nullable]
-    if not isinstance(value, dict):
-        return 2
-    data = {str(key).removeprefix(PREFIX): part for key, part in value.items()}
-    shared = sum(member.name in data for member in form.members)  # it distinguishes dataclasses without a tag
-    has_tags = all(_fit(member.form, data.get(member.name)) for member in enums)
-    return 1 + has_tags + (shared / (len(data) + 1) if data else (not form.members) / 2)

@@ -42,12 +42,16 @@ from rpcfw._core.tree.traits import (
     has_encoding,
     is_described,
     is_secret,
+    is_table,
     serializers_of,
     takes_input,
 )
+from rpcfw._core.tree.unions import LITERAL_NAME, is_untagged, member_names
 from rpcfw._protocols.protobuf.messages import ProtoEnum
 
 _TEXT = ("date", "time", "decimal", "uuid")
+_NONE_NAME = ""
+"""The entry of `Form.part_names` for None, which is sent without a name."""
 _IMMUTABLE = (str, bytes, int, float, type(None), enum.Enum)
 
 
@@ -61,12 +65,14 @@ class Form:
         cls: The class of the values, if there is one.
         name: The name of a record or an enum. It is empty for anonymous types, such as tuples and Literals.
         parts: The item of a list, the key and value of a map, or the members of a union.
+        part_names: The name of each part of an untagged union, which its built-in data contains too.
         choices: The values of an enum, by name.
         needs_validation: Whether the values are converted through built-in data, which msgspec or pydantic validates.
         is_lax: Whether a serializer may produce another type that the receiver would accept, such as text for a number.
         text_encoding: How the receiver reads text in place of bytes, as in pydantic's `val_json_bytes`. It is empty
             outside models, and None if the text comes from a serializer whose format is unknown.
         is_in_model: Whether a scalar is part of a pydantic model.
+        is_table: Whether a record is a SQLModel table, whose columns may all be None or absent.
         is_recursive: Whether the values have a declared type, but are sent untyped because it is a recursive alias.
     """
 
@@ -74,6 +80,7 @@ class Form:
     cls: Any = None
     name: str = ""
     parts: tuple[Form, ...] = ()
+    part_names: tuple[str, ...] = ()
     members: list[Member] = dataclasses.field(default_factory=list)
     choices: dict[str, Any] = dataclasses.field(default_factory=dict)
     shape: Shape = dataclasses.field(default_factory=lambda: Shape(()))
@@ -81,6 +88,7 @@ class Form:
     is_lax: bool = False
     text_encoding: str | None = ""
     is_in_model: bool = False
+    is_table: bool = False
     is_recursive: bool = False
 
     @property
@@ -92,8 +100,18 @@ class Form:
     @property
     def accepts_none(self) -> bool:
         """Whether None is a valid value."""
-        alternatives = self.parts if self.kind == "union" else (self,)
-        return any(each.kind in ("null", "any") for each in alternatives)
+        if self.part_names:
+            return _NONE_NAME in self.part_names
+        parts = self.parts if self.kind == "union" else (self,)
+        return any(part.kind in ("null", "any") for part in parts)
+
+    @property
+    def alternatives(self) -> list[tuple[str, Form]]:
+        """The members of a union other than None, each with its name if the union is untagged."""
+        if not self.part_names:
+            return [("", part) for part in self.parts if part.kind != "null"]
+        named = zip(self.part_names, self.parts, strict=True)
+        return [(name, part) for name, part in named if name != _NONE_NAME]
 
     def walk(self) -> Iterator[Form]:
         """Yield this form and all forms nested in it, once each."""
@@ -238,6 +256,8 @@ class Forms:
                 return _literal(node.values)
             case Choice():
                 return self._enum(node.cls)
+            case Union() if is_untagged(node) and not has_encoding(node):
+                return self._untagged(node, context)
             case Union():
                 return _union([self.of(child, context) for child in node.children])
             case Positions() | Items(is_empty_tuple=True):
@@ -257,6 +277,24 @@ class Forms:
             case Record():
                 return self._classes.get(node.inner) or self._record(node, context)
         return self._foreign(node, context)
+
+    def _untagged(self, union: Union, context: _Context) -> Form:
+        """Return the form of a union whose sender names the member."""
+        names, parts = [], []
+        literals: list[object] = []
+        for name, member in zip(member_names(union), union.members, strict=True):
+            if isinstance(member, Choice) and member.is_literal:
+                literals += [value for value in member.values if value is not None]
+            else:
+                names.append(name)
+                parts.append(self.of(member, context))
+        if literals:  # they share one enum, so that a value keeps its field if the Literals are reordered
+            names.append(LITERAL_NAME)
+            parts.append(_literal(literals))
+        if union.is_nullable:
+            names.append(_NONE_NAME)
+            parts.append(Form("null"))
+        return Form("union", parts=tuple(parts), part_names=tuple(names), needs_validation=True)
 
     def _enum(self, cls: type[enum.Enum]) -> Form:
         if issubclass(cls, enum.Flag | ProtoEnum):
@@ -283,7 +321,7 @@ class Forms:
 
     def _record(self, record: Record, context: _Context) -> Form:
         is_validated = isinstance(record, PydanticClass)
-        form = Form("record", record.cls, label(record.inner), shape=record.shape)
+        form = Form("record", record.cls, label(record.inner), shape=record.shape, is_table=is_table(record))
         form.needs_validation = is_validated or not _is_simple_dataclass(record.cls)
         self._classes[record.inner] = form
         # A factory of pydantic's may need the other fields, so only pydantic can call it.
@@ -368,6 +406,9 @@ def _literal(values: Sequence[object]) -> Form:
 
 def _without_none(form: Form) -> Form:
     """Return the form of the other values of a type that accepts None."""
+    if form.part_names:
+        count = len(form.parts) - (form.part_names[-1] == _NONE_NAME)
+        return dataclasses.replace(form, parts=form.parts[:count], part_names=form.part_names[:count])
     others = [part for part in form.parts if part.kind != "null"]
     rest = _union(others or [form])
     rest.needs_validation |= form.needs_validation
@@ -375,8 +416,9 @@ def _without_none(form: Form) -> Form:
 
 
 def _union(forms: list[Form]) -> Form:
-    parts = [part for form in forms for part in (form.parts if form.kind == "union" else [form])]
-    if len(parts) == 1:
+    """Return the form of a union whose members differ on the wire. A member can itself be an untagged union."""
+    parts = [part for form in forms for part in (form.parts if _is_flattened(form) else [form])]
+    if len(parts) == 1 or all(part.kind == "null" for part in parts):  # `T | None` can be None twice
         return parts[0]
     if any(part.kind == "any" for part in parts):
         return Form("any", needs_validation=True, is_recursive=any(part.is_recursive for part in parts))
@@ -386,6 +428,10 @@ def _union(forms: list[Form]) -> Form:
         parts=tuple(parts),
         needs_validation=is_ambiguous or any(form.needs_validation for form in forms),
     )
+
+
+def _is_flattened(form: Form) -> bool:
+    return form.kind == "union" and not form.part_names
 
 
 def _is_simple_dataclass(cls: Any) -> bool:

@@ -209,17 +209,19 @@ class Layout:
         for number in unused:
             message.reserved_range.add(start=number, end=number + 1)
         if self._extends_models and form.shape.sort == "model":
-            for own, number in (
-                model_fields.SET,
-                model_fields.UNSET,
-                model_fields.REPLY_UNSET,
-                model_fields.ZERO,
-            ):
-                field = _add_field(message, own, "uint32")
-                field.number, field.label = number, FieldDescriptorProto.LABEL_REPEATED
-            if form.shape.allows_extra:
-                own, number = model_fields.EXTRA
-                _add_field(message, own, self._imported("Struct", "struct")).number = number
+            self._add_model_fields(message, form)
+
+    def _add_model_fields(self, message: DescriptorProto, model: Form) -> None:
+        lists = [model_fields.SET, model_fields.UNSET, model_fields.REPLY_UNSET, model_fields.ZERO]
+        if model.is_table:
+            lists += [model_fields.NULL_COLUMNS, model_fields.ABSENT_COLUMNS]
+        for name, number in lists:
+            field = _add_field(message, name, "uint32")
+            field.number = number
+            field.label = FieldDescriptorProto.LABEL_REPEATED
+        if model.shape.allows_extra:
+            name, number = model_fields.EXTRA
+            _add_field(message, name, self._imported("Struct", "struct")).number = number
 
     def _field(self, message: DescriptorProto, member: Member, owner: str) -> str:
         """Add a field without a number to a message, and return its type as it appears in the lock file."""
@@ -258,10 +260,24 @@ def _label(form: Form) -> str:
 
 def _alternatives(union: Form) -> list[Member]:
     """Return a field for each member of a union other than None, which is sent as an empty message."""
-    members: list[Member] = []
-    for part in union.parts:
-        if part.kind != "null":
+    fields: list[Member] = []
+    for member_name, part in union.alternatives:
+        if member_name:
+            name = _field_name(member_name, taken=[field.name for field in fields])
+        else:
             name = f"{snake_case(_label(part))}_value"
-            count = sum(member.name.startswith(name) for member in members)
-            members.append(Member(f"{name}_{count + 1}" if count else name, part, needs_presence=True))
-    return members
+            if count := sum(field.name.startswith(name) for field in fields):
+                name = f"{name}_{count + 1}"
+        fields.append(Member(name, part, needs_presence=True))
+    return fields
+
+
+def _field_name(member_name: str, taken: Sequence[str]) -> str:
+    """Return the field for a member of an untagged union, such as ``list_str_value`` for ``list[str]``."""
+    spellings = {name.replace("_", "") for name in taken}  # names must also differ in JSON
+    stem = f"{snake_case(member_name)}_value"
+    name, count = stem, 1
+    while name.replace("_", "") in spellings:
+        count += 1
+        name = f"{stem}_{count}"
+    return name

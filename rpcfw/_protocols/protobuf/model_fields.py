@@ -32,6 +32,10 @@ ZERO: Final = ("rpcfw_zero", 18_005)
 """The numbers of the required scalars that are absent because they are zero. The receiver may have a default."""
 FLOAT: Final = 18_006
 """The number of the field that flags a whole float in a Value."""
+NULL_COLUMNS: Final = ("rpcfw_null", 18_007)
+"""The numbers of a table's columns that are absent because they are None, although their type does not allow it."""
+ABSENT_COLUMNS: Final = ("rpcfw_absent", 18_008)
+"""The numbers of a table's required columns that have no value."""
 
 
 class ModelField(NamedTuple):
@@ -96,7 +100,7 @@ def writer(write: Convert, fields: Sequence[ModelField], unset: str, *, is_descr
         if not is_described:
             return written
         for name, number in scalars:
-            if not written[name]:
+            if name in written and not written[name]:
                 listed.setdefault(ZERO[0], []).append(number)
         return written | listed if listed else written
 
@@ -120,7 +124,8 @@ def reader(read: Convert, fields: Sequence[ModelField], unset: str, mark: Callab
         for number in getattr(message, unset)[:]:
             if (field := by_number.get(number)) and field.name in data:
                 value = data.pop(field.name)
-                if not value and field.zero and not field.has_presence and number not in message.rpcfw_zero:
+                is_absent = value is not None and not value and field.zero and not field.has_presence
+                if is_absent and number not in message.rpcfw_zero:
                     raise ValueError(f"{field.name}: a required value is missing")
                 if value != field.received():
                     data[mark(field.name)] = value

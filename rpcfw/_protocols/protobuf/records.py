@@ -199,8 +199,10 @@ def data_writer(form: Form, fields: Sequence[Any], writers: list[Convert], *, re
             write,
             # msgspec omits a default that a dataclass stores in its class, but other programs do not know it.
             default_data(member, reveal=reveal) if is_dataclass else ABSENT,
-            # A model's serializer may drop the fields that are None.
-            member.is_required and not (member.is_nullable and form.shape.sort == "model"),
+            # A model's serializer may drop the fields that are None, and `tables` checks the columns of a table.
+            member.is_required
+            and not (member.is_nullable and form.shape.sort == "model")
+            and not form.is_table,
         )
         for member, field, write in zip(form.members, fields, writers, strict=True)
     ]
