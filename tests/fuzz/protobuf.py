@@ -1,14 +1,17 @@
 """Generated and mutated messages through the compiled protobuf codec: `python -m tests.fuzz.protobuf --seed 7`.
 
-Whenever it handles a value or a message, the codec in Python, which uses protobuf's runtime, must give the same bytes
-or the same value. `make fuzz-protobuf` runs this with sanitizers, and then with ``--leaks``.
+Whenever it handles a value or a message, the codec in Python, which uses protobuf's runtime, must give the same bytes,
+apart from the order of a map's entries, or the same value.
+`make fuzz-protobuf` runs this with sanitizers, and then with ``--leaks``.
 """
 
 import argparse
 import collections
 import dataclasses
 import datetime
+import decimal
 import enum
+import functools
 import gc
 import itertools
 import math
@@ -19,6 +22,7 @@ from typing import Annotated, Literal
 
 import pydantic
 from google.protobuf import descriptor_pb2, descriptor_pool
+from google.protobuf.message_factory import GetMessageClass
 
 import rpcfw
 from rpcfw._core.codec import plan_of
@@ -54,11 +58,22 @@ VALUES = {
     Color: [*Color],
     Level: [*Level],
     Literal["a", "b"]: ["a", "b"],
-    uuid.UUID: [uuid.UUID(int=0), uuid.UUID(int=2**127 + 5)],
+    uuid.UUID: [
+        uuid.UUID(int=0),
+        uuid.UUID(int=2**128 - 1),
+        uuid.UUID("f81d4fae-7dec-11d0-a765-00a0c91e6bf6"),
+    ],
+    decimal.Decimal: [
+        *map(decimal.Decimal, ["0", "-0.00", "1.10", "1E+30", "1e-9", "9" * 40, "19.99", "NaN"])
+    ],
     datetime.date: [datetime.date(2026, 2, 28)],
     datetime.datetime: [
         datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC),
         datetime.datetime(1901, 5, 6, 7, 8, 9, 123456, tzinfo=ZONE),
+        datetime.datetime(2000, 2, 29, 23, 59, 59, 999_999, tzinfo=datetime.UTC),
+        datetime.datetime(2100, 3, 1, tzinfo=ZONE),
+        datetime.datetime.min.replace(tzinfo=datetime.UTC),
+        datetime.datetime.max.replace(tzinfo=datetime.UTC),
     ],
 }
 CONSTRAINED = {
@@ -66,9 +81,21 @@ CONSTRAINED = {
     Annotated[str, pydantic.Field(max_length=3)]: ["", "tea"],
     Annotated[float, pydantic.Field(lt=1)]: [0.0, 0.5],
     Annotated[list[int], pydantic.Field(min_length=1)]: [[0], [1, 2]],
+    Annotated[decimal.Decimal, pydantic.Field(max_digits=4, decimal_places=2)]: [decimal.Decimal("19.99")],
+    Annotated[datetime.datetime, pydantic.Field(gt=datetime.datetime(1900, 1, 1, tzinfo=ZONE))]: VALUES[
+        datetime.datetime
+    ][:4],
+    Annotated[str, pydantic.AfterValidator(str.upper)]: ["", "tea"],
+    Annotated[int, pydantic.BeforeValidator(abs)]: [0, -1],
 }
-ODD = [*EDGES, None, True, 3, 2.5, 1e39, math.inf, math.nan, "3", "\ud800", bytearray(b"a"), (), {}, [None], Level.HIGH,
-       datetime.datetime(2026, 1, 1)]  # fmt: skip
+KEYS = {str: VALUES[str][:6], int: VALUES[int], bool: VALUES[bool]}
+ODD = [
+    *(*EDGES, None, True, 3, 2.5, 1e39, math.inf, math.nan, "3", "\ud800", bytearray(b"a"), Level.HIGH),
+    *((), {}, [None], {"a": None}, {1: 1}, decimal.Decimal(1)),
+    datetime.datetime(2026, 1, 1),
+    datetime.datetime.max.replace(tzinfo=ZONE),
+    datetime.datetime(2026, 1, 1, tzinfo=datetime.timezone(datetime.timedelta(microseconds=1))),
+]
 LISTS = [18_001, 18_002, 18_003, 18_004, 18_005, 18_006]
 
 
@@ -80,15 +107,20 @@ class Generator:
 
     def type(self, depth, in_model):
         rng = self.rng
-        kind = rng.choice(["leaf"] * 5 + ["list", "list", "optional", "class"] if depth else ["leaf"])
+        kind = rng.choice(["leaf"] * 5 + ["list", "list", "dict", "optional", "class"] if depth else ["leaf"])
         if kind == "class":
-            return self.cls(depth - 1, in_model or rng.random() < 0.5)
+            return self.cls(depth - 1, rng.random() < (0.9 if in_model else 0.5))
         if kind == "leaf":
             declared, values = rng.choice([*VALUES.items(), *(CONSTRAINED.items() if in_model else ())])
             return declared, lambda: rng.choice(values)
         inner, make = self.cls(depth - 1, in_model) if rng.random() < 0.3 else self.type(depth - 1, in_model)
         if kind == "list":
             return list[inner], lambda: [self.spoiled(make) for _ in range(rng.choice([0, 1, 3]))]
+        if kind == "dict":
+            key = rng.choice([str, str, int, bool])
+            return dict[key, inner], lambda: {
+                each: self.spoiled(make) for each in rng.sample(KEYS[key], rng.randrange(3))
+            }
         return inner | None, lambda: None if rng.random() < 0.4 else make()
 
     def spoiled(self, make):
@@ -105,17 +137,21 @@ class Generator:
 
     def default(self, declared, make):
         options = [make() for _ in range(3)]
-        return next((each for each in options if each in (None, [])), options[0])
+        return next((each for each in options if each in (None, [], {})), options[0])
 
     def as_default(self, value):
         is_constant = value is None or isinstance(value, bool | int | float | str | bytes | enum.Enum)
         return {"default": value} if is_constant else {"default_factory": lambda: value}
 
+    def in_model(self, default):
+        has_factory = default is not ... and self.rng.random() < 0.15
+        return pydantic.Field(default_factory=lambda: default) if has_factory else default
+
     def cls(self, depth, is_model):
         rng, name, fields = self.rng, f"Message{next(self.numbers)}", self.fields(depth, is_model)
         if is_model:
             cls = pydantic.create_model(
-                name, **{field: (kind, default) for field, kind, _, default in fields}
+                name, **{field: (kind, self.in_model(default)) for field, kind, _, default in fields}
             )
         else:
             specs = [
@@ -142,7 +178,7 @@ class Generator:
         return cls, make
 
     def method(self):
-        """Return the encoders, decoders and value functions of a method's request and reply."""
+        """Return the encoders, decoders, value functions and descriptors of a method's request and reply."""
         fields, (result, make) = self.fields(2, False), self.type(3, False)
         scope = {}
         exec(f"async def call(self, {', '.join(field[0] for field in fields)}): ...", scope)
@@ -157,8 +193,14 @@ class Generator:
                 codec.encode_request,
                 codec.decode_request,
                 lambda: tuple(self.spoiled(each[2]) for each in fields),
+                codec.descriptor.input_type,
             ),
-            (codec.encode_result, codec.decode_result, lambda: self.spoiled(make)),
+            (
+                codec.encode_result,
+                codec.decode_result,
+                lambda: self.spoiled(make),
+                codec.descriptor.output_type,
+            ),
         ]
 
     def proto_file(self):
@@ -196,7 +238,7 @@ class Generator:
         assert all(hasattr(each, "args") for each in codec), (
             "the compiled codec must support generated classes"
         )
-        return [(*codec, lambda: cls(*map(self.spoiled, makers)))]
+        return [(*codec, lambda: cls(*map(self.spoiled, makers)), descriptor)]
 
     def mutated(self, data, other):
         rng = self.rng
@@ -234,12 +276,27 @@ def described(value):
         )
     if dataclasses.is_dataclass(value):
         return type(value), [described(getattr(value, field.name)) for field in dataclasses.fields(value)]
+    if isinstance(value, dict):
+        return dict, {described(key): described(part) for key, part in value.items()}
     if isinstance(value, list | tuple):
         return type(value), [*map(described, value)]
     return type(value), repr(value)
 
 
-def compare(codec, given, counts, name):
+def content_of(descriptor, data):
+    """Return a serialized message in a form that does not depend on the order of its maps' entries."""
+    if not has_maps(descriptor):
+        return data
+    return sorted(data), GetMessageClass(descriptor).FromString(data).SerializeToString(deterministic=True)
+
+
+@functools.cache
+def has_maps(descriptor):
+    nested = [field.message_type for field in descriptor.fields if field.message_type]
+    return descriptor.GetOptions().map_entry or any(map(has_maps, nested))
+
+
+def compare(codec, given, counts, name, describe=described):
     """Run both implementations of an encoder or decoder. Return the result, or None if `given` is invalid."""
     layout, in_python, *guard = codec.args
     try:
@@ -254,19 +311,17 @@ def compare(codec, given, counts, name):
         counts[f"{name}, invalid"] += 1
         return None
     if found is not DECLINED:
-        assert described(found) == described(expected), (
-            f"{given!r:.2000}\n{found!r:.2000}\n{expected!r:.2000}"
-        )
+        assert describe(found) == describe(expected), f"{given!r:.2000}\n{found!r:.2000}\n{expected!r:.2000}"
     counts[f"{name}, {'declined' if found is DECLINED else 'equal'}"] += 1
     return expected
 
 
 def codecs_of(generator, count):
-    """Return `count` codecs that the compiled core supports."""
+    """Return `count` codecs whose encoder the compiled core supports. It may not support the decoder."""
     codecs = []
     while len(codecs) < count:
         made = generator.proto_file() if generator.rng.random() < 0.15 else generator.method()
-        codecs += [each for each in made if hasattr(each[0], "args") and hasattr(each[1], "args")]
+        codecs += [each for each in made if hasattr(each[0], "args")]
     return codecs
 
 
@@ -274,9 +329,11 @@ def fuzz(generator, codecs, messages):
     """Check a number of messages. Return how often each outcome occurred."""
     counts = collections.Counter()
     while counts.total() < messages:
-        (encode, decode, make), last = generator.rng.choice(codecs), b""
+        encode, decode, make, descriptor = generator.rng.choice(codecs)
+        last = b""
         for _ in range(5):
-            if (data := compare(encode, make(), counts, "value")) is not None:
+            data = compare(encode, make(), counts, "value", functools.partial(content_of, descriptor))
+            if data is not None and hasattr(decode, "args"):
                 compare(decode, data, counts, "message")
                 for _ in range(4):
                     compare(decode, generator.mutated(data, last), counts, "mutated")

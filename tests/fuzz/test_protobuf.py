@@ -21,7 +21,7 @@ from tests.seed import SEED
 def test_generated_and_mutated_messages(seed):
     generator = Generator(random.Random(seed))
     if choice.records is None:
-        assert not any(hasattr(encode, "args") for encode, _, _ in generator.method())
+        assert not any(hasattr(encode, "args") for encode, *_ in generator.method())
         return
     counts = fuzz(generator, codecs_of(generator, 40), 10_000)
     assert counts["value, equal"] > 10 * counts["value, declined"]

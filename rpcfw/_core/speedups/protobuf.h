@@ -3,6 +3,7 @@
 Each function returns 0 or NULL, with or without an exception set, if it does not handle a value. The whole message
 then goes to the codec in Python, which alone defines what is valid. */
 
+#include <datetime.h>
 #include <float.h>
 #include <math.h>
 
@@ -10,7 +11,7 @@ then goes to the codec in Python, which alone defines what is valid. */
 enum { P_DOUBLE = 1, P_FLOAT, P_INT64, P_UINT64, P_INT32, P_BOOL = 8, P_STRING, P_MESSAGE = 11, P_BYTES, P_UINT32, P_ENUM };
 enum { VARINT = 0, FIXED64 = 1, DELIMITED = 2, FIXED32 = 5 };
 enum { REPEATED = 1, PACKED = 2, PRESENCE = 4, NULLABLE = 8, OPTIONAL = 16, KNOWN_DEFAULT = 32, OMITTED = 64,
-       LISTED_IF_UNSET = 128, LISTED_IF_ZERO = 256 };
+       LISTED_IF_UNSET = 128, LISTED_IF_ZERO = 256, ANY_DEFAULT = 512, MAP = 1024, TIMESTAMP_FIELD = 2048, UUID_FIELD = 4096 };
 enum { RECORD, MODEL, TUPLE, WRAPPER };
 /* The lists of field numbers in a model's message. See rpcfw/_protocols/protobuf/model_fields.py. */
 enum { SET_LIST, UNSET_LIST, ZERO_LIST, LISTS };
@@ -22,8 +23,8 @@ typedef struct Layout Layout;
 /* The objects are borrowed from `Layout.given`, and are NULL in place of None, except for `default_value`. */
 typedef struct {
     unsigned number, type, place, flags, wire;
-    Layout *message;
-    PyObject *write, *read, *check_list, *absent, *default_value;
+    Layout *message; /* of a map, the two fields of an entry */
+    PyObject *write, *read, *check_list, *absent, *default_value, *text_class;
 } Field;
 
 struct Layout {
@@ -36,8 +37,34 @@ struct Layout {
 };
 
 static PyTypeObject Layout_Type;
+static PyObject *int_name, *utcoffset_name, *sixty_four;
 
 static inline uint64_t bit(unsigned place) { return (uint64_t)1 << place; }
+
+/* Dates, in the Gregorian calendar. Years start in March here, so that a leap day is the last day of its year. */
+
+#define DAY_S 86400
+#define ERA_DAYS 146097     /* the days in 400 years */
+#define EPOCH_DAYS 719468   /* the days from 1 March of the year 0 to 1970 */
+#define FIRST_S (-62135596800LL) /* the range of `datetime`, in seconds since 1970 */
+#define LAST_S 253402300799LL
+
+static inline int64_t days_since_1970(int year, int month, int day) {
+    int years = year - (month <= 2), months = (month + 9) % 12;
+    return years * 365 + years / 4 - years / 100 + years / 400 + (153 * months + 2) / 5 + day - 1 - EPOCH_DAYS;
+}
+
+/* Return a datetime in UTC. The seconds must be within its range. */
+static PyObject *datetime_at(int64_t seconds, int microseconds) {
+    int64_t total = seconds + (int64_t)EPOCH_DAYS * DAY_S;
+    int days = (int)(total / DAY_S), time = (int)(total % DAY_S), of_era = days % ERA_DAYS;
+    int years = (of_era - of_era / 1460 + of_era / 36524 - of_era / (ERA_DAYS - 1)) / 365;
+    int of_year = of_era - (years * 365 + years / 4 - years / 100), months = (5 * of_year + 2) / 153;
+    int month = (months + 2) % 12 + 1, day = of_year - (153 * months + 2) / 5 + 1;
+    int year = days / ERA_DAYS * 400 + years + (month <= 2);
+    return PyDateTimeAPI->DateTime_FromDateAndTime(year, month, day, time / 3600, time / 60 % 60, time % 60, microseconds,
+                                                   PyDateTime_TimeZone_UTC, PyDateTimeAPI->DateTimeType);
+}
 
 /* Encoding */
 
@@ -108,6 +135,52 @@ static inline int bits_of(PyObject *value, unsigned type, uint64_t *bits) {
     return 1;
 }
 
+/* Find the offset from UTC of an aware datetime, if it is a whole number of seconds. */
+static int offset_of(PyObject *value, int64_t *offset_s) {
+    *offset_s = 0;
+    if (PyDateTime_DATE_GET_TZINFO(value) == PyDateTime_TimeZone_UTC) return 1;
+    PyObject *offset = call_method(value, utcoffset_name);
+    int fits = offset != NULL && PyDelta_Check(offset) && PyDateTime_DELTA_GET_MICROSECONDS(offset) == 0;
+    if (fits) *offset_s = PyDateTime_DELTA_GET_DAYS(offset) * DAY_S + PyDateTime_DELTA_GET_SECONDS(offset);
+    Py_XDECREF(offset);
+    return fits;
+}
+
+static int put_timestamp(Output *out, const Field *field, PyObject *value) {
+    int64_t offset_s;
+    if (!PyDateTime_CheckExact(value) || !offset_of(value, &offset_s)) return 0;
+    int64_t days = days_since_1970(PyDateTime_GET_YEAR(value), PyDateTime_GET_MONTH(value), PyDateTime_GET_DAY(value));
+    int time = PyDateTime_DATE_GET_HOUR(value) * 3600 + PyDateTime_DATE_GET_MINUTE(value) * 60 + PyDateTime_DATE_GET_SECOND(value);
+    int64_t parts[] = {days * DAY_S + time - offset_s, PyDateTime_DATE_GET_MICROSECOND(value) * 1000};
+    size_t content = open_delimited(out, field->number);
+    if (!content || !reserve(out, 0)) return 0; /* the two parts take at most 17 bytes */
+    for (unsigned i = 0; i < 2; i++) {
+        if (parts[i] == 0) continue;
+        put_varint(out, (i + 1) << 3 | VARINT);
+        put_varint(out, (uint64_t)parts[i]);
+    }
+    return close_delimited(out, content);
+}
+
+/* Return `str(uuid)`, without running the Python code of its class. */
+static PyObject *uuid_text(PyObject *uuid) {
+    PyObject *number = PyObject_GenericGetAttr(uuid, int_name);
+    PyObject *upper = number != NULL && PyLong_CheckExact(number) ? PyNumber_Rshift(number, sixty_four) : NULL;
+    PyObject *result = NULL;
+    if (upper != NULL) {
+        uint64_t halves[] = {PyLong_AsUnsignedLongLong(upper), PyLong_AsUnsignedLongLongMask(number)};
+        char digits[36], *at = digits;
+        for (int i = 0; i < 32; i++) {
+            if (i == 8 || i == 12 || i == 16 || i == 20) *at++ = '-';
+            *at++ = "0123456789abcdef"[halves[i / 16] >> (60 - i % 16 * 4) & 15];
+        }
+        if (!PyErr_Occurred()) result = text((const unsigned char *)digits, sizeof digits);
+    }
+    Py_XDECREF(upper);
+    Py_XDECREF(number);
+    return result;
+}
+
 static int put_message(Output *out, const Layout *layout, PyObject *value);
 
 /* Write a value, unless it is zero and the field has no presence. Returns 2 if it is zero or empty. */
@@ -117,6 +190,7 @@ static inline Py_ALWAYS_INLINE int put_converted(Output *out, const Field *field
         size_t content = open_delimited(out, field->number);
         return content && put_message(out, field->message, value) && close_delimited(out, content);
     }
+    if (field->flags & TIMESTAMP_FIELD) return put_timestamp(out, field, value);
     if (field->wire == DELIMITED) {
         Py_ssize_t size = 0;
         const char *bytes = NULL;
@@ -148,15 +222,35 @@ static inline Py_ALWAYS_INLINE int put_converted(Output *out, const Field *field
 
 static int put_single(Output *out, const Field *field, PyObject *value) {
     Py_INCREF(value); /* `write` or a finalizer may change the containing object */
-    if (field->write != NULL) Py_SETREF(value, PyObject_CallOneArg(field->write, value));
+    if (field->write != NULL)
+        Py_SETREF(value, PyObject_CallOneArg(field->write, value));
+    else if (field->text_class != NULL && field->text_class != (PyObject *)Py_TYPE(value))
+        Py_SETREF(value, NULL);
+    else if (field->text_class != NULL)
+        Py_SETREF(value, field->flags & UUID_FIELD ? uuid_text(value) : PyObject_Str(value));
     int status = value == NULL ? 0 : put_converted(out, field, value);
     Py_XDECREF(value);
     return status;
 }
 
+static int put_map(Output *out, const Field *field, PyObject *entries) {
+    if (!PyDict_CheckExact(entries)) return 0;
+    const Field *entry = field->message->fields;
+    PyObject *key, *value;
+    int fits = 1;
+    for (Py_ssize_t at = 0, count = PyDict_GET_SIZE(entries); fits && PyDict_Next(entries, &at, &key, &value);) {
+        size_t content = open_delimited(out, field->number);
+        fits = content && put_converted(out, &entry[0], key) && put_single(out, &entry[1], value) &&
+               close_delimited(out, content) && PyDict_GET_SIZE(entries) == count;
+    }
+    return fits;
+}
+
 static inline int put_field(Output *out, const Field *field, PyObject *value) {
     if (value == Py_None) return (field->flags & NULLABLE) != 0;
-    if (!(field->flags & REPEATED)) return field->write == NULL ? put_converted(out, field, value) : put_single(out, field, value);
+    if (!(field->flags & REPEATED))
+        return field->write == NULL && field->text_class == NULL ? put_converted(out, field, value) : put_single(out, field, value);
+    if (field->flags & MAP) return put_map(out, field, value);
     if (!PyList_CheckExact(value)) return 0;
     size_t content = 0;
     if (field->flags & PACKED && PyList_GET_SIZE(value) && !(content = open_delimited(out, field->number))) return 0;
@@ -168,13 +262,14 @@ static inline int put_field(Output *out, const Field *field, PyObject *value) {
 /* Return whether a value is the default of a model's field. */
 static int is_default(const Field *field, PyObject *value) {
     if (!(field->flags & KNOWN_DEFAULT)) return 0;
+    if (field->flags & MAP) return PyDict_CheckExact(value) && PyDict_GET_SIZE(value) == 0;
     if (field->flags & REPEATED) return PyList_CheckExact(value) && PyList_GET_SIZE(value) == 0;
     return Py_TYPE(value) == Py_TYPE(field->default_value) && PyObject_RichCompareBool(value, field->default_value, Py_EQ) > 0;
 }
 
 /* Write a model's field, and note which lists must name it. */
 static inline int put_model_field(Output *out, const Field *field, PyObject *value, int is_set, uint64_t *listed) {
-    if (is_set < 0 || (!is_set && !is_default(field, value))) return 0;
+    if (is_set < 0 || (!is_set && !(field->flags & ANY_DEFAULT) && !is_default(field, value))) return 0;
     if (!is_set && field->flags & LISTED_IF_UNSET) listed[UNSET_LIST] |= bit(field->place);
     if (!is_set && field->flags & OMITTED) return 1;
     size_t before = out->size;
@@ -243,6 +338,18 @@ static inline int read_raw(Input *in, unsigned wire, uint64_t *bits, Input *cont
 
 static PyObject *read_message(Input in, const Layout *layout);
 
+static PyObject *read_timestamp(Input in) {
+    uint64_t parts[] = {0, 0};
+    for (unsigned i = 0; i < 2; i++) {
+        if (!has(&in, 1) || *in.at != ((i + 1) << 3 | VARINT)) continue;
+        in.at++;
+        if (!read_varint(&in, 10, &parts[i])) return NULL;
+    }
+    int64_t seconds = (int64_t)parts[0];
+    if (in.at != in.end || seconds < FIRST_S || seconds > LAST_S || parts[1] >= 1000000000) return NULL;
+    return datetime_at(seconds, (int)(parts[1] / 1000));
+}
+
 static inline PyObject *value_of(const Field *field, uint64_t bits, Input content) {
     PyObject *value;
     Py_ssize_t size = content.end - content.at;
@@ -252,7 +359,7 @@ static inline PyObject *value_of(const Field *field, uint64_t bits, Input conten
     switch (field->type) {
     case P_STRING: value = text(content.at, size); break;
     case P_INT64: value = PyLong_FromLongLong((int64_t)bits); break;
-    case P_MESSAGE: value = read_message(content, field->message); break;
+    case P_MESSAGE: value = field->message == NULL ? read_timestamp(content) : read_message(content, field->message); break;
     case P_BYTES: value = PyBytes_FromStringAndSize((const char *)content.at, size); break;
     case P_BOOL: value = PyBool_FromLong(bits != 0); break;
     case P_UINT64: value = PyLong_FromUnsignedLongLong(bits); break;
@@ -265,9 +372,29 @@ static inline PyObject *value_of(const Field *field, uint64_t bits, Input conten
     return value;
 }
 
+/* Read a field that must come next. */
+static PyObject *read_next(Input *in, const Field *field) {
+    uint64_t bits;
+    if (!has(in, 1) || *in->at++ != (field->number << 3 | field->wire)) return NULL;
+    Input content = {in->at, in->at};
+    return read_raw(in, field->wire, &bits, &content) ? value_of(field, bits, content) : NULL;
+}
+
+/* Store an entry of a map, if it has exactly a key and then a value. Protobuf drops an entry with an unknown field. */
+static int store_entry(PyObject **to, const Field *entry, Input content) {
+    if (*to == NULL && (*to = PyDict_New()) == NULL) return 0;
+    PyObject *key = read_next(&content, &entry[0]);
+    PyObject *value = key == NULL ? NULL : read_next(&content, &entry[1]);
+    int fits = value != NULL && content.at == content.end && PyDict_SetItem(*to, key, value) == 0;
+    Py_XDECREF(key);
+    Py_XDECREF(value);
+    return fits;
+}
+
 /* Store one occurrence of a field. A singular field that occurs twice would need merging. */
 static inline int store(PyObject **to, const Field *field, uint64_t bits, Input content) {
     if (!(field->flags & REPEATED)) return *to == NULL && (*to = value_of(field, bits, content)) != NULL;
+    if (field->flags & MAP) return store_entry(to, field->message->fields, content);
     if (*to == NULL && (*to = PyList_New(0)) == NULL) return 0;
     PyObject *item = value_of(field, bits, content);
     int fits = item != NULL && PyList_Append(*to, item) == 0;
@@ -326,7 +453,7 @@ static inline int complete(PyObject **value, const Field *field, const uint64_t 
     if (*value == NULL) {
         if (flags & OPTIONAL && !(listed[SET_LIST] & own && flags & (NULLABLE | REPEATED))) *unset |= own;
         if (flags & REPEATED)
-            *value = PyList_New(0);
+            *value = flags & MAP ? PyDict_New() : PyList_New(0);
         else if (!(flags & PRESENCE))
             *value = value_of(field, 0, (Input){(const unsigned char *)field, (const unsigned char *)field});
         else if (listed[ZERO_LIST] & own)
@@ -394,23 +521,35 @@ static PyObject *decode_message(PyObject *module, PyObject *const *given, Py_ssi
 }
 
 static int field_read(Field *field, PyObject *from, Py_ssize_t count) {
-    PyObject *message, **optional[] = {&field->write, &field->read, &field->check_list, &field->absent};
-    if (!PyArg_ParseTuple(from, "IIIIOOOOOO", &field->number, &field->type, &field->place, &field->flags, &message, optional[0],
-                          optional[1], optional[2], optional[3], &field->default_value))
+    PyObject *message, **optional[] = {&field->write, &field->read, &field->check_list, &field->absent, &field->text_class};
+    if (!PyArg_ParseTuple(from, "IIIIOOOOOOO", &field->number, &field->type, &field->place, &field->flags, &message, optional[0],
+                          optional[1], optional[2], optional[3], &field->default_value, optional[4]))
         return -1;
-    for (int i = 0; i < 4; i++)
+    for (int i = 0; i < 5; i++)
         if (*optional[i] == Py_None) *optional[i] = NULL;
     unsigned type = field->type;
     field->message = Py_TYPE(message) == &Layout_Type ? (Layout *)message : NULL;
     field->wire = type == P_DOUBLE ? FIXED64 : type == P_FLOAT ? FIXED32 : type >= P_STRING && type <= P_BYTES ? DELIMITED : VARINT;
-    if (field->place < count && (type == P_MESSAGE) == (field->message != NULL)) return 0;
+    int is_message = field->message != NULL || field->flags & TIMESTAMP_FIELD;
+    int has_entry = field->message != NULL && field->message->shape.count == 2;
+    if (field->place < count && (type == P_MESSAGE) == is_message && (has_entry || !(field->flags & MAP))) return 0;
     PyErr_SetString(PyExc_TypeError, "a field has an invalid position or type");
     return -1;
+}
+
+/* Load the objects that this codec needs. A program without gRPC never does. */
+static int load_constants(void) {
+    if (PyDateTimeAPI == NULL) PyDateTime_IMPORT;
+    if (PyDateTimeAPI == NULL) return -1;
+    if (int_name == NULL && (int_name = PyUnicode_InternFromString("int")) == NULL) return -1;
+    if (utcoffset_name == NULL && (utcoffset_name = PyUnicode_InternFromString("utcoffset")) == NULL) return -1;
+    return sixty_four == NULL && (sixty_four = PyLong_FromLong(64)) == NULL ? -1 : 0;
 }
 
 /* Takes (kind, shape, fields, list numbers, is described). */
 static PyObject *layout_new(PyTypeObject *type, PyObject *args, PyObject *keywords) {
     PyObject *shape, *fields;
+    if (load_constants() < 0) return NULL;
     Layout *self = (Layout *)type->tp_alloc(type, 0);
     if (self == NULL) return NULL;
     self->given = Py_NewRef(args);

@@ -27,7 +27,7 @@ from rpcfw._core.custom_types import MessageType
 from rpcfw._core.speedups import choice
 from rpcfw._core.tree import node_of
 from rpcfw._core.tree.traits import holds_secrets
-from rpcfw._protocols.protobuf.compiled import layout_of
+from rpcfw._protocols.protobuf.compiled import layouts_of
 from rpcfw._protocols.protobuf.converter import Converter, Direction, located
 from rpcfw._protocols.protobuf.forms import Form
 from rpcfw._protocols.protobuf.records import ABSENT, Convert
@@ -53,9 +53,7 @@ def message_codec(
     """
     unchecked, check_size = guard = size_guard(descriptor, plan.type)
     encode, decode = _python_codec(descriptor, form, plan, build, direction, parser_of(descriptor, guard))
-    layout = layout_of(descriptor, node_of(plan.type), build, direction)
-    if layout is None or choice.records is None:
-        return encode, decode
+    layouts = layouts_of(descriptor, node_of(plan.type), build, direction)
 
     def check(data: bytes) -> None:
         try:
@@ -63,10 +61,12 @@ def message_codec(
         except Exception as error:
             raise _decoding_error(descriptor, error) from None
 
-    return (
-        functools.partial(choice.records.encode_message, layout, encode),
-        functools.partial(choice.records.decode_message, layout, decode, unchecked, check),
-    )
+    # The compiled functions call the ones in Python if they do not handle a value.
+    if choice.records is not None and layouts.encoding is not None:
+        encode = functools.partial(choice.records.encode_message, layouts.encoding, encode)
+    if choice.records is not None and layouts.decoding is not None:
+        decode = functools.partial(choice.records.decode_message, layouts.decoding, decode, unchecked, check)
+    return encode, decode
 
 
 def _python_codec(

@@ -1,28 +1,35 @@
 """Describes messages to the protobuf codec of the compiled core, which skips protobuf's own message objects.
 
-It supports dataclasses and pydantic models without validators or serializers, whose fields are scalars, enums,
-datetimes, lists or other such classes. Any other type, and any unusual value, is left to `converter`.
+It supports dataclasses and pydantic models without serializers, whose fields are scalars, enums, datetimes, lists,
+dicts or other such classes. It encodes a model that has validators, but does not decode it. Any other type, and any
+unusual value, is left to `converter`.
 """
 
 from __future__ import annotations
 
 import abc
+import contextlib
 import dataclasses
 import datetime
+import decimal
 import enum
+import functools
 import inspect
 import math
 import uuid
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
+import msgspec
 from google.protobuf.descriptor import FieldDescriptor
 
-from rpcfw._core.codec.compiled_decoder import MAX_FIELDS, Shape, is_simple, model_shape
+from rpcfw._core.codec import compiled_decoder
+from rpcfw._core.codec.compiled_decoder import MAX_FIELDS, Shape, is_simple
 from rpcfw._core.custom_types.messages import oneofs_of
 from rpcfw._core.speedups import choice
 from rpcfw._core.tree import (
     Choice,
+    Entries,
     Items,
     Model,
     Node,
@@ -33,15 +40,15 @@ from rpcfw._core.tree import (
     node_of,
     per_node,
 )
-from rpcfw._core.tree.traits import serializers_of
-from rpcfw._protocols.protobuf import model_fields, well_known
+from rpcfw._core.tree.traits import is_instance_of, serializers_of
+from rpcfw._protocols.protobuf import model_fields
 from rpcfw._protocols.protobuf.converter import Converter, Direction
 from rpcfw._protocols.protobuf.forms import Form, Member, has_serializer
 from rpcfw._protocols.protobuf.records import Convert
 
 # These flags and kinds must match protobuf.h.
 _REPEATED, _PACKED, _PRESENCE, _NULLABLE, _OPTIONAL, _KNOWN_DEFAULT, _OMITTED = (1 << n for n in range(7))
-_LISTED_IF_UNSET, _LISTED_IF_ZERO = 128, 256
+_LISTED_IF_UNSET, _LISTED_IF_ZERO, _ANY_DEFAULT, _MAP, _TIMESTAMP, _UUID = (1 << n for n in range(7, 13))
 _RECORD, _MODEL, _TUPLE, _WRAPPER = range(4)
 
 _MAX_DEPTH: Final = 32
@@ -55,7 +62,11 @@ _TYPES: Final = {
 }  # fmt: skip
 _SCALARS: Final = (bool, int, float, str, bytes)
 _CONSTANTS: Final = (*_SCALARS, type(None), enum.Enum)
-_LEAVES: Final = (*_SCALARS, type(None), uuid.UUID, datetime.date, datetime.datetime)
+_TEXTS: Final = (uuid.UUID, datetime.date, decimal.Decimal)
+"""The classes whose text on the wire is the result of `str`."""
+_LEAVES: Final = (*_SCALARS, *_TEXTS, type(None), datetime.datetime)
+_VALIDATORS: Final = ("AfterValidator", "BeforeValidator", "WrapValidator", "UuidVersion")
+_SCHEMA_HOOK: Final = "__get_pydantic_core_schema__"
 
 
 class _UnsupportedError(Exception):
@@ -67,33 +78,43 @@ class _Field(NamedTuple):
 
     Attributes:
         place: The field's position in its class.
-        message: The layout of a nested message.
+        message: The layout of a nested message, or of a map's entries.
         write: Converts a value or a list item before it is written.
         read: Converts and validates it after it is read.
         check_list: Validates a whole list.
         absent: Returns the value of an absent field that has presence.
         default: The default of a model's field, if the flags say that it is known.
+        text_class: The class of the values, if it is one of `_TEXTS`.
     """
 
     number: int
     type: int
-    place: int
-    flags: int
-    message: Any = None
+    place: int = 0
+    flags: int = 0
+    message: object = None
     write: Convert | None = None
     read: Convert | None = None
     check_list: Convert | None = None
-    absent: Callable[[], Any] | None = None
-    default: Any = None
+    absent: Callable[[], object] | None = None
+    default: object = None
+    text_class: object = None
+
+    def with_flags(self, flags: int) -> _Field:
+        """Return a copy that also has some flags."""
+        return self._replace(flags=self.flags | flags)
 
 
-class _Timestamp(NamedTuple):
-    seconds: int
-    nanos: int
+class MessageLayouts(NamedTuple):
+    """The layouts of a message for the compiled codec. Each is None if that codec does not support the direction."""
+
+    encoding: object = None
+    decoding: object = None
 
 
-def layout_of(descriptor: Any, declared: Node, build: Callable[[Any], Any], direction: Direction) -> Any:
-    """Return the layout of a message, or None if the compiled codec is missing or does not support it.
+def layouts_of(
+    descriptor: Any, declared: Node, build: Callable[[Any], object], direction: Direction
+) -> MessageLayouts:
+    """Return the layouts of a message.
 
     Args:
         descriptor: The message's descriptor.
@@ -102,11 +123,13 @@ def layout_of(descriptor: Any, declared: Node, build: Callable[[Any], Any], dire
         direction: The side that sends the message.
     """
     if choice.records is None:
-        return None
-    try:
-        return build(_Layouts(descriptor, declared, direction))
-    except _UnsupportedError:
-        return None
+        return MessageLayouts()
+    with contextlib.suppress(_UnsupportedError):
+        layout = build(_Builder(descriptor, declared, direction, decodes=True))
+        return MessageLayouts(layout, layout)
+    with contextlib.suppress(_UnsupportedError):
+        return MessageLayouts(encoding=build(_Builder(descriptor, declared, direction, decodes=False)))
+    return MessageLayouts()
 
 
 def _require(condition: object) -> None:
@@ -117,14 +140,13 @@ def _require(condition: object) -> None:
 def _check_type(node: Node, *, in_model: bool = False) -> None:
     """Reject a type that adds behavior which its form does not show. The fields of classes are checked separately."""
     _require(not node.is_alias and not serializers_of(node))
-    _require(in_model or not node.notes)
+    _require(all(in_model and _only_validates(note) for note in node.notes))
     if node.wrapped is not None:
         _check_type(node.wrapped, in_model=in_model)
-        _require(type(node.wrapped) is type(node))  # metadata can give a class another wire form
         return
     match node:
-        case Union() | Items():
-            _require(isinstance(node, Union) or node.cls is list)
+        case Union() | Items() | Entries():
+            _require(isinstance(node, Union) or node.cls in (list, dict))
             for child in node.children:
                 _check_type(child, in_model=in_model)
         case Choice(is_literal=True):
@@ -138,40 +160,64 @@ def _check_type(node: Node, *, in_model: bool = False) -> None:
             _require(isinstance(node, Scalar) and node.cls in _LEAVES)
 
 
+def _only_validates(note: object) -> bool:
+    """Return whether an item of `Annotated` metadata cannot change how pydantic writes a value."""
+    return not hasattr(note, _SCHEMA_HOOK) or is_instance_of(note, *_VALIDATORS)
+
+
 def _check_dataclass(cls: Any) -> None:
     """Reject a class unless assigning its fields has the same effect as calling it."""
     attributes = [inspect.getattr_static(cls, field.name, None) for field in dataclasses.fields(cls)]
-    _require(cls.__getattribute__ is object.__getattribute__)
     _require(is_simple(cls) and type(cls) in (type, abc.ABCMeta))
     _require(cls.__setattr__ is object.__setattr__ or cls.__dataclass_params__.frozen)
     _require(all(inspect.ismemberdescriptor(each) or not hasattr(each, "__get__") for each in attributes))
 
 
-def _checked_model(model: Model) -> Shape:
-    """Return the shape of a model whose validation and serialization run no user code."""
+def _check_model(model: Model) -> None:
+    """Reject a model unless writing it has the same effect as reading its attributes."""
     cls = model.cls
-    _require(cls.__getattribute__ is object.__getattribute__ and not cls.model_config.get("json_encoders"))
-    _require(not any(has_serializer(model, field) for field in model.fields))
-    _require(not model.is_table)  # only its `__init__` creates the state that SQLAlchemy needs
-    if (shape := model_shape(cls)) is None:
-        raise _UnsupportedError
-    return shape
+    own_hooks = [
+        base
+        for base in cls.__mro__
+        if _SCHEMA_HOOK in vars(base) and not base.__module__.startswith("pydantic.")
+    ]
+    _require(not (own_hooks or cls.model_config.get("json_encoders") or model.shape.allows_extra))
+    _require(not model.is_table)  # SQLAlchemy loads its attributes, and only its `__init__` can create a row
+    for field in model.fields:
+        _require(not has_serializer(model, field))
+        _require(not getattr(cls.model_fields[field.name], "exclude_if", None))
+        _require(not any(field.name in vars(base) for base in cls.__mro__))  # it may be a descriptor
 
 
 @per_node
-def _shape_of(record: Record) -> Shape | None:
-    """Return the shape of a dataclass or model, or None if it is not supported."""
+def _can_encode(record: Record) -> bool:
+    """Return whether the compiled codec can encode a class, apart from the classes in its fields."""
     try:
+        _require(record.cls.__getattribute__ is object.__getattribute__)
         for field in record.fields:
             _check_type(field.node, in_model=isinstance(record, Model))
             _require(not field.may_be_absent)
         if isinstance(record, Model):
-            return _checked_model(record)
-        _require(not isinstance(record, PydanticClass))
-        _check_dataclass(record.cls)
+            _check_model(record)
+        else:
+            _require(record.sort == "dataclass" and not isinstance(record, PydanticClass))
+            _check_dataclass(record.cls)
     except _UnsupportedError:
+        return False
+    return True
+
+
+@per_node
+def _validating_shape(model: Model) -> Shape | None:
+    """Return the shape with a model's validators, or None unless its validation runs no user code."""
+    try:
+        shape = compiled_decoder._ExtendedReader(iter(range(compiled_decoder._MAX_PLACES))).shape_of(
+            model.cls
+        )
+    except (compiled_decoder._UnsupportedError, TypeError):
         return None
-    return Shape(cls=record.cls)
+    # A message that turns out not to fit is decoded again, but a user's validator must run only once.
+    return shape if compiled_decoder._without_user_code(shape) == shape else None
 
 
 def _is_constant(cls: Any, name: str) -> bool:
@@ -184,60 +230,62 @@ def _is_constant(cls: Any, name: str) -> bool:
 
 
 def _chain(first: Convert | None, second: Convert | None) -> Convert | None:
-    return (lambda value: second(first(value))) if first and second else first or second
+    if first is None or second is None:
+        return first or second
+    return lambda value: second(first(value))
 
 
-def _write_timestamp(value: Any) -> tuple[int, ...]:
-    _require(type(value) is datetime.datetime)
-    return (*well_known.write_timestamp(value).values(),)
-
-
-def _read_timestamp(fields: tuple[int, int]) -> datetime.datetime:
-    return well_known.read_timestamp(_Timestamp(*fields))
-
-
-class _Layouts:
+class _Builder:
     """Creates the layouts of one message and of those nested in it. Its methods raise `_UnsupportedError`.
 
-    A `Shape` argument holds the validators for a value inside a model, and is empty elsewhere.
+    A `Shape` argument holds the validators for a value inside a model. It is empty elsewhere, and unless `decodes`.
     """
 
-    def __init__(self, descriptor: Any, declared: Node, direction: Direction) -> None:
-        self._descriptor, self._declared, self._direction = descriptor, declared, direction
+    def __init__(self, descriptor: Any, declared: Node, direction: Direction, *, decodes: bool) -> None:
+        self._descriptor = descriptor
+        self._declared = declared
+        self._direction = direction
+        self._decodes = decodes
         self._lists = (model_fields.SET[1], direction.unset[1], model_fields.ZERO[1])
-        self._known: dict[tuple[Form, Any], Any] = {}
+        self._known: dict[tuple[Form, object], object] = {}
         self._depth = 0
 
-    def record(self, form: Form, fields: Sequence[Any]) -> Any:
+    def record(self, form: Form, fields: Sequence[object]) -> object:
         """Return the layout of a method's arguments."""
         for parameter in self._declared.children:
             _check_type(parameter)
         return self._layout(_TUPLE, self._descriptor, form.members, Shape(cls=tuple))
 
-    def message(self, form: Form, descriptor: Any) -> Any:
+    def message(self, form: Form, descriptor: object) -> object:
         """Return the layout of a message that is a class."""
         _check_type(self._declared)
         return self._class(form, descriptor)
 
-    def wrapper(self, member: Member, field: Any) -> Any:
+    def wrapper(self, member: Member, field: object) -> object:
         """Return the layout of a message whose only field is the value."""
         _check_type(self._declared)
         return self._layout(_WRAPPER, self._descriptor, [member], Shape(cls=tuple))
 
-    def _class(self, form: Form, descriptor: Any) -> Any:
+    def _class(self, form: Form, descriptor: object) -> object:
         if (key := (form, descriptor)) in self._known:
             _require(self._known[key] is not None)  # the type is recursive
             return self._known[key]
-        _require(form.kind == "record" and form.shape.sort in ("dataclass", "model"))
-        self._known[key], is_model = None, form.shape.sort == "model"
+        self._known[key] = None
         record = node_of(form.cls)
-        assert isinstance(record, Record)
-        if (shape := _shape_of(record)) is None or (form.needs_validation and not is_model):
+        if form.kind != "record" or not isinstance(record, Record) or not _can_encode(record):
             raise _UnsupportedError
-        self._known[key] = self._layout(_MODEL if is_model else _RECORD, descriptor, form.members, shape)
+        shape: Shape | None = Shape(cls=record.cls)
+        if not isinstance(record, Model):
+            _require(not form.needs_validation)
+        elif self._decodes:
+            shape = _validating_shape(record)
+        if shape is None:
+            raise _UnsupportedError
+        kind = _MODEL if isinstance(record, Model) else _RECORD
+        self._known[key] = self._layout(kind, descriptor, form.members, shape)
         return self._known[key]
 
-    def _layout(self, kind: int, descriptor: Any, members: Sequence[Member], shape: Shape) -> Any:
+    def _layout(self, kind: int, descriptor: Any, members: Sequence[Member], shape: Shape) -> object:
         declared = [each for each in descriptor.fields if kind != _MODEL or each.number < self._lists[0]]
         _require(len(declared) == len(members) <= MAX_FIELDS and self._depth < _MAX_DEPTH)
         _require(not (oneofs_of(declared) or descriptor.is_extendable))
@@ -248,80 +296,125 @@ class _Layouts:
         for place, (member, field) in enumerate(zip(members, declared, strict=True)):
             inner = shapes.get(member.name, Shape())
             made = self._field(member, field, inner)._replace(place=place)
-            if kind == _RECORD and not _is_constant(shape.cls, member.name):
+            if kind == _MODEL:
+                made = self._in_model(made, member, shape.cls, inner)
+            elif kind == _RECORD and not _is_constant(shape.cls, member.name):
                 made = made._replace(absent=None)  # a factory must not run twice if the message is passed on
-            fields.append(self._in_model(made, member, shape.cls, inner) if kind == _MODEL else made)
+            fields.append(made)
         self._depth -= 1
-        names = Shape(
-            cls=shape.cls, fields=tuple((each.name, Shape()) for each in members), state=shape.state
-        )
-        fields.sort(key=lambda field: field.number)
+        return self._compile(kind, [member.name for member in members], fields, shape)
+
+    def _compile(self, kind: int, names: Sequence[str], fields: Sequence[_Field], shape: Shape) -> object:
+        outline = Shape(cls=shape.cls, fields=tuple((name, Shape()) for name in names), state=shape.state)
+        in_order = tuple(sorted(fields, key=lambda field: field.number))
         is_described = self._direction.is_described and kind == _MODEL
         assert choice.records is not None
-        return choice.records.Layout(kind, names, tuple(fields), self._lists, is_described)
+        return choice.records.Layout(kind, outline, in_order, self._lists, is_described)
 
     def _field(self, member: Member, field: Any, shape: Shape) -> _Field:
         _require(not field.is_required)
         if field.is_repeated:
-            _require(member.form.kind == "list" and member.form.cls is list and not member.is_nullable)
-            _require(member.default is None or member.default() == [])
-            made = self._single(member.form.parts[0], field, shape.item or Shape())
-            return made._replace(flags=_REPEATED | _PACKED * field.is_packed, check_list=shape.validate)
+            _require(not member.is_nullable)
+            _require(member.default is None or member.default() == _empty(member.form))
+            return self._repeated(member.form, field, shape)
         _require(field.has_presence or not member.is_nullable)
-        return self._single(member.form, field, shape)._replace(
-            flags=_PRESENCE * field.has_presence | _NULLABLE * member.is_nullable,
-            absent=member.default or (type(None) if member.is_nullable else None),
+        made = self._single(member.form, field, shape)
+        if field.has_presence:
+            made = made.with_flags(_PRESENCE)
+        if member.is_nullable:
+            made = made.with_flags(_NULLABLE)._replace(absent=type(None))
+        return made._replace(absent=member.default or made.absent)
+
+    def _repeated(self, form: Form, field: Any, shape: Shape) -> _Field:
+        item = shape.item or Shape()
+        if form.kind == "list":
+            _require(form.cls is list)
+            made = self._single(form.parts[0], field, item)._replace(check_list=shape.validate)
+            return made.with_flags(_REPEATED | _PACKED if field.is_packed else _REPEATED)
+        _require(
+            form.kind == "map" and form.parts[0].kind in ("bool", "int", "str") and shape.validate is None
         )
+        key_field, value_field = field.message_type.fields
+        key = self._single(form.parts[0], key_field, Shape())
+        value = self._single(form.parts[1], value_field, item)._replace(place=1)
+        # An entry has both of its fields, even if they are zero.
+        parts = [key.with_flags(_PRESENCE), value.with_flags(_PRESENCE)]
+        entry = self._compile(_TUPLE, ["key", "value"], parts, Shape(cls=tuple))
+        return _Field(field.number, field.type, flags=_REPEATED | _MAP, message=entry)
 
     def _single(self, form: Form, field: Any, shape: Shape) -> _Field:
-        """Describe a singular field, or one item of a repeated field."""
-        made, inner = _Field(field.number, field.type, 0, 0), field.message_type
-        if inner is None:
-            _require(
-                field.type in _TYPES.get(form.kind, ())
-                and not (field.enum_type and field.enum_type.is_closed)
-            )
-            if form.kind == "float":  # protobuf.h checks the range itself
-                return made._replace(read=shape.validate)
-            write, read = Converter(plain=form.cls is None).single(form, field)
-            if form.kind == "number":
-                write = lambda value: value.value if type(value) is form.cls else None  # noqa: E731
-            return made._replace(write=write, read=_chain(read, shape.validate))
+        """Describe a singular field, an item of a repeated field, or a key or value of a map."""
+        if field.message_type is None:
+            return _scalar(form, field, shape.validate)
         _require(field.type == field.TYPE_MESSAGE)
+        made = _Field(field.number, field.type)
         if form.kind == "datetime":
-            parts = [Member(name, Form("int", int)) for name in _Timestamp._fields]
-            layout = self._layout(_TUPLE, inner, parts, Shape(cls=tuple))
-            read = _chain(_read_timestamp, shape.validate)
-            return made._replace(message=layout, write=_write_timestamp, read=read)
-        if form.kind == "list":
+            _require(field.message_type.full_name == "google.protobuf.Timestamp")
+            # Without a constraint, pydantic would only return the same datetime.
+            return made._replace(flags=_TIMESTAMP, read=shape.validate if form.needs_validation else None)
+        if form.kind in ("list", "map"):
             wrapper = Shape(cls=tuple, fields=(("", shape),))
-            return made._replace(message=self._layout(_WRAPPER, inner, [Member("", form)], wrapper))
+            return made._replace(
+                message=self._layout(_WRAPPER, field.message_type, [Member("", form)], wrapper)
+            )
         _require(shape.validate is None)
-        return made._replace(message=self._class(form, inner))
+        return made._replace(message=self._class(form, field.message_type))
 
     def _in_model(self, field: _Field, member: Member, model: Any, shape: Shape) -> _Field:
         """Add the rules of `model_fields` to a model's field."""
         _require(member.form.kind != "number")
-        info, flags = model.model_fields[member.name], field.flags
-        if not flags & (_PRESENCE | _REPEATED) and field.type != FieldDescriptor.TYPE_ENUM:
-            flags |= _LISTED_IF_ZERO
+        info = model.model_fields[member.name]
+        if not field.flags & (_PRESENCE | _REPEATED) and field.type != FieldDescriptor.TYPE_ENUM:
+            field = field.with_flags(_LISTED_IF_ZERO)
         if info.is_required():
-            return field._replace(flags=flags)
-        _require(flags & (_PRESENCE | _REPEATED))
-        default, field = info.default, field._replace(flags=flags | _OPTIONAL, absent=None)
-        if flags & _REPEATED:
-            _require(info.default_factory is list or default == [])
-        elif default is None and member.is_nullable:
-            pass
-        elif type(default) is member.form.cls and isinstance(default, _CONSTANTS):
-            try:
-                _require(not (isinstance(default, float) and math.isnan(default)))
-                (shape.validate or id)(default)
-            except ValueError:  # pydantic may or may not validate the default
-                return field
-            is_omitted = self._direction.omits_defaults and isinstance(default, _SCALARS)
-            is_listed = bool(getattr(default, "value", default)) or not is_omitted
-            flags |= _OMITTED * is_omitted | _LISTED_IF_UNSET * is_listed
-        else:
             return field
-        return field._replace(flags=flags | _OPTIONAL | _KNOWN_DEFAULT, default=default)
+        _require(field.flags & (_PRESENCE | _REPEATED))
+        field = field.with_flags(_OPTIONAL)._replace(absent=None)
+        default = info.default
+        if field.flags & _REPEATED:
+            empty = _empty(member.form)
+            _require(info.default_factory is type(empty) or default == empty)
+            return field.with_flags(_KNOWN_DEFAULT)
+        if default is None and member.is_nullable:
+            return field.with_flags(_KNOWN_DEFAULT)
+        if type(default) is member.form.cls and isinstance(default, _CONSTANTS):
+            return self._with_constant(field, default, shape.validate)
+        if not member.is_nullable and not self._direction.omits(member):
+            return field.with_flags(
+                _ANY_DEFAULT | _LISTED_IF_UNSET
+            )  # such as a new UUID, which is always sent
+        return field
+
+    def _with_constant(self, field: _Field, default: object, validate: Convert | None) -> _Field:
+        """Add an immutable default to a model's field."""
+        _require(not (isinstance(default, float) and math.isnan(default)))
+        try:
+            if validate is not None:
+                validate(default)
+        except ValueError:  # pydantic may or may not validate the default
+            return field
+        field = field.with_flags(_KNOWN_DEFAULT)._replace(default=default)
+        if not (self._direction.omits_defaults and isinstance(default, _SCALARS)):
+            return field.with_flags(_LISTED_IF_UNSET)
+        is_zero = not getattr(default, "value", default)
+        return field.with_flags(_OMITTED if is_zero else _OMITTED | _LISTED_IF_UNSET)
+
+
+def _empty(collection: Form) -> object:
+    return {} if collection.kind == "map" else []
+
+
+def _scalar(form: Form, field: Any, validate: Convert | None) -> _Field:
+    """Describe a field that is not a message. `validate` is pydantic's validator, if the field is in a model."""
+    _require(field.type in _TYPES.get(form.kind, ()))
+    _require(not (field.enum_type and field.enum_type.is_closed))
+    made = _Field(field.number, field.type)
+    if form.kind == "float":  # protobuf.h checks the range itself
+        return made._replace(read=validate)
+    if form.kind == "text":
+        read = validate or functools.partial(msgspec.convert, type=form.cls)
+        return made._replace(flags=_UUID if form.cls is uuid.UUID else 0, read=read, text_class=form.cls)
+    write, read_number = Converter(plain=form.cls is None).single(form, field)
+    if form.kind == "number":
+        write = lambda value: value.value if type(value) is form.cls else None  # noqa: E731
+    return made._replace(write=write, read=_chain(read_number, validate))

@@ -92,6 +92,10 @@ class Direction:
         """The name and number of the field that lists a model's unset fields."""
         return model_fields.UNSET if self.is_request else model_fields.REPLY_UNSET
 
+    def omits(self, member: Member) -> bool:
+        """Return whether a model's field is absent if it is unset and has its default."""
+        return self.omits_defaults and member.default is not None and _is_built_in(member.default())
+
 
 class Converter:
     """Creates writers and readers.
@@ -502,7 +506,6 @@ def _model_field(member: Member, field: Any, pair: Pair, direction: Direction) -
 
     container = (dict if member.form.kind == "map" else list) if has_empty_default(member) else None
     empty = type(None) if member.is_nullable and member.default else container
-    is_omitted = direction.omits_defaults and member.default is not None and _is_built_in(member.default())
     accepts_none = member.form.kind == "union" and member.form.accepts_none
     is_scalar = not (field.is_repeated or field.message_type or field.enum_type)
     zero = functools.partial(read or same, field.default_value) if is_scalar else None
@@ -510,7 +513,7 @@ def _model_field(member: Member, field: Any, pair: Pair, direction: Direction) -
         member.name,
         field.number,
         default,
-        is_omitted,
+        direction.omits(member),
         received,
         empty,
         accepts_none,
