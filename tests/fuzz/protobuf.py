@@ -187,7 +187,10 @@ class Generator:
         service = rpcfw.service(f"fuzz.Service{next(self.numbers)}")(
             type("Service", (), {"call": scope["call"]})
         )
-        codec = ProtoMethod(spec_of(service).methods["call"], describes_replies=self.rng.random() < 0.5)
+        codec = ProtoMethod(spec_of(service).methods["call"])
+        if codec.described and self.rng.random() < 0.5:
+            codec = codec.described
+        codec.build()
         return [
             (
                 codec.encode_request,

@@ -48,6 +48,12 @@ def available(methods: Iterable[MethodSpec]) -> list[MethodSpec]:
     return [method for method in methods if not codec_of(method).has_references]
 
 
+def imported_messages(methods: Iterable[MethodSpec]) -> list[Any]:
+    """Return the descriptors of the ``_pb2`` classes that some methods use."""
+    types = [part for m in methods for part in (m.result, *m.raises, *(p.type for p in m.parameters))]
+    return list(dict.fromkeys(each.descriptor for part in types for each in protobuf_types(node_of(part))))
+
+
 class Layout:
     """Collects the services of one package, and their messages, in a file descriptor.
 
@@ -105,9 +111,7 @@ class Layout:
 
     def _import(self, methods: Sequence[MethodSpec]) -> None:
         """Add the files of the ``_pb2`` classes that some methods use, and avoid the names in them."""
-        types = [part for m in methods for part in (m.result, *m.raises, *(p.type for p in m.parameters))]
-        used = dict.fromkeys(each.descriptor for part in types for each in protobuf_types(node_of(part)))
-        for name, data in files_of(used).items():
+        for name, data in files_of(imported_messages(methods)).items():
             self.imported.setdefault(name, FileDescriptorProto.FromString(data))
         own = {service.name for service in self.file.service}
         for file in (each for each in self.imported.values() if each.package == self.file.package):

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import functools
-from collections.abc import Callable
-from typing import Any, Final, cast
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NoReturn, cast
 
 from google.protobuf import json_format
 from google.protobuf.message_factory import GetMessageClass
@@ -19,7 +20,8 @@ from rpcfw._core.custom_types.message_pools import TypeFinder
 from rpcfw._core.custom_types.messages import message_type
 from rpcfw._core.interface import Marker, MethodSpec
 from rpcfw._core.method_codec import ERROR_ARGS, ErrorCodec, codec_of
-from rpcfw._core.tree import node_of
+from rpcfw._core.tree import Custom, Model, node_of
+from rpcfw._core.tree.traits import runs_serializers
 from rpcfw._protocols.protobuf.codec import Codec, message_codec, passing_codec
 from rpcfw._protocols.protobuf.converter import Converter, Direction
 from rpcfw._protocols.protobuf.descriptors import describe
@@ -38,12 +40,17 @@ NO_ITEM: Final = ABSENT
 
 _REQUESTS: Final = Direction(is_request=True, is_described=True)
 _ARGUMENTS: Final = dataclasses.replace(_REQUESTS, omits_defaults=True)
+_REPLIES: Final = Direction()
+_DESCRIBED_REPLIES: Final = Direction(is_described=True)
+_REQUEST_FUNCTIONS: Final = ("encode_request", "decode_request", "encode_item", "decode_item")
+_RESULT_FUNCTIONS: Final = ("encode_result", "decode_result")
 
 
 class ProtoMethod:
     """Converts the values of one method to and from serialized protobuf messages.
 
-    The functions are on the hot path. They validate values as the native codec does, and raise MessageError.
+    The functions are on the hot path. They validate values as the native codec does, and raise MessageError. They are
+    built on first use, so read them from their attributes for each call.
 
     Attributes:
         path: The gRPC path, such as ``/shop.Orders/Get``.
@@ -59,6 +66,7 @@ class ProtoMethod:
     """
 
     described: ProtoMethod | None = None
+    _errors: dict[type[Exception], tuple[str, Codec]] | None = None
     _request: Any = None
     _response: Any = None
     path: str
@@ -71,47 +79,67 @@ class ProtoMethod:
     encode_result: Callable[[Any], bytes]
     decode_result: Callable[[bytes], Any]
 
-    def __init__(self, spec: MethodSpec, *, describes_replies: bool = False) -> None:
-        native, forms, replies = (
-            codec_of(spec),
-            Forms(),
-            Direction(is_request=False, is_described=describes_replies),
-        )
-        if native.has_references:
+    def __init__(self, spec: MethodSpec) -> None:
+        if codec_of(spec).has_references:
             raise RpcError(Code.UNIMPLEMENTED, unavailable(spec), executed=False)
-        self.descriptor, error_names = describe(spec, extends_models=True)
-        self.path = f"/{spec.service}/{self.descriptor.name}"
-        request, response = self.descriptor.input_type, self.descriptor.output_type
-        stream, is_generated = spec.stream_parameter, spec.marker(ProtoDescriptors) is not None
-        self.has_header = stream is not None and len(spec.parameters) > 1
+        self._spec = spec
+        self._replies = _REPLIES
         self._types = tuple(each.type for each in spec.parameters)
-        if (whole := forms.request(spec)) or is_generated:
-            declared = next(iter(spec.parameters)).type
-            encode, decode = _whole(request, forms.of(node_of(declared)), plan_of(declared), _REQUESTS)
-            self.encode_item, self.decode_item = encode, decode
-            self.encode_request = (lambda _: b"") if stream else lambda arguments: encode(arguments[0])
-            self.decode_request = (lambda _: ()) if stream else lambda data: (decode(data),)
-        else:
+        self.descriptor, self._error_names = describe(spec, extends_models=True)
+        self.path = f"/{spec.service}/{self.descriptor.name}"
+        self.has_header = spec.stream_parameter is not None and len(spec.parameters) > 1
+        # A ``_pb2`` class's own pool also has the extensions from other files, which JSON needs.
+        self._request = _own_descriptor(self._types) or self.descriptor.input_type
+        self._response = _own_descriptor([spec.result]) or self.descriptor.output_type
+        self._prepare()
+        if _has_unset_fields(spec):
+            self.described = described = copy.copy(self)
+            described.described = described
+            described._replies = _DESCRIBED_REPLIES
+            described._prepare()
+
+    def _prepare(self) -> None:
+        """Arrange for the functions to be built on first use, because most of them are not needed at startup."""
+        self._errors = None
+        if _may_fail_to_build(self._spec):
+            self.build()
+            return
+        for name in _REQUEST_FUNCTIONS:
+            setattr(self, name, functools.partial(self._first_call, self._build_request, name))
+        for name in _RESULT_FUNCTIONS:
+            setattr(self, name, functools.partial(self._first_call, self._build_result, name))
+
+    def _first_call(self, build: Callable[[], None], name: str, value: object) -> object:
+        """Build the function in the attribute `name`, which replaces this placeholder, and call it."""
+        if (
+            getattr(getattr(self, name), "func", None) == self._first_call
+        ):  # a caller may have kept the placeholder
+            build()
+        return getattr(self, name)(value)
+
+    def build(self) -> None:
+        """Build all functions now."""
+        self._build_request()
+        self._build_result()
+        self._error_codecs()
+
+    def _build_request(self) -> None:
+        spec, forms = self._spec, Forms()
+        if not (forms.request(spec) or spec.marker(ProtoDescriptors)):
             self._wrap_parameters(spec, forms)
-        result = forms.of(node_of(spec.result)) if is_generated else forms.result(spec)
-        # A class's own pool also has the extensions from other files, which JSON needs.
-        self._request = whole.cls.DESCRIPTOR if whole else request
-        self._response = result.cls.DESCRIPTOR if result.kind == "message" else response
-        is_whole = is_generated or bool(result.name)
-        self.encode_result, self.decode_result = (_whole if is_whole else _wrapped)(
-            response, result, native.result, replies
+            return
+        declared = self._types[0]
+        encode, decode = _whole(
+            self.descriptor.input_type, forms.of(node_of(declared)), plan_of(declared), _REQUESTS
         )
-        forms_out = [result, *map(forms.error, spec.raises)]
-        if any(part.shape.sort == "model" or part.is_recursive for form in forms_out for part in form.walk()):
-            self.described = self if describes_replies else ProtoMethod(spec, describes_replies=True)
-        self._errors: dict[type[Exception], tuple[str, Codec]] = {}
-        for error in spec.raises:
-            if error in error_names:
-                message = request.file.pool.FindMessageTypeByName(error_names[error])
-                self._errors[error] = (
-                    message.full_name,
-                    _error(message, forms.error(error), native.errors[error.__name__], replies),
-                )
+        self.encode_item = encode
+        self.decode_item = decode
+        if spec.stream_parameter is None:
+            self.encode_request = lambda arguments: encode(arguments[0])
+            self.decode_request = lambda data: (decode(data),)
+        else:
+            self.encode_request = lambda _: b""
+            self.decode_request = lambda _: ()
 
     def _wrap_parameters(self, spec: MethodSpec, forms: Forms) -> None:
         """Create the codecs of a request that has a field for each parameter."""
@@ -121,14 +149,38 @@ class ProtoMethod:
         encode, self.decode_request = message_codec(
             request, form, native.arguments, lambda converter: converter.record(form, fields), _ARGUMENTS
         )
-        self.encode_request = encode
-        if (at := native.stream_index) is not None:
-            self.encode_request = lambda arguments: encode(arguments[:at] + arguments[at + 1 :])
-            item = forms.item(spec)
-            if self.has_header:
-                item.members[0] = dataclasses.replace(item.members[0], default=lambda: NO_ITEM)
-            plan = plan_of(spec.parameters[at].type)
-            self.encode_item, self.decode_item = _wrapped(request, item, plan, _REQUESTS)
+        at = native.stream_index
+        if at is None:
+            self.encode_request = encode
+            self.encode_item = self.decode_item = _without_stream
+            return
+        self.encode_request = lambda arguments: encode(arguments[:at] + arguments[at + 1 :])
+        item = forms.item(spec)
+        if self.has_header:
+            item.members[0] = dataclasses.replace(item.members[0], default=lambda: NO_ITEM)
+        plan = plan_of(spec.parameters[at].type)
+        self.encode_item, self.decode_item = _wrapped(request, item, plan, _REQUESTS)
+
+    def _build_result(self) -> None:
+        spec = self._spec
+        is_generated = spec.marker(ProtoDescriptors) is not None
+        form = Forms().of(node_of(spec.result)) if is_generated else Forms().result(spec)
+        build = _whole if is_generated or form.name else _wrapped
+        codec = build(self.descriptor.output_type, form, codec_of(spec).result, self._replies)
+        self.encode_result, self.decode_result = codec
+
+    def _error_codecs(self) -> dict[type[Exception], tuple[str, Codec]]:
+        """Return the message name and the codec of each declared error."""
+        if self._errors is None:
+            pool = self.descriptor.input_type.file.pool
+            errors = {}
+            for error in self._spec.raises:
+                if name := self._error_names.get(error):
+                    native = codec_of(self._spec).errors[error.__name__]
+                    message = pool.FindMessageTypeByName(name)
+                    errors[error] = name, _error(message, Forms().error(error), native, self._replies)
+            self._errors = errors
+        return self._errors
 
     def request_from_json(self, data: bytes) -> bytes:
         """Convert a request from protobuf's JSON format to the binary format. Raises MessageError."""
@@ -147,9 +199,10 @@ class ProtoMethod:
 
     def encode_error(self, error: Exception) -> tuple[str, bytes]:
         """Return the full message name and the serialized fields of a declared error. Raises MessageError."""
+        codecs = self._error_codecs()
         for cls in type(error).__mro__:
-            if cls in self._errors:
-                name, (encode, _) = self._errors[cls]
+            if cls in codecs:
+                name, (encode, _) = codecs[cls]
                 return name, encode(error)
         # Only the implementation declares it, so the .proto file lacks it.
         return (
@@ -159,7 +212,8 @@ class ProtoMethod:
 
     def decode_error(self, name: str, data: bytes) -> Exception | None:
         """Return the declared error in a message, or None if `name` is not one. Raises MessageError."""
-        return next((decode(data) for known, (_, decode) in self._errors.values() if known == name), None)
+        codecs = self._error_codecs().values()
+        return next((decode(data) for known, (_, decode) in codecs if known == name), None)
 
 
 class CustomCodec(Marker):
@@ -177,6 +231,39 @@ def proto_method(spec: MethodSpec) -> ProtoMethod:
 def unavailable(spec: MethodSpec) -> str:
     """Return the error message for a method that has references."""
     return f"{spec.path} is not available over gRPC: it passes objects by reference, which requires the native protocol"
+
+
+def _own_descriptor(types: Sequence[object]) -> Any:
+    """Return the descriptor of a ``_pb2`` class if it is the only one of some types, and None otherwise."""
+    if len(types) != 1 or not node_of(types[0]).holds(Custom):
+        return None
+    form = Forms().of(node_of(types[0]))
+    return form.cls.DESCRIPTOR if form.kind == "message" else None
+
+
+def _has_unset_fields(spec: MethodSpec) -> bool:
+    """Return whether a method's result or errors can contain a pydantic model."""
+    result = node_of(spec.result)
+    if isinstance(result, Model) and not (result.notes or result.shape.is_wrapper):
+        return True
+    forms = Forms()
+    sent = [forms.of(result), *map(forms.error, spec.raises)]
+    return any(part.shape.sort == "model" or part.is_recursive for form in sent for part in form.walk())
+
+
+def _may_fail_to_build(spec: MethodSpec) -> bool:
+    """Return whether building a method's functions can reveal an invalid declaration, which must happen at startup.
+
+    Generated classes may not match their .proto file, and a user's code runs to convert the defaults of fields.
+    """
+    if spec.marker(ProtoDescriptors):
+        return True
+    nodes = map(node_of, (spec.result, *spec.raises, *(each.type for each in spec.parameters)))
+    return any(node.holds(runs_serializers) or node.holds(Custom) for node in nodes)
+
+
+def _without_stream(_: object) -> NoReturn:
+    raise MessageError("the method has no client stream")
 
 
 def _whole(descriptor: Any, form: Form, plan: Plan, direction: Direction) -> Codec:

@@ -12,7 +12,7 @@ from rpcfw._core.custom_types.message_pools import TypeFinder
 from rpcfw._core.interface import ServiceSpec
 from rpcfw._protocols.grpc.server.standard_files import POOL
 from rpcfw._protocols.protobuf.descriptors import pool_of
-from rpcfw._protocols.protobuf.layout import Layout
+from rpcfw._protocols.protobuf.layout import Layout, imported_messages
 from rpcfw._protocols.protobuf.lock import Lock, lock_path
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw._protocols.protobuf.method import proto_method
@@ -31,24 +31,36 @@ class FileIndex:
 
     def __init__(self, specs: Sequence[ServiceSpec], exposed: set[str] | None = None) -> None:
         self._exposed = exposed
-        self._pools: list[Any] = []
         self._commented: dict[str, bytes] = {}
-        packages: dict[str, list[ServiceSpec]] = {}
+        self._generated: list[Any] = []
+        self._packages: dict[str, list[ServiceSpec]] = {}
         for spec in specs:
             method = next(iter(spec.methods.values()))
             if method.marker(ProtoDescriptors):
-                self._pools.append(proto_method(method).descriptor.containing_service.file.pool)
+                self._generated.append(proto_method(method).descriptor.containing_service.file.pool)
             else:
-                packages.setdefault(spec.name.rpartition(".")[0], []).append(spec)
-        for package, members in packages.items():
-            self._add_package(package, members)
-        self._pools.append(POOL)
+                self._packages.setdefault(spec.name.rpartition(".")[0], []).append(spec)
+        # The locks are read now, because the files may change while the server still uses the old numbers.
+        paths = {
+            spec.name: lock_path(spec.interface) for members in self._packages.values() for spec in members
+        }
+        locks = {path: Lock(path) for path in set(paths.values())}
+        self._locks = {name: locks[path] for name, path in paths.items()}
+        self._built: list[Any] | None = None
+        if any(imported_messages(spec.methods.values()) for spec in specs):
+            self._pools()  # the imports of two services may conflict, which must be reported at startup
 
-    def _add_package(self, package: str, specs: Sequence[ServiceSpec]) -> None:
+    def _pools(self) -> list[Any]:
+        """Return the descriptor pools to search. They are built on first use, because most servers never need them."""
+        if self._built is None:
+            derived = [self._pool_of(package, members) for package, members in self._packages.items()]
+            self._built = [*self._generated, *derived, POOL]
+        return self._built
+
+    def _pool_of(self, package: str, specs: Sequence[ServiceSpec]) -> Any:
         layout = Layout("/".join(filter(None, ["rpcfw", package, "services.proto"])), [s.name for s in specs])
-        locks = {path: Lock(path) for path in {lock_path(spec.interface) for spec in specs}}
         for spec in specs:
-            layout.add(list(spec.methods.values()), locks[lock_path(spec.interface)], spec.doc)
+            layout.add(list(spec.methods.values()), self._locks[spec.name], spec.doc)
         pool = pool_of(layout)
         # The pool resolves the kinds of the fields, but drops comments.
         file = FileDescriptorProto.FromString(pool.FindFileByName(layout.file.name).serialized_pb)
@@ -64,8 +76,8 @@ class FileIndex:
             for name, place in places.items():
                 comment = "".join(f" {line}\n" for line in layout.comments[name].splitlines())
                 file.source_code_info.location.add(path=place, span=(0, 0, 0), leading_comments=comment)
-        self._pools.append(pool)
         self._commented[file.name] = file.SerializeToString()
+        return pool
 
     def answer(self, request: Any, services: Sequence[str]) -> dict[str, Any]:
         """Return the fields of the response to a ServerReflectionRequest. `services` are the names to list."""
@@ -76,7 +88,7 @@ class FileIndex:
             return {"list_services_response": {"service": [{"name": name} for name in services]}}
         asked = getattr(request, kind)
         find, noun = _LOOKUPS[kind]
-        for pool in self._pools:
+        for pool in self._pools():
             with contextlib.suppress(KeyError):
                 found = find(pool, asked)
                 if kind == "all_extension_numbers_of_type":
