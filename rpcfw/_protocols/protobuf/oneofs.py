@@ -99,6 +99,8 @@ def _fit(form: Form, value: Any) -> float:
         return _IDENTIFIED if is_choice else _MISMATCH
     if form.kind == "record":
         return _record_fit(form, value)
+    if form.kind == "union":
+        return _union_fit(form, value)
     if type(value) in _CLASSES.get(form.kind, (str, form.cls)):
         return _SAME_TYPE
     return _CONVERTIBLE if form.kind == "float" and type(value) is int else _MISMATCH
@@ -125,8 +127,6 @@ def _record_fit(form: Form, value: Any) -> float:
 
 def _deep_fit(form: Form, value: Any) -> float:
     """Return `_fit` for a member of an untagged union, whose rivals may differ only in their content."""
-    if form.kind == "union":
-        return _union_fit(form, value)
     if form.kind == "any":
         return _CONVERTIBLE
     score = _fit(form, value)
