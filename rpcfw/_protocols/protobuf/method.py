@@ -18,9 +18,10 @@ from rpcfw._core.codec.limits.json_limits import check_json
 from rpcfw._core.codec.problems import MessageTooLarge
 from rpcfw._core.custom_types.message_pools import TypeFinder
 from rpcfw._core.custom_types.messages import message_type
+from rpcfw._core.hints.shape import UNKNOWN
 from rpcfw._core.interface import Marker, MethodSpec
 from rpcfw._core.method_codec import ERROR_ARGS, ErrorCodec, codec_of
-from rpcfw._core.tree import Custom, Model, node_of
+from rpcfw._core.tree import Custom, Model, Node, Record, node_of
 from rpcfw._core.tree.traits import runs_serializers
 from rpcfw._protocols.protobuf.codec import Codec, message_codec, passing_codec
 from rpcfw._protocols.protobuf.converter import Converter, Direction
@@ -101,7 +102,7 @@ class ProtoMethod:
     def _prepare(self) -> None:
         """Arrange for the functions to be built on first use, because most of them are not needed at startup."""
         self._errors = None
-        if _may_fail_to_build(self._spec):
+        if _builds_at_startup(self._spec):
             self.build()
             return
         for name in _REQUEST_FUNCTIONS:
@@ -251,15 +252,20 @@ def _has_unset_fields(spec: MethodSpec) -> bool:
     return any(part.shape.sort == "model" or part.is_recursive for form in sent for part in form.walk())
 
 
-def _may_fail_to_build(spec: MethodSpec) -> bool:
-    """Return whether building a method's functions can reveal an invalid declaration, which must happen at startup.
-
-    Generated classes may not match their .proto file, and a user's code runs to convert the defaults of fields.
-    """
-    if spec.marker(ProtoDescriptors):
+def _builds_at_startup(spec: MethodSpec) -> bool:
+    """Return whether a method's functions must be built at once, because that can reveal an invalid declaration."""
+    if spec.marker(ProtoDescriptors):  # the generated classes may not match their .proto file
         return True
-    nodes = map(node_of, (spec.result, *spec.raises, *(each.type for each in spec.parameters)))
-    return any(node.holds(runs_serializers) or node.holds(Custom) for node in nodes)
+    types = (spec.result, *spec.raises, *(each.type for each in spec.parameters))
+    return any(node_of(declared).holds(_runs_code_for_defaults) for declared in types)
+
+
+def _runs_code_for_defaults(node: Node) -> bool:
+    """Return whether a user's code may run when the defaults in a type are converted to built-in data."""
+    if isinstance(node, Custom) or runs_serializers(node):
+        return True
+    fields = node.fields if isinstance(node, Record) and node.sort == "dataclass" else ()
+    return any(field.factory and field.default is UNKNOWN for field in fields)
 
 
 def _without_stream(_: object) -> NoReturn:
