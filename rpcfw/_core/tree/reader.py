@@ -126,7 +126,7 @@ def _read(declared: object) -> Node:
         return nodes.Unsupported(*parts, str(error))
     if cls in SCALAR_KINDS:
         return nodes.Scalar(*parts, SCALAR_KINDS[cls])
-    if sort := sort_of(cls):
+    if (sort := sort_of(cls)) and not issubclass(cls, enum.Enum):  # an enum can inherit from a dataclass
         return _record_kind(cls)(*parts, sort)
     return _other_kind(inner, cls)(*parts)
 

@@ -65,6 +65,11 @@ def foreign_kind(cls: type) -> str | None:
     return next((_FOREIGN_KINDS[name] for name in pydantic_names(cls) if name in _FOREIGN_KINDS), None)
 
 
+def is_sent_as_name(node: Node) -> bool:
+    """Return whether a type is sent as an import path or a file name, as `ImportString[T]` and `FilePath` are."""
+    return has_note(node, "ImportString", "PathType")
+
+
 def is_secret(node: Node) -> bool:
     """Return whether a type is `SecretStr`, `SecretBytes` or a `Secret`."""
     return is_secret_class(node.cls)

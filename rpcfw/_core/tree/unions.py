@@ -21,16 +21,16 @@ from rpcfw._core.tree.nodes import (
     Entries,
     Foreign,
     Items,
+    Model,
     Node,
     Positions,
-    Reach,
     Record,
     Scalar,
     Union,
     per_node,
 )
 from rpcfw._core.tree.reader import node_of
-from rpcfw._core.tree.traits import foreign_kind, has_note
+from rpcfw._core.tree.traits import foreign_kind, is_sent_as_name
 
 MEMBER_KEY = "$member"
 VALUE_KEY = "$value"
@@ -48,7 +48,7 @@ class Distinction:
     Attributes:
         discriminator: The field whose value identifies a class. It is empty if required fields do that, and None if
             no two members share a family.
-        rivals: Members that a receiver cannot tell apart. If there are any, the union is untagged.
+        rivals: Members that a receiver cannot tell apart. `is_untagged` decides whether the sender names them.
         family: The family that the rivals share, such as "text" or "map".
     """
 
@@ -61,7 +61,7 @@ class Distinction:
 def distinction_of(union: Node) -> Distinction:
     """Return how the members of a union differ."""
     forms = list(_wire_forms(union))
-    if any(isinstance(form, Anything) for form in forms) or _has_enclosing_member(union):
+    if any(isinstance(form, Anything) for form in forms):
         return Distinction()  # the union is sent like `Any`
     discriminator = None
     for family, rivals in _by_family(forms).items():
@@ -74,7 +74,9 @@ def distinction_of(union: Node) -> Distinction:
 
 def is_untagged(node: Node) -> bool:
     """Return whether a type is a union whose sender must name the member."""
-    return isinstance(node, Union) and len(node.members) > 1 and bool(distinction_of(node.bare).rivals)
+    if not isinstance(node, Union) or len(node.members) < 2 or is_sent_as_name(node):
+        return False
+    return bool(distinction_of(node.bare).rivals) and not _has_enclosing_member(node.bare)
 
 
 def named_member(data: object) -> tuple[str, object] | None:
@@ -125,13 +127,13 @@ def _wire_forms(node: Node, around: tuple[Node, ...] = ()) -> Iterator[Node]:
     """Yield the types in which the values of a type are sent, after flattening unions and root models."""
     if node in around:
         return
-    if has_note(node, "ImportString", "PathType"):
+    if is_sent_as_name(node):
         yield node_of(str)
         return
     match node:
         case Union():
             inside: Sequence[Node] = node.children
-        case Record() if node.shape.is_wrapper:
+        case Model() if node.shape.is_wrapper:
             inside = node.children
         case Custom(wire=wire) | Foreign(wire=Node() as wire):
             inside = [wire]
@@ -142,10 +144,33 @@ def _wire_forms(node: Node, around: tuple[Node, ...] = ()) -> Iterator[Node]:
         yield from _wire_forms(part, (*around, node))
 
 
+@per_node
 def _has_enclosing_member(union: Node) -> bool:
-    """Return whether a union is inside a recursive alias that is also one of its members, as in `list[Json | None]`."""
-    aliases = [child for child in union.children if child.is_alias]
-    return any(union in alias.walk(Reach.OUTSIDE_CLASSES) for alias in aliases)
+    """Return whether a union is inside a recursive alias or root model that is also one of its members.
+
+    An example is `list[Json | None]` in the alias `Json`. Schemas describe such a union as `Any`, so it has no names.
+    """
+    members = _reachable(union, through=(Union,))
+    named = [member for member in members if _is_root_model(member) or _has_alias(member)]
+    inside = (part for member in named for part in _reachable(member, (Union, Items, Positions, Entries)))
+    return any(part.bare is union for part in inside)
+
+
+def _reachable(start: Node, through: tuple[type[Node], ...]) -> list[Node]:
+    """Return the nodes below `start` that are only nested in root models and in some kinds of node."""
+    found = list(start.children) if isinstance(start, through) or _is_root_model(start) else []
+    for node in found:
+        if isinstance(node, through) or _is_root_model(node):
+            found += [child for child in node.children if child not in found]
+    return found
+
+
+def _is_root_model(node: Node) -> bool:
+    return isinstance(node, Model) and node.shape.is_wrapper
+
+
+def _has_alias(node: Node) -> bool:
+    return node.is_alias or (node.wrapped is not None and _has_alias(node.wrapped))
 
 
 def _kind_of(form: Node) -> str:
